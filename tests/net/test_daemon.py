@@ -69,8 +69,17 @@ async def test_a_killed_daemon_comes_back_at_the_same_address_and_is_counted() -
     assert died.exit_code == -signal.SIGKILL
 
 
+async def test_a_daemon_that_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("psyche_p2p.net.libp2p.daemon.PROBE_EVERY_S", 0.5)
+    async with daemon_of("alice") as daemon, daemon_of("bob") as bob:
+        os.kill(_pid(daemon), signal.SIGSTOP)
+        await daemon.running(after_generation=0)
+        await bob.control.connect(daemon.peer_id, daemon.listen)
+        assert (daemon.restarts, bob.restarts) == (1, 0)
+
+
 async def test_what_waits_for_a_daemon_that_dies_fails_at_once() -> None:
-    async with daemon_of("alice") as daemon:
+    async with daemon_of("alice") as daemon, daemon_of("bob") as silent:
         control, generation = daemon.control, daemon.generation
 
         subscribed = asyncio.Event()
@@ -81,10 +90,10 @@ async def test_what_waits_for_a_daemon_that_dies_fails_at_once() -> None:
                 async for _ in messages:
                     pass
 
-        silent = parse_multiaddr("/ip4/192.0.2.1/tcp/4001")  # nobody answers there
+        os.kill(_pid(silent), signal.SIGSTOP)
         waiting = [
             asyncio.create_task(listen()),
-            asyncio.create_task(control.connect(identity_of("bob").peer_id, [silent])),
+            asyncio.create_task(control.connect(silent.peer_id, silent.listen)),
         ]
         await subscribed.wait()
         kill(daemon)

@@ -3,7 +3,7 @@
 The daemon dies with us (net/launch.py), and we notice at once when it dies without us: requests in
 flight fail because their sockets close, `running()` waits for its successor, which has the same key
 and the same ports, and whoever needs more than that (subscriptions, records) does it again for each
-new `generation`.
+new `generation`. One that lives but no longer answers is killed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 
 from typing_extensions import Self
 
-from psyche_p2p.errors import PsycheError, ResourceError
+from psyche_p2p.errors import PsycheError, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger
@@ -32,6 +32,7 @@ from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, reserve_ports
 from psyche_p2p.net.tasks import cancel_all, report_bug
+from psyche_p2p.wire.control import identify_request
 
 START_TIMEOUT_S = 30.0
 TERMINATE_TIMEOUT_S = 1.0
@@ -39,6 +40,8 @@ _FOLDER = "psyche-"
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 30.0
 STEADY_AFTER_S = 30.0
+PROBE_EVERY_S = 10.0
+_MAX_UNANSWERED = 3  # in a row: after one, this machine may only have been asleep
 _KEPT_LINES = 50
 _MAX_LINE = 4096
 _CONTROL_SOCKET = "control.sock"
@@ -229,11 +232,28 @@ class Daemon:
     async def _await_death(self) -> None:
         assert self._process is not None
         assert self._output is not None
-        exit_code = await self._process.wait()
+        probing = asyncio.create_task(self._kill_if_hung(self._process.pid), name="p2pd-probe")
+        probing.add_done_callback(report_bug)
+        try:
+            exit_code = await self._process.wait()
+        finally:
+            await cancel_all([probing])
         await self._output  # its last words
         last_line = self._lines[-1] if self._lines else ""
         _log.warning("the libp2p daemon died", exit_code=exit_code, last_line=last_line[:200])
         await self._announce(is_running=False, exit_code=exit_code, last_line=last_line)
+
+    async def _kill_if_hung(self, pid: int) -> None:
+        unanswered = 0
+        while unanswered < _MAX_UNANSWERED:
+            await asyncio.sleep(PROBE_EVERY_S)
+            try:
+                await self.control.ask(identify_request(), PROBE_EVERY_S)
+                unanswered = 0
+            except Unavailable:
+                unanswered += 1
+        _log.warning("the libp2p daemon no longer answers")
+        _kill(pid, signal.SIGKILL)
 
     async def _announce(self, *, is_running: bool, exit_code: int = 0, last_line: str = "") -> None:
         self._lines.clear()
