@@ -52,6 +52,8 @@ class Distillation:
         self._actions = actions
         self._waiting: dict[_Batch, Train] = {}
         """Our batches that wait for their targets."""
+        self._ready: dict[RoundIndex, Train] = {}
+        """And those that only wait for an earlier one of these."""
         self._checked: dict[_Targets, bool | None] = {}
         """Whether targets are good; None while they are being fetched."""
         self._refused: set[_Batch] = set()
@@ -71,7 +73,8 @@ class Distillation:
         """Train a batch of ours: at once, or when a teacher's targets are here or have not come."""
         train = Train(epoch, opened, slot, None)
         if slot.teacher is None or not is_student(self._config, opened, slot):
-            self._actions.do(train)
+            self._ready[opened.round] = train
+            self._train_in_order()
             return
         batch = (opened.round, slot.batch)
         self._waiting[batch] = train
@@ -128,6 +131,7 @@ class Distillation:
         self._waiting = {k: v for k, v in self._waiting.items() if k[0] >= first}
         self._checked = {k: v for k, v in self._checked.items() if k[0] >= first}
         self._refused = {one for one in self._refused if one[0] >= first}
+        self._train_in_order()
 
     def _give_up(self, batch: _Batch, teacher: PeerId) -> None:
         times, waited_from = self._late.get(teacher, (0, batch[0]))
@@ -140,7 +144,14 @@ class Distillation:
         if train is not None and targets is not None:
             train = replace(train, lesson=SignedCommitment(targets.message, targets.signature))
         if train is not None:
-            self._actions.do(train)
+            self._ready[train.opened.round] = train
+            self._train_in_order()
+
+    def _train_in_order(self) -> None:
+        """Auditors repeat rounds in their order: a late teacher could else have us convicted."""
+        for index in sorted(self._ready):
+            if all(index < waiting for waiting, _ in self._waiting):
+                self._actions.do(self._ready.pop(index))
 
 
 def _is_targets(signed: Signed, opened: OpenRound) -> bool:

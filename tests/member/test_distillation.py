@@ -137,6 +137,20 @@ def test_a_student_trains_once_its_targets_are_here() -> None:
     assert trained([*again, *student.wait(int(WAIT_S * 1000))], at.opened) == []
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_student_trains_rounds_in_their_order_however_targets_come(is_closed: bool) -> None:
+    at = Lesson()
+    student, following = at.seen_by(at.student), at.world.state.open_rounds[1]
+    (slot,) = (one for one in following.slots if one.trainer == at.student)
+    assert slot.teacher is not None
+    early = at.world.say(slot.teacher, make_targets_commitment(at.world.state, following, slot))
+    waited = [*student.start(), *student.hear(early), *student.tell(BlobHeld(early))]
+    assert of_kind(Train, waited) == []
+    student.hear(at.targets)
+    then = student.follow() if is_closed else student.tell(BlobHeld(at.targets))
+    assert [one.opened.round for one in of_kind(Train, then)] == ([1] if is_closed else [0, 1])
+
+
 def test_targets_that_came_before_the_round_was_open_here_are_found() -> None:
     at = Lesson()
     student = at.seen_by(at.student)
