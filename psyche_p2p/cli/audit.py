@@ -60,7 +60,7 @@ class _Audits:
     def _find_begin(self, index: int) -> RoundIndex:
         """The last round up to this one with which all private memory began anew."""
         first, history = RoundIndex(max(index, self._history.beginning)), self._history
-        while first % self._window and not history.is_new_epoch(first):
+        while not history.is_new_window(first):
             first = RoundIndex(first - 1)
         return first
 
@@ -80,22 +80,22 @@ class _Audits:
         )
 
     def list_trainers(self) -> list[PeerId]:
-        """Everyone with accepted work in the first of these rounds."""
-        closed = self._history.round(self.first)
-        return sorted({one.trainer for one in closed.accepted}) if closed else []
+        """Everyone with work in these rounds."""
+        indices = map(RoundIndex, range(self.first, self.first + self._window))
+        rounds = (one for one in map(self._history.round, indices) if one is not None)
+        peers = {one.trainer for closed in rounds for one in closed.work}
+        return sorted(one for one in peers if list_work(self._history, one, self.first, 1))
 
     def repeat(self, peer: PeerId) -> tuple[list[Repeated], bool | None]:
-        """The rounds of a trainer up to the first in which it had no accepted work."""
+        """A trainer's rounds, up to the first that was not its work."""
         works = list_work(self._history, peer, self.first, self._window)
         if not works:
             raise StorageError(
-                f"no work of {short_id(peer)} was accepted in round {self.first}",
+                f"no work of {short_id(peer)} is in the window of round {self.first}",
                 "choose another --round, or leave this peer out",
             )
         tier = self._find_tier(works[0])
         beginning = find_beginning(self._history, peer, self.first, self._parameters)
-        if beginning is None:
-            return [], None  # what it itself said before is not known
         auditor, found = Auditor(partial(self._open, tier), self._store, works[0]), []
         auditor.begin(beginning)
         with click.progressbar(

@@ -17,6 +17,7 @@ from psyche_p2p.ids import MAX_TIER, PeerId, public_key_from_peer_id
 from psyche_p2p.text import is_printable
 
 MAX_INTEGER = 2**53 - 1
+MAX_BLOB_BYTES = 1 << 40
 
 
 def _require_peer_id(value: str) -> str:
@@ -433,7 +434,7 @@ class CheckpointConfig(Section):
 class NetworkConfig(Section):
     """Limits that all peers of the run hold each other to."""
 
-    max_blob_bytes: Annotated[int, Field(ge=1 << 16, le=1 << 40)] = 1 << 30
+    max_blob_bytes: Annotated[int, Field(ge=1 << 16, le=MAX_BLOB_BYTES)] = 1 << 30
     """A contribution larger than this is refused."""
     record_life_s: Seconds = 300.0
     """How long a peer's DHT record lives; it is refreshed at a third of that."""

@@ -140,6 +140,8 @@ def invite(state: State, peer: PeerId) -> State:
     if not account.is_banned and (account.is_invited or not find_bar(state.rules, peer)):
         raise Rejected(f"{short_id(peer)} may join already")
     welcome = replace(account, is_banned=False, is_invited=True, failed_round=None)
+    if account.is_banned:
+        welcome = replace(welcome, pardon_height=state.height + 1, pardon_round=state.next_round)
     return replace(opened, accounts=opened.accounts.updated({peer: welcome}))
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from psyche_p2p.coordinator.audits import is_of_use, list_suspects, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.membership import require_may_join
-from psyche_p2p.coordinator.misconduct import make_ejection
+from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.signed import Signed, as_signed, trust
@@ -24,7 +24,7 @@ from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
-from psyche_p2p.wire.commands import Admit
+from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes
 from psyche_p2p.wire.messages import OwnerOrder, Recount, Refusal, Verdict, Warm, Withdraw
 from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, Search
 
@@ -190,9 +190,10 @@ class Mempool:
             case _:
                 return False
 
-    def accuse(self, peer: PeerId, command: AnyCommand) -> None:
+    def accuse(self, peer: PeerId, command: EjectForVotes | EjectForCommitments) -> None:
         """Keep the proof that ejects a peer; a stranger has nothing to be ejected from."""
-        if not self._state.is_stranger(peer) and not self._is_banned(peer):
+        is_settled = self._is_banned(peer) or is_pardoned(self._state, command)
+        if not self._state.is_stranger(peer) and not is_settled:
             self._evidence.setdefault(peer, command)
 
     def is_convicted(self, peer: PeerId) -> bool:

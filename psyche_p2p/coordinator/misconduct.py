@@ -43,6 +43,16 @@ def make_ejection(
     return None
 
 
+def is_pardoned(state: State, proof: EjectForVotes | EjectForCommitments) -> bool:
+    """Whether this is about a time before the owner invited a banned peer back."""
+    account = state.find_account(proof.peer)
+    if account is None:
+        return False
+    if isinstance(proof, EjectForVotes):
+        return proof.first.height < account.pardon_height
+    return proof.first.round < account.pardon_round
+
+
 def apply_eject_for_votes(state: State, command: EjectForVotes, verify: Verify) -> State:
     """A voter that voted twice in one step of one view."""
     first, second = command.first, command.second
@@ -50,6 +60,8 @@ def apply_eject_for_votes(state: State, command: EjectForVotes, verify: Verify) 
         raise Rejected("these votes are not of the same step")
     if first.block_hash == second.block_hash:
         raise Rejected("these votes agree")
+    if is_pardoned(state, command):
+        raise Rejected("the run's owner has forgiven these votes")
     require_signed(verify, state.genesis, command.peer, first, command.first_signature)
     require_signed(verify, state.genesis, command.peer, second, command.second_signature)
     return eject(state, command.peer)
@@ -65,6 +77,8 @@ def apply_eject_for_commitments(
         raise Rejected("these commitments are not to the same batch")
     if first == second:
         raise Rejected("these commitments agree")
+    if is_pardoned(state, command):
+        raise Rejected("the run's owner has forgiven these commitments")
     require_signed(verify, state.genesis, command.peer, first, command.first_signature)
     require_signed(verify, state.genesis, command.peer, second, command.second_signature)
     return eject(state, command.peer)

@@ -150,6 +150,7 @@ def commitment_of(epoch: EpochIndex, opened: OpenRound, contribution: Contributi
         size_bytes=contribution.size_bytes,
         payload_hash=contribution.payload_hash,
         tokens_per_s=contribution.tokens_per_s,
+        needs_previous=contribution.needs_previous,
     )
 
 
@@ -162,4 +163,5 @@ def contribution_of(slot: int, commitment: Commitment, signature: Signature) -> 
         commitment.payload_hash,
         commitment.tokens_per_s,
         signature,
+        commitment.needs_previous,
     )

@@ -2,7 +2,8 @@
 
 A contribution is delivered when a quorum of the round's committee holds it. Whoever committed to
 two for one batch has delivered none. Of two with equal payloads the later slot's neither counts nor
-is paid; both were delivered, or a copier could have the author dropped.
+is paid; both were delivered, or a copier could have the author dropped. Nor does work count
+that builds on work which the log does not have: nobody could audit it.
 """
 
 from __future__ import annotations
@@ -148,6 +149,8 @@ class RoundResult:
     """By slot, what a quorum holds: its trainer did its part, whatever others made of its work."""
     accepted: dict[int, Contribution]
     """Those of them that count and are paid: of equal payloads the first."""
+    copies: dict[int, Contribution]
+    """The later ones of equal payloads."""
     attested: Counter[PeerId]
     """How many accepted contributions each included witness holds."""
     equivocators: tuple[PeerId, ...]
@@ -187,10 +190,12 @@ def check_close_round(
         for index, one in enumerate(command.contributions)
         if votes[index] >= quorum and opened.slots[one.slot].trainer in able
     }
-    accepted = _without_copies(delivered)
+    auditable = _select_auditable(state, opened, delivered)
+    accepted = _without_copies(auditable)
     return RoundResult(
         delivered=delivered,
         accepted=accepted,
+        copies={slot: one for slot, one in auditable.items() if slot not in accepted},
         attested=_attested(opened, command, accepted),
         equivocators=equivocators,
         param_roots=_agreed_roots(state, opened, command.witnessings, present),
@@ -292,6 +297,18 @@ def _attested_blob(opened: OpenRound, one: Contribution) -> AttestedBlob:
 def _equivocators(opened: OpenRound, contributions: Sequence[Contribution]) -> tuple[PeerId, ...]:
     by_slot = Counter(one.slot for one in contributions)
     return tuple(opened.slots[slot].trainer for slot, count in by_slot.items() if count > 1)
+
+
+def _select_auditable(
+    state: State, opened: OpenRound, delivered: dict[int, Contribution]
+) -> dict[int, Contribution]:
+    """All but what builds on work that the round before was closed without."""
+    known = {one.trainer for closed in state.closed_rounds[-1:] for one in closed.work}
+    return {
+        slot: one
+        for slot, one in delivered.items()
+        if not one.needs_previous or opened.slots[slot].trainer in known
+    }
 
 
 def _without_copies(delivered: dict[int, Contribution]) -> dict[int, Contribution]:
@@ -454,8 +471,11 @@ def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
 
 
 def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
-    blobs = tuple(_attested_blob(opened, one) for _, one in sorted(result.accepted.items()))
-    return ClosedRound(opened.round, opened.learning_rate_bits, opened.stretch, blobs)
+    accepted, copies = (
+        tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
+        for by_slot in (result.accepted, result.copies)
+    )
+    return ClosedRound(opened.round, opened.learning_rate_bits, opened.stretch, accepted, copies)
 
 
 def _usual(state: State, result: RoundResult) -> int:

@@ -89,6 +89,8 @@ class Liar(node_peer.Peer):
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
+            if self.lie is Lie.GAPS and self._history.is_new_window(effect.opened.round):
+                return
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         said, lie = effect.envelope.message if isinstance(effect, Send) else None, self.lie
         if said is not None and lie is Lie.SILENT and not isinstance(said, (Join, Warm)):
@@ -266,6 +268,7 @@ _WORK: dict[Lie, Callable[[Liar, Commitment], Commitment | None]] = {
     Lie.NO_VOTES: Liar.with_no_votes,
     Lie.ANOTHERS_BLOB: Liar.with_anothers_blob,
     Lie.OLD_WORK: Liar.with_old_work,
+    Lie.GAPS: Liar.with_old_work,
     Lie.RANDOM_VOTES: Liar.with_random_votes,
     Lie.LAST_VOTES: Liar.with_last_votes,
     Lie.SMALLER_TIER: Liar.with_smaller_tier,

@@ -28,6 +28,8 @@ class Lie(Enum):
     ANOTHERS_BLOB = "another's blob"
     OLD_WORK = "old work"
     """Hands in the same votes in every round."""
+    GAPS = "old work with gaps"
+    """The same, but nothing in the first round of a window, where audits begin."""
     RANDOM_VOTES = "random votes"
     LAST_VOTES = "last votes"
     """Hands in what it should have said in the round before."""

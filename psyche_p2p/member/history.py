@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, RoundIndex
+from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, ParamRoot, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
 
@@ -34,6 +34,7 @@ class RoundHistory:
         self._agreed: dict[RoundIndex, AgreedRoots] = {}
         self._first_samples: dict[RoundIndex, int] = {}
         self._epochs: dict[RoundIndex, EpochIndex] = {}
+        self._memory_rounds = 1
         self.closed_count = RoundIndex(0)
         """How many rounds are settled."""
         self.beginning = RoundIndex(0)
@@ -46,7 +47,7 @@ class RoundHistory:
 
     def on_state(self, state: State) -> None:
         """Note what a block settled; call for the first state and then after every block."""
-        self.closed_count = state.closed_count
+        self.closed_count, self._memory_rounds = state.closed_count, state.rules.memory_rounds
         if state.closed_rounds:
             closed = state.closed_rounds[-1]
             self._rounds[closed.round] = closed
@@ -103,6 +104,10 @@ class RoundHistory:
         """Whether an epoch begins with this round."""
         return self.epoch_of(index) != self.epoch_of(RoundIndex(index - 1))
 
+    def is_new_window(self, index: RoundIndex) -> bool:
+        """Whether all trainers' private memory begins anew with this round."""
+        return index % self._memory_rounds == 0 or self.is_new_epoch(index)
+
     def forget_before(self, first: RoundIndex) -> None:
         """Nobody here will apply the rounds before this one again."""
         self._rounds = {index: one for index, one in self._rounds.items() if index >= first}
@@ -116,6 +121,37 @@ class RoundHistory:
             self._epochs[opened.round] = state.epoch
         _keep_last(self._first_samples)
         _keep_last(self._epochs)
+
+
+class RememberedWork:
+    """Sees to it that a trainer builds only on work that the log has, so that all can be audited.
+
+    Auditors take that for granted. Else a liar could leave out a round, and say of everything
+    after it that it follows from what nobody has seen.
+    """
+
+    def __init__(self, history: RoundHistory) -> None:
+        self._history = history
+        self._unsettled: dict[RoundIndex, BlobHash | None] = {}
+        """Our updates that the log has yet to show; None where training came to nothing."""
+
+    def begin(self, index: RoundIndex) -> bool:
+        """A round is about to be trained: whether the trainer has to forget all else first."""
+        is_lost = any(self._is_lost(*one) for one in self._unsettled.items())
+        first = index if is_lost else self._history.closed_count
+        self._unsettled = {k: v for k, v in self._unsettled.items() if k >= first} | {index: None}
+        return is_lost
+
+    def finish(self, index: RoundIndex, update: BlobHash) -> bool:
+        """It was trained: whether that builds on work which the log may yet leave out."""
+        self._unsettled[index] = update
+        return len(self._unsettled) > 1
+
+    def _is_lost(self, index: RoundIndex, update: BlobHash | None) -> bool:
+        if index >= self._history.closed_count:
+            return update is None
+        closed = self._history.round(index)
+        return closed is None or all(one.blob_hash != update for one in closed.work)
 
 
 def _keep_last(table: dict[RoundIndex, Any]) -> None:

@@ -411,12 +411,12 @@ class Rounds:
         return None
 
     def _forget_before(self, state: State) -> None:
-        """Drop the closed rounds, and fetch on only what they accepted."""
+        """Drop the closed rounds, and fetch on only the work that they name."""
         first = state.closed_count
         self._rounds = {index: one for index, one in self._rounds.items() if index >= first}
         self._distillation.forget_before(first)
-        accepted = {one.blob_hash for closed in state.closed_rounds for one in closed.accepted}
-        self._actions.do(ForgetRounds(first, accepted))
+        wanted = {one.blob_hash for closed in state.closed_rounds for one in closed.work}
+        self._actions.do(ForgetRounds(first, wanted))
 
 
 def _batch_of(commitment: Commitment) -> _Batch:

@@ -12,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import count
 from typing import Protocol, TypeAlias
 
 from psyche_p2p import events
@@ -22,59 +23,61 @@ from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, WorkRepeated
 from psyche_p2p.node.trainer import TrainerFailed, make_apply
-from psyche_p2p.train.messages import Beginning, Repeat, Repeated, Work
-from psyche_p2p.wire.records import Audit
+from psyche_p2p.train.messages import Apply, Beginning, Repeat, Repeated, Work
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 Job: TypeAlias = Callable[[], Awaitable[None]]
 _log = get_logger(__name__)
 
 
-def find_work(history: RoundHistory, peer: PeerId, index: RoundIndex) -> Work | None:
-    """A trainer's work in a settled round; None if none was accepted, or the round is forgotten."""
-    closed, epoch = history.round(index), history.epoch_of(index)
-    accepted = () if closed is None else closed.accepted
-    own = next((one for one in accepted if one.trainer == peer), None)
-    if closed is None or own is None or epoch is None:
-        return None
-    return Work(
-        epoch=epoch,
-        round=index,
-        learning_rate_bits=closed.learning_rate_bits,
-        stretch=closed.stretch,
-        accepted=tuple(one.blob_hash.hex() for one in accepted),
-        batch_start=own.batch.start,
-        batch_end=own.batch.end,
-        said=own.blob_hash.hex(),
-    )
-
-
 def list_work(history: RoundHistory, peer: PeerId, first: RoundIndex, most: int) -> list[Work]:
-    """Its rounds up to the first without accepted work: nobody knows what it said then."""
-    works: list[Work] = []
-    while len(works) < most:
-        work = find_work(history, peer, RoundIndex(first + len(works)))
-        if work is None:
+    """A trainer's first rounds of work in the window that begins here, whichever it left out."""
+    works, missed = list[Work](), list[Apply]()
+    for index in map(RoundIndex, count(first)):
+        closed, epoch = history.round(index), history.epoch_of(index)
+        is_over = len(works) == most or (index > first and history.is_new_window(index))
+        if is_over or closed is None or epoch is None:
             break
+        own, settled = _find_update(closed, peer), make_apply(closed)
+        if own is None:
+            missed.append(settled)
+            continue
+        work = Work(
+            epoch=epoch,
+            round=index,
+            learning_rate_bits=closed.learning_rate_bits,
+            stretch=closed.stretch,
+            accepted=settled.blobs,
+            batch_start=own.batch.start,
+            batch_end=own.batch.end,
+            said=own.blob_hash.hex(),
+            missed=tuple(missed),
+        )
         works.append(work)
+        missed.clear()
     return works
 
 
 def find_beginning(
     history: RoundHistory, peer: PeerId, first: RoundIndex, offer: ParameterOffer
-) -> Beginning | None:
-    """How to stand where a trainer stood before this round, with parameters of it or older ones.
-
-    None if it cannot be told: nobody knows what it said in the round before.
-    """
-    before = find_work(history, peer, RoundIndex(first - 1))
-    if history.is_new_epoch(first):
-        before = None
-    elif before is None:
-        return None
+) -> Beginning:
+    """How to stand where a trainer stood before this round, with parameters of it or older ones."""
     rounds = map(history.round, map(RoundIndex, range(offer.param_round, first)))
     settled = tuple(make_apply(one) for one in rounds if one is not None)
-    return Beginning(offer.blob_hash.hex(), settled, before)
+    if history.is_new_epoch(first):
+        return Beginning(offer.blob_hash.hex(), settled)
+    before = history.round(RoundIndex(first - 1))
+    if before is None:
+        raise StorageError(f"round {first - 1} is not known here any more")
+    own = _find_update(before, peer)
+    said = "" if own is None else own.blob_hash.hex()
+    return Beginning(offer.blob_hash.hex(), settled, make_apply(before), said)
+
+
+def _find_update(closed: ClosedRound, peer: PeerId) -> AttestedBlob | None:
+    return next((one for one in closed.work if one.trainer == peer), None)
 
 
 class Repeater(Protocol):
@@ -166,7 +169,7 @@ class Audits:
             if offer is None:
                 raise StorageError(f"no parameters of round {audit.first_round} are here any more")
             beginning = find_beginning(self._history, audit.peer, audit.first_round, offer)
-            if not works or beginning is None:
+            if not works:
                 self._tell(WorkRepeated(audit.peer, audit.first_round, is_other_work=False))
                 return True
         work, is_last = works[len(self._found)], len(self._found) + 1 == len(works)

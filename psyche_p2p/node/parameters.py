@@ -14,7 +14,7 @@ import asyncio
 import secrets
 from collections import deque
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from statistics import fmean
 from typing import Protocol, TypeAlias, TypeVar
@@ -44,7 +44,7 @@ from psyche_p2p.member.effects import (
     StoreParameters,
     Train,
 )
-from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.history import RememberedWork, RoundHistory
 from psyche_p2p.member.inputs import (
     Input,
     OddestFound,
@@ -124,6 +124,7 @@ class Parameters:
         self._trainer = trainer
         self._member = member
         self._history = member.history
+        self._remembered = RememberedWork(member.history)
         self._contributions = contributions
         self._snapshots = snapshots
         self._source = source
@@ -195,6 +196,7 @@ class Parameters:
             targets="" if train.targets is None else train.targets.hex(),
             lesson="" if train.lesson is None else encode(train.lesson).hex(),
             stretch=opened.stretch,
+            is_fresh=self._remembered.begin(opened.round),
         )
         made = await self._ask(command, messages.Trained)
         if made.distillation is not None:
@@ -210,7 +212,9 @@ class Parameters:
         if made.free_bytes:
             self._tell(events.MemoryLeft(made.round, made.free_bytes))
         speed = int(made.tokens / max(made.seconds, 1e-3))
-        self._tell(UpdateTrained(self._commit(made, train.epoch, batch, speed)))
+        commitment = self._commit(made, train.epoch, batch, speed)
+        needs_previous = self._remembered.finish(opened.round, commitment.blob_hash)
+        self._tell(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
         self._audits.begin()
 
     def _doubt(self, teacher: PeerId, found: float, looks: int, most: float, fault: str) -> None:

@@ -45,6 +45,7 @@ HONEST_DISTANCE, LYING_DISTANCE = 3.0, 6.0
 precision makes of ours. In between nobody can tell."""
 OpenState = Callable[[BasePrecision], TrainingState]
 """Makes a model to do others' work with: of adapters, beside the run's model in this precision."""
+_EARLIER_EPOCH = -1  # any will do for the round before a window
 _EXACT = 0.001
 """If no more votes differ than this, its trainer does not compute in half the precision."""
 _ROUNDED = 0.0001
@@ -85,9 +86,9 @@ class Audits:
 class Auditor:
     """Repeats a trainer's rounds one after the other, with the run's parameters as it had them.
 
-    When it began a round, up to `pipeline_depth` rounds before it were not applied yet, and its
-    process may have died and forgotten what it had not said. Its updates say so, and are believed:
-    whoever says it falsely gets other votes than we.
+    When it began a round, up to `pipeline_depth` rounds before it were not applied yet, and it may
+    have forgotten its earlier work: its process died, or the log left some of that out. Its updates
+    say so, and are believed: whoever says it falsely gets other votes than we.
 
     Beside adapters it holds the model in the precision that the trainer says it has: another would
     give other votes, and a trainer may come back with another.
@@ -99,7 +100,7 @@ class Auditor:
         self._set_up(open_state(self._base))
         self._half: Moment | None = None
         """What we would remember in half the precision, where its trainer seems to use that."""
-        self._unapplied: deque[Work] = deque()
+        self._unapplied: deque[Apply] = deque()
 
     def _set_up(self, state: TrainingState) -> None:
         model, self._state = state.model, state
@@ -121,11 +122,12 @@ class Auditor:
             self._apply(settled)
         if before is not None:
             rate = learning_rate_from_bits(before.learning_rate_bits)
-            contributions = open_contributions(self._state.store, before.accepted)
+            contributions = open_contributions(self._state.store, before.blobs)
             optimizer.undo(contributions, rate, before.stretch)
-            optimizer.begin_round(before.epoch, before.round, rate, before.stretch)
-            optimizer.say(before.round, self._read(before.said).votes)
             self._unapplied.append(before)
+            if beginning.said and self._is_of_our_tier(beginning.said):
+                optimizer.begin_round(_EARLIER_EPOCH, before.round, rate, before.stretch)
+                optimizer.say(before.round, self._read(beginning.said).votes)
 
     def repeat(self, work: Work) -> Repeated:
         """Train a round's batch again, and go on from what was said; after a lie that is no use."""
@@ -135,15 +137,16 @@ class Auditor:
             self._set_up(self._open(base))
             self._state.optimizer.return_to(moment)
         update = self._read(work.said)
+        self._unapplied.extend(work.missed)
         earliest = work.round - self._state.config.rounds.pipeline_depth
         while self._unapplied and self._unapplied[0].round < max(
             earliest, update.header.param_round
         ):
-            self._apply(_settled(self._unapplied.popleft()))
+            self._apply(self._unapplied.popleft())
         if update.header.is_fresh:
             self._state.optimizer.forget()
             self._half = None
-        self._unapplied.append(work)
+        self._unapplied.append(_settled(work))
         return self._compare(work, update)
 
     def _compare(self, work: Work, update: Update) -> Repeated:
@@ -204,11 +207,13 @@ class Auditor:
         contributions = open_contributions(self._state.store, settled.blobs)
         self._state.optimizer.apply(settled.round, contributions, rate, settled.stretch)
 
+    def _is_of_our_tier(self, blob: str) -> bool:
+        return read_layout(self._state.store.read(_hash(blob))).header.tier == self._state.tier
+
     def _read(self, blob: str) -> Update:
-        update = read_update(read_layout(self._state.store.read(_hash(blob))))
-        if update.header.tier != self._state.tier:
+        if not self._is_of_our_tier(blob):
             raise ModelError("its trainer has come back with another part of the model")
-        return update
+        return read_update(read_layout(self._state.store.read(_hash(blob))))
 
 
 def _open_trainer(state: TrainingState, precision: Precision) -> Trainer:

@@ -73,6 +73,8 @@ class Train:
     """The teacher's `SignedCommitment` to them, encoded, in hex: the update carries it."""
     stretch: int = 1
     """How many times the usual samples and local steps the round has."""
+    is_fresh: bool = False
+    """Forget all earlier work first: the log does not have some of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,8 @@ class Work:
     batch_end: int
     said: str
     """The trainer's own."""
+    missed: tuple[Apply, ...] = ()
+    """The rounds of this window just before it, in which the log has no work of this trainer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +138,10 @@ class Beginning:
     """A blob in the store."""
     settled: tuple[Apply, ...]
     """The rounds that these parameters have not had yet."""
-    before: Work | None
-    """The trainer's last round before, or None if nothing of it was remembered."""
+    before: Apply | None = None
+    """The last round before, which the trainer may not have had yet; None if an epoch begins."""
+    said: str = ""
+    """Its own update in that round, if the log has one."""
 
 
 @dataclass(frozen=True, slots=True)

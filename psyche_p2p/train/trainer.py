@@ -105,7 +105,7 @@ class Trainer:
         self._tree = ParamTree(state.config.model, state.tier, torch.get_num_threads())
         self._tree.update(state.optimizer.masters)
         self._param_round = 0  # how many rounds the agreed parameters have had
-        self._is_fresh = True  # nothing was trained yet
+        self._is_fresh = True  # no earlier work is remembered
         self.has_begun = threading.Event()
         """What is being done no longer reads the agreed parameters: they may move meanwhile."""
         self.has_begun.set()
@@ -129,6 +129,9 @@ class Trainer:
     def train(self, command: Train) -> Trained:
         """The contribution for a batch, put into the store."""
         began, state = time.monotonic(), self._state
+        if command.is_fresh:
+            state.optimizer.forget()
+            self._is_fresh = True
         # a round that closed without us may have been applied before we had said anything in it
         state.optimizer.forget_before(self._param_round)
         param_round = self._param_round  # a round may be applied while we train

@@ -126,6 +126,7 @@ class Contribution:
     payload_hash: BlobHash
     tokens_per_s: int
     signature: Signature
+    needs_previous: bool = False
 
 
 @dataclass(frozen=True, slots=True)

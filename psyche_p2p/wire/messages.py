@@ -81,6 +81,8 @@ class Commitment:
     size_bytes: int
     payload_hash: BlobHash
     tokens_per_s: int
+    needs_previous: bool = False
+    """It builds on its trainer's work of the round before, and is void if the log lacks that."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,6 +68,10 @@ class Account:
     false_accusations: int = 0
     is_invited: bool = False
     """By the run's owner, whatever its configuration says."""
+    pardon_height: int = 0
+    """Its votes below this height prove nothing any more: the owner took a ban back."""
+    pardon_round: int = 0
+    """Nor do its commitments before this round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +105,13 @@ class ClosedRound:
     learning_rate_bits: int
     stretch: int
     accepted: tuple[AttestedBlob, ...]
+    copies: tuple[AttestedBlob, ...] = ()
+    """Left out only for being equal to one of these, and perhaps the original."""
+
+    @property
+    def work(self) -> tuple[AttestedBlob, ...]:
+        """What trainers may build on, and are audited for."""
+        return (*self.accepted, *self.copies)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from psyche_p2p.coordinator import State, require_welcome
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId
+from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import Obey
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
+from tests.coordinator.test_misconduct import double_vote, proofs, vote
 from tests.coordinator.world import (
     START_MS,
     World,
@@ -80,3 +83,18 @@ def test_an_order_names_a_peer_if_it_is_about_one() -> None:
     for action, peer in ((OwnerAction.PAUSE, GUEST.peer_id), (OwnerAction.BAN, None)):
         with pytest.raises(Rejected, match="an order names a peer if it is about one"):
             order(world, action, peer)
+
+
+def test_who_is_invited_back_is_ejected_only_for_what_it_does_from_then_on() -> None:
+    world, peer = start(), MEMBER.peer_id
+    world.run_until(Phase.TRAIN, rounds=2)
+    old = proofs(world, peer)
+    world.decide(old[0])
+    order(world, OwnerAction.INVITE, peer)
+    for proof in old:
+        with pytest.raises(Rejected, match="has forgiven"):
+            world.decide(proof)
+    now = replace(vote(), height=Height(world.state.height + 1))
+    state = world.decide(double_vote(world, peer, now, replace(now, block_hash=None)))
+    with pytest.raises(Rejected, match="has been ejected from this run"):
+        require_welcome(state, peer)

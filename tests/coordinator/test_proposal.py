@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.proposal import REFUSED_AS_CONTRIBUTIONS
@@ -46,7 +47,9 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int
     digest, signature = BlobHash(bytes(32)), Signature(bytes(64))
     count = MAX_CONTRIBUTIONS - refused * REFUSED_AS_CONTRIBUTIONS
     contributions = tuple(
-        Contribution(index, digest, HUGE, digest, HUGE, signature)
+        Contribution(
+            index, digest, MAX_BLOB_BYTES, digest, HUGE, signature, needs_previous=True
+        )
         for index in range(MAX_CONTRIBUTIONS)
     )
     held = encode_held(range(count), count)
@@ -64,7 +67,10 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int
         contributions[:count],
         witnessings,
         2**32 - 1,
-        tuple(RefusedTargets(one, signatures) for one in contributions[-refused:][:refused]),
+        tuple(
+            RefusedTargets(replace(one, size_bytes=HUGE), signatures)
+            for one in contributions[-refused:][:refused]
+        ),
     )
     size_bytes = len(encode_command(command))
     assert size_bytes + MOST_SIDE_BYTES + HEADER_BYTES <= max_encoded_bytes(Block)

@@ -112,6 +112,8 @@ class Run:
         self.works: list[list[Work]] = []
         """By round, then by trainer."""
         self.snapshots: dict[int, str] = {}
+        self.lost: int | None = None
+        """The round that is closed with nothing but the first trainer's work."""
         self._teacher = setup_of(folder, config, 0, 0).peer
 
     def _open(self, peer: int, base: str) -> Trainer:
@@ -153,9 +155,10 @@ class Run:
                 targets=self._teach(index, peer, trained),
                 lesson=prove(index, batch, self._teach(index, peer, batch)),
                 stretch=STRETCH[index // WINDOW],
+                is_fresh=peer > 0 and index - 1 == self.lost,
             )
             made.append((batch, trainer.train(command).blob))
-        accepted = tuple(blob for _, blob in made)
+        accepted = tuple(blob for _, blob in (made[:1] if index == self.lost else made))
         stretch = STRETCH[index // WINDOW]
         return [
             Work(0, index, BITS, stretch, accepted, batch.start, batch.end, blob)
@@ -187,14 +190,21 @@ class Run:
         """What somebody finds who holds the full model, and computes in other portions."""
         audits = Audits(open_training_state(setup_of(self._folder, self._config, 0, 9, portions=3)))
         settled = tuple(self.settled(index) for index in range(snapshot, WINDOW))
+        before = self.works[WINDOW - 1][peer]
         beginning: Beginning | None = Beginning(
             self.snapshots[snapshot],
             settled,
-            self.works[WINDOW - 1][peer],
+            self.settled(WINDOW - 1),
+            before.said if before.said in before.accepted else "",
         )
-        found = []
+        found, missed = [], list[Apply]()
         for works in self.works[WINDOW : 2 * WINDOW]:
-            found.append(audits.repeat(Repeat(works[peer], beginning)))
+            work = replace(works[peer], missed=tuple(missed))
+            if work.said not in work.accepted:
+                missed.append(self.settled(work.round))
+                continue
+            missed.clear()
+            found.append(audits.repeat(Repeat(work, beginning)))
             if not found[-1].is_same:
                 break  # nobody goes on from there
             beginning = None
@@ -212,6 +222,18 @@ def test_honest_work_is_recognised_and_a_lie_is_not(tmp_path: Path, config: RunC
     assert first.differing <= SAME
     assert second.differing > LIE_SHOWS
     assert second.is_same is False
+
+
+@pytest.mark.parametrize("lost", [WINDOW - 1, WINDOW, WINDOW + 2])
+def test_a_round_that_the_log_lacks_hides_no_lie_and_makes_none(
+    tmp_path: Path, config: RunConfig, lost: int
+) -> None:
+    run = Run(tmp_path, config)
+    run.lost = lost
+    run.play(2 * WINDOW, liar=1)
+    honest, lie = run.audit(2), run.audit(1)[-1]
+    assert {one.round for one in honest if one.is_same} == set(range(WINDOW, 2 * WINDOW)) - {lost}
+    assert (lie.round, lie.is_same) == (WINDOW + 1, False)
 
 
 def test_work_that_takes_more_of_the_model_than_we_hold_is_not_judged(

@@ -39,6 +39,7 @@ _TIERS = (0, 0, 0, 1, 1)
 _LIES = (
     Lie.RANDOM_VOTES,
     Lie.OLD_WORK,
+    Lie.GAPS,
     Lie.LAST_VOTES,
     Lie.ANOTHERS_BATCH,
     Lie.LAST_BATCH,

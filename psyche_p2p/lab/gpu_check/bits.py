@@ -114,7 +114,7 @@ class _Run:
     def audit(self, number: int, auditor: int) -> list[Repeated]:
         """What one peer finds that repeats another's window, up to where it finds a lie."""
         audits, found = Audits(self.states[auditor]), []
-        beginning: Beginning | None = Beginning(self._snapshot, settled=(), before=None)
+        beginning: Beginning | None = Beginning(self._snapshot, settled=())
         for index in self._window:
             found.append(audits.repeat(Repeat(self._works[index][number], beginning)))
             if not found[-1].is_same:

@@ -136,20 +136,22 @@ class Enter(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., ready: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("slot", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "signature")
+    __slots__ = ("slot", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "signature", "needs_previous")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_HASH_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     slot: int
     blob_hash: bytes
     size_bytes: int
     payload_hash: bytes
     tokens_per_s: int
     signature: bytes
-    def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    needs_previous: bool
+    def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class Witnessing(_message.Message):
     __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "transfer_percent", "signature")
@@ -284,7 +286,7 @@ class Member(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_vote: _Optional[bool] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +295,8 @@ class Account(_message.Message):
     FAILED_ROUND_FIELD_NUMBER: _ClassVar[int]
     FALSE_ACCUSATIONS_FIELD_NUMBER: _ClassVar[int]
     IS_INVITED_FIELD_NUMBER: _ClassVar[int]
+    PARDON_HEIGHT_FIELD_NUMBER: _ClassVar[int]
+    PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -301,7 +305,9 @@ class Account(_message.Message):
     failed_round: int
     false_accusations: int
     is_invited: bool
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ...) -> None: ...
+    pardon_height: int
+    pardon_round: int
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ...) -> None: ...
 
 class Slot(_message.Message):
     __slots__ = ("batch", "trainer", "tier", "teacher")
@@ -332,16 +338,18 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted")
+    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     STRETCH_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     stretch: int
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ...) -> None: ...
+    copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ...) -> None: ...
 
 class Audit(_message.Message):
     __slots__ = ("peer", "auditor", "first_round", "rounds", "seed")

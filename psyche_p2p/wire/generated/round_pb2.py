@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from psyche_p2p.wire.generated import common_pb2 as psyche_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xa6\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"q\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\"\xa8\x01\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x0f\n\x07pace_ms\x18\x06 \x01(\r\x12\x18\n\x10transfer_percent\x18\x07 \x01(\r\"t\n\x07Refusal\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07teacher\x18\x04 \x01(\x0c\x12\x11\n\tblob_hash\x18\x05 \x01(\x0c\"C\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12\x15\n\ris_other_work\x18\x03 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xbe\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\x12\x16\n\x0eneeds_previous\x18\x08 \x01(\x08\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"q\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\"\xa8\x01\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x0f\n\x07pace_ms\x18\x06 \x01(\r\x12\x18\n\x10transfer_percent\x18\x07 \x01(\r\"t\n\x07Refusal\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07teacher\x18\x04 \x01(\x0c\x12\x11\n\tblob_hash\x18\x05 \x01(\x0c\"C\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12\x15\n\ris_other_work\x18\x03 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,15 +33,15 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.round_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_COMMITMENT']._serialized_start=61
-  _globals['_COMMITMENT']._serialized_end=227
-  _globals['_SIGNEDCOMMITMENT']._serialized_start=229
-  _globals['_SIGNEDCOMMITMENT']._serialized_end=309
-  _globals['_ATTESTEDBLOB']._serialized_start=311
-  _globals['_ATTESTEDBLOB']._serialized_end=424
-  _globals['_ATTESTATION']._serialized_start=427
-  _globals['_ATTESTATION']._serialized_end=595
-  _globals['_REFUSAL']._serialized_start=597
-  _globals['_REFUSAL']._serialized_end=713
-  _globals['_VERDICT']._serialized_start=715
-  _globals['_VERDICT']._serialized_end=782
+  _globals['_COMMITMENT']._serialized_end=251
+  _globals['_SIGNEDCOMMITMENT']._serialized_start=253
+  _globals['_SIGNEDCOMMITMENT']._serialized_end=333
+  _globals['_ATTESTEDBLOB']._serialized_start=335
+  _globals['_ATTESTEDBLOB']._serialized_end=448
+  _globals['_ATTESTATION']._serialized_start=451
+  _globals['_ATTESTATION']._serialized_end=619
+  _globals['_REFUSAL']._serialized_start=621
+  _globals['_REFUSAL']._serialized_end=737
+  _globals['_VERDICT']._serialized_start=739
+  _globals['_VERDICT']._serialized_end=806
 # @@protoc_insertion_point(module_scope)

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Commitment(_message.Message):
-    __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s")
+    __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
@@ -16,6 +16,7 @@ class Commitment(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_HASH_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     batch: _common_pb2.BatchInterval
@@ -23,7 +24,8 @@ class Commitment(_message.Message):
     size_bytes: int
     payload_hash: bytes
     tokens_per_s: int
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ...) -> None: ...
+    needs_previous: bool
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class SignedCommitment(_message.Message):
     __slots__ = ("commitment", "signature")

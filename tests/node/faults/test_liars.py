@@ -88,9 +88,10 @@ def test_copies_and_delays_cost_little_time_and_nobody_its_place(tmp_path: Path)
 
 
 def test_who_hands_in_old_work_is_proven_and_ejected(tmp_path: Path) -> None:
+    """Though it leaves out the rounds with which audits begin."""
     with Network(tmp_path, (0, 0, 0, 1, 1), AUDITED, {4: liar()}) as network:
         *honest, culprit = network.peers
-        order_lie(culprit.home, Lie.OLD_WORK)
+        order_lie(culprit.home, Lie.GAPS)
         network.until_ended(culprit)
         assert culprit.exit_code == ExitCode.REJECTED
         network.until_accused(honest, culprit, "did its work from round")
