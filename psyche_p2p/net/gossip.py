@@ -24,7 +24,7 @@ from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import Publisher
 from psyche_p2p.net.libp2p.daemon import Daemon
-from psyche_p2p.net.limits import TokenBucket, TrafficMeter
+from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome
@@ -112,13 +112,11 @@ class Gossip:
         *,
         is_member: Callable[[PeerId], bool] = everyone_is_a_member,
         limits: GossipLimits | None = None,
-        meter: TrafficMeter | None = None,
     ) -> None:
         self._daemon = daemon
         self._identity = identity
         self._run_id = run_id
         self._filter = GossipFilter(run_id, validate, is_member, limits or GossipLimits())
-        self._meter = meter or TrafficMeter()
         self._publisher = Publisher()
         self._inbox: asyncio.Queue[Envelope | BaseException] = asyncio.Queue(INBOX_MESSAGES)
         self._subscribed = asyncio.Event()
@@ -153,7 +151,6 @@ class Gossip:
         if len(data) > MAX_ENVELOPE_BYTES:
             raise ValueError(f"{len(data)} bytes, at most {MAX_ENVELOPE_BYTES} may be gossiped")
         await self._publisher.publish(self._daemon.control, self.topic, data)
-        self._meter.note_sent(len(data))
 
     async def receive(self) -> Envelope:
         """The next envelope that was accepted."""
@@ -196,7 +193,6 @@ class Gossip:
     async def _on_message(self, author: PeerId, data: bytes) -> None:
         if author == self._identity.peer_id:
             return  # the daemon sends us our own messages as well
-        self._meter.note_received(len(data))
         validation, envelope = self._filter.on_message(author, data, time.monotonic())
         if envelope is not None:
             await self._inbox.put(envelope)  # waits for a slow receiver: memory stays bounded

@@ -141,22 +141,3 @@ class CallLimiter:
 def _burst_bytes(rate_per_s: float, limits: CallLimits) -> float:
     """A tenth of a second's worth, and at least a chunk: less would only make waits uneven."""
     return MIB if rate_per_s == float("inf") else max(MIB, rate_per_s * limits.burst_s / 10)
-
-
-@dataclass(slots=True)
-class TrafficMeter:
-    """How much one peer sends and receives, as far as our own process sees it.
-
-    Counted are the payloads of the bulk plane, as server and as client, and every gossiped message
-    once as it goes to the daemon or comes from it. What the daemon forwards for others, and what
-    TLS, HTTP/2 and TCP add, is not.
-    """
-
-    sent_bytes: int = 0
-    received_bytes: int = 0
-
-    def note_sent(self, size_bytes: int) -> None:
-        self.sent_bytes += size_bytes
-
-    def note_received(self, size_bytes: int) -> None:
-        self.received_bytes += size_bytes

@@ -31,7 +31,7 @@ from psyche_p2p.net.bulk.client import BulkClient, Patience
 from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
 from psyche_p2p.net.bulk.services import Log, joiner_service, member_service
-from psyche_p2p.net.limits import CallLimiter, CallLimits, Pace, TrafficMeter
+from psyche_p2p.net.limits import CallLimiter, CallLimits, Pace
 from psyche_p2p.net.reachability import DialBack, JoinedServices, dial_back_service
 from psyche_p2p.net.relay.client import LocalDoors, RelayedCallers, RelayPaths, RelayUser
 from psyche_p2p.net.statement_pool import Frontier, StatementPool
@@ -135,7 +135,6 @@ class BulkEndpoint:
         credentials: Credentials,
         served: ServedRun,
         clock: Clock,
-        meter: TrafficMeter,
         parameters_bytes_per_s: float = math.inf,
     ) -> None:
         own, trust, offers = credentials.certificate, credentials.trust, served.offers
@@ -145,8 +144,8 @@ class BulkEndpoint:
         self._detours = RelayedCallers()
         dial_back = DialBack(clock, is_detoured=self._detours.is_one)
         cache = ChunkCache(CACHED_BYTES)  # one for both: what strangers may fetch, members may, too
-        member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock, meter)
-        joiner_calls = CallWrapper(AddressGate(), CallLimiter(JOINER_LIMITS), clock, meter)
+        member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
+        joiner_calls = CallWrapper(AddressGate(), CallLimiter(JOINER_LIMITS), clock)
         self.members = BulkServer(
             (listen.members,),
             partial(member_server_credentials, own, trust),
@@ -164,8 +163,8 @@ class BulkEndpoint:
             ServerLimits(max_connections=1024, max_calls=128, idle_s=20.0),
         )
         self._paths = RelayPaths(credentials.user)
-        self.client = BulkClient(own, Patience(), meter, self._paths)
-        self.joiner_client = BulkClient(None, Patience(), meter, self._paths)
+        self.client = BulkClient(own, Patience(), self._paths)
+        self.joiner_client = BulkClient(None, Patience(), self._paths)
         limits = SwarmLimits(served.config.network.max_blob_bytes, deadline_s=FETCH_DEADLINE_S)
         self.swarm = Swarm(served.store, shelf, self.client, clock, limits)
         self._stack = AsyncExitStack()

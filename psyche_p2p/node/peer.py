@@ -51,7 +51,6 @@ from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.gossip import Gossip, Validation, ignore, validate_sender
-from psyche_p2p.net.limits import TrafficMeter
 from psyche_p2p.net.neighbours import telling_neighbours
 from psyche_p2p.net.relay.client import RelayUser
 from psyche_p2p.net.statement_pool import StatementPool
@@ -96,7 +95,6 @@ from psyche_p2p.node.reporting import (
     report_traffic,
     say_event,
     standing_event,
-    traffic_event,
 )
 from psyche_p2p.node.snapshots import choose_store_bytes, limit_to_disk
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
@@ -129,7 +127,6 @@ class Peer:
         """What was told in this home, by earlier processes, too."""
         self._home = Home(options.home)
         self._history = RoundHistory()
-        self._meter = TrafficMeter()
         self._inputs: asyncio.Queue[Input] = asyncio.Queue()
         self._early: deque[Envelope] = deque(maxlen=_EARLY)
         """What came before we took part; nobody may say it a second time."""
@@ -229,7 +226,6 @@ class Peer:
                 Credentials(self._user, self._own, self._trust),
                 self._served,
                 self._clock,
-                self._meter,
                 options.parameters_bytes_per_s,
             )
         )
@@ -272,23 +268,19 @@ class Peer:
                 self._run_id,
                 self._judge,
                 is_member=self._is_member,
-                meter=self._meter,
             )
         )
         tree.start("directory", self._directory.run())
         tree.start("outbox", self._outbox.run(gossip))
         tree.start("listening", self._listen(gossip))
-        tree.start("traffic", report_traffic(self._meter, self._emit))
+        tree.start("traffic", report_traffic(self._network.daemon, self._emit))
         parts = (self._network.discovery, self._directory, self._endpoint, self._own)
         tree.start("reach", reaching(self._options, self._user, self._record, self._locate, *parts))
         ended = asyncio.Event()
         tree.start("run", self._take_part(tree, ended))
         tree.start("stop", forward(stop, ended))
-        try:
-            await tree.wait(ended)
-            await self._end(tree, stop)
-        finally:
-            self._emit(traffic_event(self._meter))
+        await tree.wait(ended)
+        await self._end(tree, stop)
 
     async def _take_part(self, tree: TaskTree, ended: asyncio.Event) -> None:
         """Come to the head of the log, then take part: the next input, and all that follows."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
+from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,7 +20,8 @@ from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.companions import are_for_chats, read_companions
-from psyche_p2p.net.limits import TrafficMeter
+from psyche_p2p.net.libp2p.daemon import Daemon
+from psyche_p2p.net.traffic import TrafficMeter
 from psyche_p2p.observe.chronicle import Course
 from psyche_p2p.observe.model_card import CARD_FILE, describe_model
 from psyche_p2p.text import show_duration
@@ -32,7 +35,7 @@ _LEAVING: dict[MemberStatus, tuple[_What, str]] = {
     MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's word"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
-_TRAFFIC_S = 5.0
+_TRAFFIC_S, _LOOKS_A_REPORT = 1.0, 5
 _NAMED = 5
 _log = get_logger(__name__)
 
@@ -71,15 +74,17 @@ def report_losses(course: Course) -> tuple[LossReport, ...]:
     return tuple(LossReport(tier, RoundIndex(one.round), one.loss) for tier, one in newest if one)
 
 
-async def report_traffic(meter: TrafficMeter, emit: Callable[[events.Event], None]) -> None:
-    """Say now and then how much was sent and received, for ever."""
-    while True:
-        await asyncio.sleep(_TRAFFIC_S)
-        emit(traffic_event(meter))
-
-
-def traffic_event(meter: TrafficMeter) -> events.Traffic:
-    return events.Traffic(meter.sent_bytes, meter.received_bytes)
+async def report_traffic(daemon: Daemon, emit: Callable[[events.Event], None]) -> None:
+    """Say now and then how much we and our daemon sent and received, and when cancelled."""
+    meter = TrafficMeter()
+    try:
+        for looks in count(1):
+            await asyncio.sleep(_TRAFFIC_S)
+            meter.look(pid for pid in (os.getpid(), daemon.pid) if pid is not None)
+            if looks % _LOOKS_A_REPORT == 0:
+                emit(events.Traffic(meter.sent_bytes, meter.received_bytes))
+    finally:
+        emit(events.Traffic(meter.sent_bytes, meter.received_bytes))
 
 
 def _changes(before: State, after: State) -> Iterator[events.Event]:

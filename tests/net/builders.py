@@ -29,7 +29,7 @@ from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact, Patience
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
 from psyche_p2p.net.bulk.services import Described, Log, Statements, joiner_service, member_service
-from psyche_p2p.net.limits import CallLimiter, CallLimits, TrafficMeter
+from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest, RunDescription
 from tests.blobs.builders import make_large
@@ -152,7 +152,6 @@ async def serve_members(
     log: Log | None = None,
     described: Described | None = None,
     make_service: MakeService | None = None,
-    meter: TrafficMeter | None = None,
 ) -> AsyncIterator[Host]:
     """A member's server that trusts these members."""
     store = open_store(folder)
@@ -160,7 +159,7 @@ async def serve_members(
     trust.replace(member.pinned for member in members)
     shelf = ChunkReader(store)
     turnstile = CallLimiter(limits or CallLimits())
-    wrapper = CallWrapper(MemberGate(trust), turnstile, SystemClock(), meter)
+    wrapper = CallWrapper(MemberGate(trust), turnstile, SystemClock())
     if make_service is not None:
         service = make_service(wrapper, shelf)
     else:

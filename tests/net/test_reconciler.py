@@ -6,10 +6,11 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import grpc
 import pytest
@@ -31,8 +32,8 @@ from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import TrafficMeter
 from psyche_p2p.net.statement_pool import StatementPool
+from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.wire import Block, Certificate, DecidedBlock, Envelope, encode
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.net.builders import (
@@ -143,9 +144,7 @@ async def test_what_a_fifth_never_heard_reaches_all(tmp_path: Path) -> None:
             asyncio.create_task(node.reconciler(without(contacts, node)).run()) for node in nodes
         ]
         await asyncio.wait_for(all_hold(nodes, count), 20)
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_all(running)
 
 
 @pytest.mark.slow
@@ -188,9 +187,7 @@ async def slowest_s(folder: Path, random: Random, count: int) -> float:
         for index in range(count):
             asyncio.get_running_loop().call_later(random.random() * 2, publish, nodes, index)
         await asyncio.wait_for(all_arrived.wait(), 60)
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_all(running)
     return max(took.values())
 
 
@@ -240,7 +237,9 @@ async def test_a_peer_that_is_behind_pulls_the_blocks(tmp_path: Path) -> None:
         assert heights == list(range(FRONTIER.height + 1, FRONTIER.height + 11))
 
 
-async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(tmp_path: Path) -> None:
+async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def flood(call: Call, _: bytes) -> None:
         await call.send(encode(PullRequest(())))
         for _number in range(64):
@@ -249,14 +248,22 @@ async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(tmp_pat
     def make_service(wrapper: CallWrapper, _: ChunkReader) -> grpc.GenericRpcHandler:
         return grpc.method_handlers_generic_handler(MEMBER_SERVICE, {"Pull": wrapper.stream(flood)})
 
-    meter = TrafficMeter()
+    stream, sizes = BulkClient._stream, []
+
+    async def counting(*asked: Any) -> AsyncIterator[bytes]:
+        async with aclosing(stream(*asked)) as messages:
+            async for message in messages:
+                sizes.append(len(message))
+                yield message
+
+    monkeypatch.setattr(BulkClient, "_stream", counting)
     async with (
         serve_members(PEOPLE[0], tmp_path, PEOPLE[1:2], make_service=make_service) as host,
-        BulkClient(PEOPLE[1].tls, PATIENT, meter) as client,
+        BulkClient(PEOPLE[1].tls, PATIENT) as client,
     ):
         with pytest.raises(Misbehaviour, match="bytes of a pull"):
             await client.pull(host.contact(), PullRequest(()))
-    assert meter.received_bytes < 10 << 20
+    assert 0 < sum(sizes) < 10 << 20
 
 
 async def test_a_member_that_gives_a_little_now_and_then_is_left_for_others(

@@ -1,30 +1,43 @@
-"""A peer's meter: both ends of the bulk plane count the same bytes."""
+"""A peer's meter counts what the kernel does, for its own processes and nobody else's."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import os
+import socket
+import subprocess
+import sys
 
-from psyche_p2p.net.bulk.client import BulkClient
-from psyche_p2p.net.limits import TrafficMeter
-from tests.net.builders import PATIENT, make_blob, make_person, serve_members
+import pytest
 
-ALICE, BOB = make_person("alice"), make_person("bob")
+from psyche_p2p.net.traffic import TrafficMeter
+
+ASKED, ANSWERED = 300_000, 100_000
+OTHER = f"""
+import socket, sys
+line = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+while line.recv({ASKED}, socket.MSG_WAITALL):
+    line.sendall(bytes({ANSWERED}))
+"""
 
 
-async def test_what_one_end_sends_the_other_receives(tmp_path: Path) -> None:
-    blob, at_client, at_server = make_blob(2), TrafficMeter(), TrafficMeter()
-    size = blob.manifest.size_bytes
-
-    async with (
-        serve_members(BOB, tmp_path, [ALICE], meter=at_server) as host,
-        BulkClient(ALICE.tls, PATIENT, at_client) as client,
+def test_bytes_are_counted_once_with_their_headers_and_only_those_to_others() -> None:
+    meter, both, neither = TrafficMeter(), TrafficMeter(), TrafficMeter()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        subprocess.Popen([sys.executable, "-c", OTHER, str(server.getsockname()[1])]) as other,
+        server.accept()[0] as line,
     ):
-        host.store.add(blob)
-        manifest = await client.manifest(host.contact(), blob.blob_hash)
-        asked = at_client.sent_bytes
-        assert (0 < asked < 100, at_client.received_bytes) == (True, len(manifest))
-        async for _ in client.fetch(host.contact(), blob.blob_hash, [0, 1]):
-            pass
-        assert at_client.received_bytes == len(manifest) + size
-        there_and_back = (at_client.received_bytes, at_client.sent_bytes)
-        assert (at_server.sent_bytes, at_server.received_bytes) == there_and_back
+        for _ in range(2):
+            line.sendall(bytes(ASKED))
+            line.recv(ANSWERED, socket.MSG_WAITALL)
+            meter.look([other.pid])
+        line.sendall(b"?")  # with which all is acknowledged
+        meter.look([other.pid])
+        both.look([os.getpid(), other.pid])
+        neither.look([])
+        other.kill()
+    meter.look([other.pid])
+    assert 2 * ASKED + 500 < meter.received_bytes < 2.2 * ASKED
+    assert meter.sent_bytes == pytest.approx(2 * ANSWERED, rel=0.2)
+    assert both.sent_bytes < ANSWERED
+    assert neither.sent_bytes == 0

@@ -13,7 +13,6 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.limits import TrafficMeter
 from psyche_p2p.net.relay.client import RelayUser
 from psyche_p2p.net.statement_pool import StatementPool
 from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
@@ -47,8 +46,8 @@ def open_endpoint(
     nothing_said = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
     served = ServedRun(make_config(), store, nothing_said, clock)
     credentials = Credentials(RelayUser(MEMBER.identity, RUN), MEMBER.tls, trust)
-    listen, meter = Listen("127.0.0.1", 0), TrafficMeter()
-    return BulkEndpoint(listen, credentials, served, clock, meter, parameters_bytes_per_s), served
+    listen = Listen("127.0.0.1", 0)
+    return BulkEndpoint(listen, credentials, served, clock, parameters_bytes_per_s), served
 
 
 async def test_who_holds_hundreds_of_connections_keeps_no_newcomer_out(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.net.bulk.auth import MemberTrust, PinnedCertificate, pin_certificate
-from psyche_p2p.net.limits import TrafficMeter
 from psyche_p2p.net.relay.client import RelayUser
 from psyche_p2p.net.statement_pool import StatementPool
 from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
@@ -51,7 +50,6 @@ class TransferPeer:
             Credentials(RelayUser(identity_of(name), _NO_RUN), make_certificates(name)[0], trust),
             served,
             clock,
-            TrafficMeter(),
         )
 
 

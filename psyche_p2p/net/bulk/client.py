@@ -31,7 +31,6 @@ from psyche_p2p.net.bulk.protocol import (
     Unreachable,
     from_rpc_error,
 )
-from psyche_p2p.net.limits import TrafficMeter
 from psyche_p2p.net.relay.address import is_relay_address
 from psyche_p2p.net.relay.client import RelayPaths
 from psyche_p2p.net.tasks import Watchdog, spawn
@@ -84,13 +83,11 @@ class BulkClient:
         self,
         own: TlsCertificate | None,
         patience: Patience,
-        meter: TrafficMeter | None = None,
         paths: RelayPaths | None = None,
     ) -> None:
         """Without `paths`, peers behind relays are out of reach."""
         self._own = own
         self._paths = paths
-        self._meter = meter or TrafficMeter()
         self._patience = patience
         self._service = JOINER_SERVICE if own is None else MEMBER_SERVICE
         self._channels: OrderedDict[tuple[str, bytes], grpc.aio.Channel] = OrderedDict()
@@ -181,7 +178,7 @@ class BulkClient:
     async def push(self, contact: Contact, envelopes: Iterable[bytes]) -> PushReply:
         """Hand statements over: the second path beside gossip."""
         call = self._method(contact, "stream_unary", "Push")(
-            self._counted(envelopes), timeout=self._patience.answer_s
+            iter(envelopes), timeout=self._patience.answer_s
         )
         with _translating_errors(contact):
             return _decode(contact, PushReply, await call)
@@ -210,23 +207,15 @@ class BulkClient:
         call = self._method(contact, "unary_unary", method)(
             request, timeout=self._patience.answer_s
         )
-        self._meter.note_sent(len(request))
         with _translating_errors(contact):
             answer: bytes = await call
-        self._meter.note_received(len(answer))
         return answer
-
-    def _counted(self, envelopes: Iterable[bytes]) -> Iterator[bytes]:
-        for envelope in envelopes:
-            self._meter.note_sent(len(envelope))
-            yield envelope
 
     async def _stream(
         self, contact: Contact, method: str, request: bytes, most: int
     ) -> AsyncGenerator[bytes, None]:
         """The messages of a stream, at most so many."""
         call = self._method(contact, "unary_stream", method)(request)
-        self._meter.note_sent(len(request))
         count = 0
         try:
             with _translating_errors(contact), Watchdog(self._patience.stall_s) as watchdog:
@@ -234,7 +223,6 @@ class BulkClient:
                     if count == most:
                         raise _misbehaviour(contact, f"more than the {most} messages asked for")
                     count += 1
-                    self._meter.note_received(len(message))
                     watchdog.rest()  # what the caller does with it may take its time
                     yield message
                     watchdog.pat()

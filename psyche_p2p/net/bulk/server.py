@@ -22,7 +22,7 @@ from psyche_p2p.errors import PsycheError, ResourceError
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.auth import Caller, Gate
 from psyche_p2p.net.bulk.protocol import server_options, status_code
-from psyche_p2p.net.limits import CallLimiter, TrafficMeter
+from psyche_p2p.net.limits import CallLimiter
 from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
 
 _STOP_GRACE_S = 0.5
@@ -144,22 +144,16 @@ def _taken(address: str) -> ResourceError:
 class CallWrapper:
     """Makes gRPC handlers of methods that know callers and our errors, and nothing of gRPC."""
 
-    def __init__(
-        self, gate: Gate, limiter: CallLimiter, clock: Clock, meter: TrafficMeter | None = None
-    ) -> None:
+    def __init__(self, gate: Gate, limiter: CallLimiter, clock: Clock) -> None:
         self.gate = gate
         self.limiter = limiter
         self.clock = clock
-        self.meter = meter or TrafficMeter()
 
     def unary(self, answer: Answer) -> grpc.RpcMethodHandler:
         """A request and its reply."""
 
         async def handle(request: bytes, context: Any) -> bytes | None:
-            self.meter.note_received(len(request))
-            reply = await self._serve(context, lambda call: answer(call, request))
-            self.meter.note_sent(len(reply or b""))
-            return reply
+            return await self._serve(context, lambda call: answer(call, request))
 
         return grpc.unary_unary_rpc_method_handler(handle)
 
@@ -167,7 +161,6 @@ class CallWrapper:
         """A request and a stream of messages."""
 
         async def handle(request: bytes, context: Any) -> None:
-            self.meter.note_received(len(request))
             await self._serve(context, lambda call: produce(call, request))
 
         return grpc.unary_stream_rpc_method_handler(handle)
@@ -227,7 +220,6 @@ class Call:
         await self.pause(self.wrapper.limiter.spend_bytes(self.caller.key, len(data), self.now))
         self.is_writing = True
         await self.context.write(data)
-        self.wrapper.meter.note_sent(len(data))
         self.is_writing = False
 
     async def pause(self, seconds: float) -> None:
@@ -244,6 +236,5 @@ class Call:
             message = await self.context.read()
             if message is grpc.aio.EOF:
                 return
-            self.wrapper.meter.note_received(len(message))
             self.wrapper.gate.require_still(self.caller)
             yield message

@@ -107,6 +107,10 @@ class Daemon:
         return self.config.identity.peer_id
 
     @property
+    def pid(self) -> int | None:
+        return None if self._process is None else self._process.pid
+
+    @property
     def restarts(self) -> int:
         """How often it had to be started again."""
         return max(self.generation, 0)

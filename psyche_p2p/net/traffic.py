@@ -1,0 +1,100 @@
+"""What a peer sends and receives, as Linux counts it for each TCP connection (man 7 sock_diag).
+
+So TLS, acknowledgements, relayed traffic and all that the libp2p daemon does are in it. Only what a
+connection carried between the last look and its end is not. Other systems count nothing.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+_NETLINK_SOCK_DIAG, _BY_FAMILY, _DUMP_REQUEST, _TCP_INFO = 4, 20, 0x301, 2
+_CONNECTED = 0xFFF & ~(1 << 6 | 1 << 7 | 1 << 10)  # all states but TIME_WAIT, CLOSE and LISTEN
+_MESSAGE = struct.Struct("=IHH8x")  # nlmsghdr: length, type, flags
+_REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states
+_SOCKET = struct.Struct("=4xHH16s16s28xI")  # inet_diag_msg: ports, addresses, inode
+_ATTRIBUTE = struct.Struct("=HH")  # length, type
+_COUNTERS = struct.Struct("=120xQQII")  # tcp_info: bytes out and in, segments out and in
+_HEADER_BYTES = {socket.AF_INET: 66, socket.AF_INET6: 86}  # Ethernet, IP, TCP with timestamps
+_IPV4_AS_IPV6 = bytes(10) + b"\xff\xff"
+
+
+@dataclass(frozen=True, slots=True)
+class _Connection:
+    inode: int
+    ports: tuple[int, int]
+    is_local: bool
+    sent_bytes: int
+    received_bytes: int
+
+
+class TrafficMeter:
+    """Adds up what some processes exchange with all others."""
+
+    def __init__(self) -> None:
+        self.sent_bytes = self.received_bytes = 0
+        self._last: dict[int, tuple[int, int]] = {}
+
+    def look(self, pids: Iterable[int]) -> None:
+        """Count what their connections carried since the last look."""
+        try:
+            files = {name for pid in pids for name in _list_open_files(pid)}
+            ours = [one for one in _list_connections() if f"socket:[{one.inode}]" in files]
+        except OSError:
+            return
+        inner = {one.ports[::-1] for one in ours if one.is_local}  # bridges to relays, say
+        for one in ours:
+            if not (one.is_local and one.ports in inner):
+                sent, received = self._last.get(one.inode, (0, 0))
+                self.sent_bytes += max(0, one.sent_bytes - sent)  # counts of segments wrap around
+                self.received_bytes += max(0, one.received_bytes - received)
+        # a list that is made while connections come and go may lack some that are still open
+        self._last = {k: v for k, v in self._last.items() if f"socket:[{k}]" in files}
+        self._last |= {one.inode: (one.sent_bytes, one.received_bytes) for one in ours}
+
+
+def _list_open_files(pid: int) -> Iterator[str]:
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed meanwhile
+            yield str(link.readlink())
+
+
+def _list_connections() -> Iterator[_Connection]:
+    for family, header_bytes in _HEADER_BYTES.items():
+        for body in _ask_kernel(family):
+            port, other_port, host, other_host, inode = _SOCKET.unpack_from(body)
+            each = _HEADER_BYTES[socket.AF_INET] if host.startswith(_IPV4_AS_IPV6) else header_bytes
+            for kind, info in _split(body[_SOCKET.size :], _ATTRIBUTE):
+                if kind == _TCP_INFO and len(info) >= _COUNTERS.size:
+                    sent, received, segments_out, segments_in = _COUNTERS.unpack_from(info)
+                    totals = sent + each * segments_out, received + each * segments_in
+                    yield _Connection(inode, (port, other_port), host == other_host, *totals)
+
+
+def _ask_kernel(family: int) -> Iterator[bytes]:
+    """What it says of each connection in our network namespace."""
+    if sys.platform != "linux":
+        return
+    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_INFO - 1, _CONNECTED)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as link:
+        link.send(_MESSAGE.pack(_MESSAGE.size + len(request), _BY_FAMILY, _DUMP_REQUEST) + request)
+        while True:
+            for kind, body in _split(link.recv(1 << 16), _MESSAGE):
+                if kind != _BY_FAMILY:  # the end, or an error
+                    return
+                yield body
+
+
+def _split(data: bytes, head: struct.Struct) -> Iterator[tuple[int, bytes]]:
+    """Type and body of records that begin with their length, each padded to four bytes."""
+    begin = 0
+    while begin < len(data):
+        length, kind, *_ = head.unpack_from(data, begin)
+        yield kind, data[begin + head.size : begin + length]
+        begin += length + -length % 4
