@@ -28,7 +28,7 @@ from psyche_p2p.lab.wan.links import parse_profile
 from psyche_p2p.lab.wan.network import Wan
 
 _PEERS = 3
-_ROUND_S = 1.13
+_ROUND_S = 1.09
 """What a round of ours takes, in gradients: how many fit into the time has to be known before."""
 _NOTE_EVERY_S = 20.0
 _OWN = "psyche-p2p"
@@ -45,10 +45,10 @@ class Contestant:
 
 
 CONTESTANTS = {
-    _ALONE: Contestant("muon", 0.006, peers=1),
+    _ALONE: Contestant("muon", 0.009, peers=1),
     "data parallel": Contestant("muon", 0.012),
-    "DiLoCo": Contestant("muon", 0.006),
-    "hivemind": Contestant("muon", 0.006),
+    "DiLoCo": Contestant("muon", 0.012),
+    "hivemind": Contestant("muon", 0.012),
     _OWN: Contestant("votes", 0.012),
 }
 

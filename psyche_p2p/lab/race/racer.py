@@ -24,7 +24,8 @@ from psyche_p2p.model.gradients import accumulate_gradients, best_precision
 from psyche_p2p.model.transformer import initial_model
 from psyche_p2p.optim.muon import turn_into_steps
 
-_DECAY = 0.95
+MOMENTUM = 0.85
+"""Muon's usual 0.95 is clearly worse in runs as short as these, and would flatter this project."""
 _CLIP = 1.0
 _WARMUP, _FINAL = 0.04, 0.1
 
@@ -107,9 +108,10 @@ class Racer:
 class Muon(torch.optim.Optimizer):
     """This project's private steps, taken at once and in full."""
 
-    def __init__(self, parameters: list[Tensor], names: list[str]) -> None:
+    def __init__(self, parameters: list[Tensor], names: list[str], decay: float) -> None:
         super().__init__(parameters, {"lr": 0.0})
         self._names = names
+        self._decay = decay
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
@@ -121,17 +123,19 @@ class Muon(torch.optim.Optimizer):
                 continue
             state: dict[str, Any] = self.state[parameter]
             momentum = state.setdefault("momentum", torch.zeros_like(parameter))
-            momentum.lerp_(parameter.grad, 1 - _DECAY)
-            steps[name] = (parameter, parameter.grad.lerp(momentum, _DECAY))
+            momentum.lerp_(parameter.grad, 1 - self._decay)
+            steps[name] = (parameter, parameter.grad.lerp(momentum, self._decay))
         turn_into_steps({name: step for name, (_, step) in steps.items()})
         for parameter, step in steps.values():
             parameter.sub_(step, alpha=group["lr"])
 
 
-def make_optimizer(kind: str, parameters: Mapping[str, Tensor]) -> torch.optim.Optimizer:
+def make_optimizer(
+    kind: str, parameters: Mapping[str, Tensor], momentum: float = MOMENTUM
+) -> torch.optim.Optimizer:
     """`muon` or `adamw`, as machines use them that train one model by themselves."""
     if kind == "muon":
-        return Muon(list(parameters.values()), list(parameters))
+        return Muon(list(parameters.values()), list(parameters), momentum)
     return torch.optim.AdamW(parameters.values(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.0)
 
 

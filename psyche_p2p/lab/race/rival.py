@@ -23,8 +23,9 @@ _PORT = 29500
 _PATIENCE = timedelta(seconds=120)
 _BACKWARD_SHARE = 2 / 3
 """Of a gradient's time: while the backward pass runs, its first parts can travel."""
-_LOCAL_STEPS = 50
-_OUTER_RATE, _OUTER_DECAY = 0.7, 0.9
+_LOCAL_STEPS = 10
+_OUTER_RATE, _OUTER_DECAY = 0.9, 0.5
+"""The paper's 0.7 and 0.9, and more local steps, are for far longer runs (docs/experiments.md)."""
 _SAFETY_S = 0.3
 
 
