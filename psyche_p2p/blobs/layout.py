@@ -41,6 +41,7 @@ from psyche_p2p.wire import (
     max_encoded_bytes,
 )
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
+from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 BLOB_VERSION = 1
 _HASH_STEP_BYTES = 1 << 20
@@ -167,6 +168,7 @@ def draft_header(
     base_precision: str = "",
     param_round: int = 0,
     is_fresh: bool = False,
+    distrusted: tuple[PeerId, ...] = (),
 ) -> BlobHeader:
     """A header without sections, for `seal_blob` to complete."""
     return BlobHeader(
@@ -189,6 +191,7 @@ def draft_header(
         base_precision=base_precision,
         param_round=param_round,
         is_fresh=is_fresh,
+        distrusted=distrusted,
     )
 
 
@@ -258,6 +261,9 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         if is_there != should_be:
             verb = "needs a" if should_be else "may not have a"
             yield f"a blob of kind {header.kind.name.lower()} {verb} {name}"
+    most = MAX_DISTRUSTED if header.kind is BlobKind.UPDATE else 0
+    if len(header.distrusted) > most:
+        yield f"{len(header.distrusted)} distrusted peers, at most {most} are allowed"
     if header.param_round > header.round:
         yield f"param_round {header.param_round} is after round {header.round}"
     if header.base_precision not in _BASE_PRECISIONS:

@@ -11,6 +11,7 @@ from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, draft_header, 
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.codec import VectorLayout, Votes, VotesT_co, encode_votes, iterate_votes, join_votes
 from psyche_p2p.errors import WireError
+from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import BlobHeader, BlobKind, SignedCommitment, TensorEntry
 
 _PARAMETER_DTYPE = "float32"
@@ -50,6 +51,7 @@ def seal_update(
     *,
     tokens: int,
     loss: float,
+    distrusted: tuple[PeerId, ...] = (),
     lesson: SignedCommitment | None = None,
     base_precision: str = "",
     param_round: int = 0,
@@ -66,6 +68,7 @@ def seal_update(
         base_precision=base_precision,
         param_round=param_round,
         is_fresh=is_fresh,
+        distrusted=distrusted,
     )
     return seal_blob(header, list(encode_votes(votes, layout.size).items()))
 

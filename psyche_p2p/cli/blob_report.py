@@ -210,6 +210,7 @@ def _describe_header(header: BlobHeader) -> Report:
         "codec": None if header.codec is None else asdict(header.codec),
         "tokens": header.tokens,
         "loss": header.loss,
+        "distrusted": list(header.distrusted),
         "payload_hash": header.payload_hash.hex(),
         "tensors": len(header.tensors),
     }

@@ -6,6 +6,7 @@ Every lie begins with the votes of honest work, and knows what all others say in
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +29,37 @@ def _hide(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Vot
 def _push_down(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
     """All in one direction, always."""
     return Votes(honest.positions, np.ones_like(honest.down))
+
+
+def _push_half(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
+    """Every other vote is honest, and the rest is for down."""
+    return Votes(honest.positions, honest.down | (np.arange(len(honest)) % 2 == 1))
+
+
+def _push_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """What others say wherever they vote, too, and else down: no count of votes can tell."""
+    said = np.zeros(layout.size, np.int64)
+    for one in others:
+        said[one.positions] += one.signs
+    return Votes(honest.positions, said[honest.positions] <= 0)
+
+
+def _oppose_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """Honest wherever others vote, too, and else the opposite."""
+    return Votes(honest.positions, honest.down ^ (_count(others, layout)[honest.positions] == 0))
+
+
+def _push_tensors(
+    ending: str, honest: Votes, _others: Sequence[Votes], layout: VectorLayout
+) -> Votes:
+    """Honest but in a few tensors, and there all for down."""
+    signs = np.zeros(layout.size, np.int8)
+    signs[honest.positions] = honest.signs
+    for name, part in layout.parts.items():
+        if name.endswith(ending):
+            signs[part] = -1
+    positions = np.flatnonzero(signs)
+    return Votes(positions, signs[positions] < 0)
 
 
 def _speak_alone(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
@@ -59,6 +91,12 @@ LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
     "against": _vote_against,
     "half-against": _hide,
     "down": _push_down,
+    "half-down": _push_half,
+    "disguised-down": _push_in_disguise,
+    "disguised-against": _oppose_in_disguise,
+    "norms": partial(_push_tensors, "norm.weight"),
+    "one-matrix": partial(_push_tensors, ".1.self_attn.o_proj.weight"),
+    "embedding": partial(_push_tensors, _EMBEDDING),
     "alone": _speak_alone,
     "rare-words": _write_rare_words,
 }

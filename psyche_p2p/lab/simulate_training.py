@@ -12,6 +12,7 @@ data centre: that is what peers are measured against.
 from __future__ import annotations
 
 import json
+import random
 import sys
 import time
 from collections import deque
@@ -47,7 +48,7 @@ from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.distill.student import StudentLoss, compute_gate, plan_distillation
 from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError
-from psyche_p2p.ids import BatchInterval, Tier
+from psyche_p2p.ids import BatchInterval, PeerId, Tier
 from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.lab.options import config_option
 from psyche_p2p.lab.race.racer import clip_and_step, make_optimizer, set_learning_rate
@@ -154,6 +155,7 @@ def simulate(
 ) -> tuple[dict[str, Any], Simulation]:
     """Train, and say how well it went."""
     torch.manual_seed(setting.seed)
+    random.seed(setting.seed)
     peers = [_make_peer(setting, number, Tier(tier)) for number, tier in enumerate(setting.tiers)]
     simulation = Simulation(setting, setting.load_samples(), peers)
     began = time.monotonic()
@@ -180,7 +182,9 @@ def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str,
     """One model that takes the mean of what all peers' batches say, in 32 bits: the bar."""
     torch.manual_seed(setting.seed)
     model, samples = initial_model(setting.model, setting.seed), setting.load_samples()
-    optimizer = make_optimizer(kind, dict(model.named_parameters()))
+    optimizer = make_optimizer(
+        kind, dict(model.named_parameters()), setting.optimizer.momentum_decay
+    )
     losses, began = [], time.monotonic()
     for index in rounds:
         rate = compute_learning_rate(setting.schedule, setting.rounds, index)
@@ -233,12 +237,13 @@ def _run_round(simulation: Simulation, index: int) -> None:
 
 
 def _lie(setting: Setting, contributions: dict[int, Contribution]) -> None:
-    """The last peer hears what all others say, and bends its own votes."""
+    """The last peer hears what all others say, bends its own votes, and distrusts them all."""
     *others, (liar, honest) = sorted(contributions.items())
     votes = LIES[setting.lie](
         honest.votes, [one.votes for _, one in others], _layout(setting, honest.tier)
     )
-    contributions[liar] = replace(honest, votes=votes)
+    everybody = tuple(one.peer for _, one in others if one.peer)
+    contributions[liar] = replace(honest, votes=votes, distrusted=everybody)
 
 
 def _teach(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
@@ -309,7 +314,8 @@ def _through_bytes(peer: Peer, setting: Setting, votes: Votes) -> Contribution:
     size = _layout(setting, peer.tier).size
     sections = encode_votes(votes, size)
     peer.sent_bytes += sum(len(data) for data in sections.values())
-    return Contribution(peer.tier, decode_votes(sections, size))
+    name = PeerId(str(peer.number))
+    return Contribution(peer.tier, decode_votes(sections, size), name, peer.optimizer.distrusted)
 
 
 def _layout(setting: Setting, tier: Tier) -> VectorLayout:
@@ -436,7 +442,8 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         data=data,
         samples=samples,
         optimizer=OptimizerConfig(
-            **{key: options[key] for key in ("vote_size", "memory_rounds", "local_steps")}
+            **{key: options[key] for key in ("vote_size", "memory_rounds", "local_steps")},
+            momentum_decay=options["momentum"],
         ),
         schedule=ScheduleConfig(
             kind="cosine",
@@ -470,6 +477,13 @@ def _make_setting(options: dict[str, Any]) -> Setting:
     default=16,
     show_default=True,
     help="How often all peers forget what they have not said.",
+)
+@click.option(
+    "--momentum",
+    type=click.FloatRange(0, 1, max_open=True),
+    default=OptimizerConfig().momentum_decay,
+    show_default=True,
+    help="How much of Muon's momentum stays from step to step, with votes or without.",
 )
 @click.option("--local-steps", type=click.IntRange(1, 10000), default=1, show_default=True)
 @click.option(

@@ -12,7 +12,7 @@ destroys the model (docs/experiments.md), or writes what it likes for tokens tha
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from fractions import Fraction
@@ -34,7 +34,7 @@ from psyche_p2p.codec import (
     read_together,
 )
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.ids import Tier
+from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.schema import parameter_shapes
 
 MIN_JUDGED = 3
@@ -56,6 +56,11 @@ MIN_COMMON = 2000
 """With fewer common votes, which may be those of a few words' embeddings, nobody objects."""
 MIN_SPEAKERS = 2
 """A token's row moves in a round if so many peers have votes in it."""
+VECTOR_UNIT = 0.5
+"""Of a round's unit, what a vote moves a norm or a bias by.
+
+They are so few that a liar can vote on all of them in every round. With a whole unit that is more
+than two honest peers' steps, and the norms go to 0."""
 _AT_ONCE = 1 << 18  # parameters; stays in a core's cache
 _ON_CARDS = 1 << 26  # what is made of so many hardly needs room beside a large model
 
@@ -66,6 +71,9 @@ class Contribution(Generic[VotesT_co]):
 
     tier: Tier
     votes: VotesT_co
+    peer: PeerId | None = None
+    distrusted: tuple[PeerId, ...] = ()
+    """Whose votes this peer finds to lead uphill (`distrust.py`)."""
 
 
 class VoteCounter:
@@ -90,11 +98,18 @@ class VoteCounter:
         """Of the parameters that rounds are applied to."""
         return self._layouts[self._tier]
 
-    def find_counted(self, contributions: Sequence[Contribution[VoteSource]]) -> tuple[bool, ...]:
+    def find_counted(
+        self,
+        contributions: Sequence[Contribution[VoteSource]],
+        look: Callable[[Contribution[VoteSource], Votes], None] | None = None,
+    ) -> tuple[bool, ...]:
         """Whose votes count: not theirs to whom more than half of the others object.
 
         One peer's votes object to another's that are many more on what both hold, that mostly say
-        the opposite where both vote, or that keep away from where others vote.
+        the opposite where both vote, or that keep away from where others vote. Nor do theirs count
+        whom more than half of the others distrust.
+
+        While they are read anyway, `look` is shown each one's votes on our vector, part by part.
         """
         peers, tiers = range(len(contributions)), [one.tier for one in contributions]
         numbers = np.zeros((len(peers), len(self._layouts)), np.int64)
@@ -104,6 +119,8 @@ class VoteCounter:
                 continue  # nobody objects, but what is damaged is noticed before anything moves
             for peer, one in enumerate(votes):
                 _count_by_tier(portion, tiers[peer], one, set(tiers), numbers[peer])
+                if look is not None:
+                    look(contributions[peer], self._on_own_vector(portion, tiers[peer], one))
             _compare(portion, tiers, votes, common, same)
 
         def objects(other: int, peer: int) -> bool:
@@ -117,6 +134,7 @@ class VoteCounter:
 
         return tuple(
             2 * sum(objects(other, peer) for other in peers if other != peer) < len(contributions)
+            and not _is_distrusted(contributions[peer].peer, contributions)
             for peer in peers
         )
 
@@ -142,6 +160,9 @@ class VoteCounter:
             steps = np.zeros(len(places), np.float32)
             for positions in voted:  # only there, since most parameters have no votes
                 steps[positions] = table[places[positions]]
+            for tensor in layouts[self._tier].split(steps).values():
+                if tensor.ndim < 2:
+                    tensor[...] *= np.float32(VECTOR_UNIT)
             moved[portion.parts[self._tier]] += steps
 
         reading, threads = self._read(contributions), torch.get_num_threads()
@@ -155,6 +176,11 @@ class VoteCounter:
         sources = [(one.tier, one.votes) for one in contributions]
         tiers = {self._tier, *(tier for tier, _ in sources)}
         return read_together({tier: self._layouts[tier] for tier in tiers}, sources)
+
+    def _on_own_vector(self, portion: Portion, tier: Tier, votes: Votes) -> Votes:
+        layouts = portion.layouts
+        positions, held = map_positions(votes.positions, layouts[tier], layouts[self._tier])
+        return Votes(positions + portion.parts[self._tier].start, votes.down[held])
 
     def _leave_out_lone_rows(self, portion: Portion, votes: list[Votes]) -> list[Votes]:
         """The votes but for those on tokens of which nobody else says anything.
@@ -187,6 +213,11 @@ class VoteCounter:
             for name, tensor in layout.split(places).items():
                 tensor[tuple(slice(size) for size in shapes[name])] += row
         return places
+
+
+def _is_distrusted(peer: PeerId | None, contributions: Sequence[Contribution[VoteSource]]) -> bool:
+    named = sum(peer in one.distrusted for one in contributions if one.peer != peer)
+    return 2 * named >= len(contributions) >= MIN_JUDGED
 
 
 def _count_by_tier(

@@ -3,6 +3,9 @@
 Matrices inside the decoder's blocks move along the nearest orthogonal matrix (K. Jordan et al.,
 "Muon", 2024), embedding and head row by row, and norms as a whole, each scaled to a root mean
 square of its own. Steps of even size are what makes votes on them worth their bits.
+
+Before it is orthogonalized, all units of a matrix get the same weight. That teaches more, and
+leaves less for the iterations to do (docs/experiments.md).
 """
 
 from __future__ import annotations
@@ -15,16 +18,14 @@ from torch import Tensor
 from psyche_p2p.model.gradients import is_bfloat16_fast, may_use_bfloat16
 
 _INSIDE_BLOCKS = ".layers."
-_POLYNOMIALS = (
-    (8.2218, -23.3469, 16.6338),
-    (3.9728, -2.8449, 0.5170),
-    (3.4735, -2.5057, 0.4810),
-    (2.5044, -1.7907, 0.4071),
-)
-"""One after the other they bring all singular values between 0.003 and 1 to within 0.23 of 1.
+_NARROW = 256
+_POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))
+"""One after the other they bring all singular values between 0.01 and 1 to within 0.29 of 1.
 
 Each is the best for where the one before leaves them, as in "The Polar Express" (N. Amsel et al.,
 arXiv 2505.16932), with room for 2% of rounding."""
+_NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
+"""From 0.02 on to within 0.53: as good with up to `_NARROW` singular values, untried with more."""
 _MATRIX_SIZE, _ROW_SIZE = 0.2, 0.8
 """Root mean squares of a step, in learning rates."""
 _ROW_FLOOR = 0.33
@@ -34,12 +35,15 @@ Not of the largest row, which stands out the more, the more words there are: the
 frequent ones would learn. With no floor at all a word that does not occur is unlearned at full
 speed (docs/experiments.md).
 """
+_UNIT_FLOOR = 0.1
+"""The same inside blocks, where the gradient of a unit that is dead may be rounding alone."""
 _NOTHING = 1e-12
 _AT_ONCE = 1 << 24
 """How many parameters' matrices are orthogonalized together, in several times their memory.
 
 Small ones would leave a graphics card idle one by one; a large model's would not fit all at once.
 """
+_IN_CACHE = 1 << 18  # the same on a processor
 
 
 def turn_into_steps(
@@ -52,30 +56,28 @@ def turn_into_steps(
     Matrices are orthogonalized in what suits the device, unless a type is given, and where they are
     unless a device is.
     """
-    alike: dict[tuple[int, int], list[Tensor]] = {}
+    alike: dict[torch.Size, list[Tensor]] = {}
     dtype = dtype or choose_dtype(momentum.values(), device)
     for name, tensor in momentum.items():
         if tensor.ndim < 2:
-            tensor.mul_(_ROW_SIZE / (_root_mean_square(tensor) + _NOTHING))
+            tensor.mul_(_ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _NOTHING))
         elif _INSIDE_BLOCKS in name:
             matrix = tensor.flatten(1)  # a convolution's is one, too
-            wide = matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
-            alike.setdefault((wide.shape[0], wide.shape[1]), []).append(wide)
+            alike.setdefault(matrix.shape, []).append(matrix)
         else:
-            sizes_r1 = _root_mean_square(tensor, dim=1)
-            floor = _ROW_FLOOR * _root_mean_square(sizes_r1)
+            sizes_r1 = _measure(tensor, 1) / tensor.shape[1] ** 0.5
+            floor = _ROW_FLOOR * sizes_r1.square().mean().sqrt()
             tensor.mul_(_ROW_SIZE / (sizes_r1 + floor + _NOTHING))
     for (rows, columns), tensors in alike.items():
-        at_once = max(1, _AT_ONCE // (rows * columns))
+        is_on_cpu = (device or tensors[0].device).type == "cpu"
+        at_once = max(1, (_IN_CACHE if is_on_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
             part = tensors[first : first + at_once]
-            steps_nrc = orthogonalize(torch.stack([one.to(device) for one in part]), dtype)
-            steps_nrc.mul_(_MATRIX_SIZE * columns**0.5)
-            for tensor, step_rc in zip(part, steps_nrc, strict=True):
-                if tensor.is_contiguous():
-                    tensor.copy_(step_rc)
-                else:  # from a card, all of it would first go into new memory
-                    tensor.mT.copy_(step_rc.mT)
+            stacked = torch.stack([one.to(device) for one in part])
+            wide_nrc = _balance(stacked if rows < columns else stacked.mT)
+            orthogonalize(wide_nrc, dtype, _MATRIX_SIZE * max(rows, columns) ** 0.5)
+            for tensor, step in zip(part, stacked, strict=True):
+                tensor.copy_(step)
 
 
 def choose_dtype(tensors: Collection[Tensor], device: torch.device | None = None) -> torch.dtype:
@@ -85,42 +87,56 @@ def choose_dtype(tensors: Collection[Tensor], device: torch.device | None = None
     return torch.bfloat16 if is_faster else torch.float32
 
 
-def orthogonalize(matrices_nrc: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
-    """The nearest orthogonal matrix of each wide one, roughly, by Newton-Schulz iterations."""
-    sizes_n11 = torch.linalg.vector_norm(matrices_nrc, dim=(1, 2), keepdim=True)
-    x_nrc: Tensor = (matrices_nrc / (sizes_n11 + _NOTHING)).to(dtype)
-    rows, columns = x_nrc.shape[1:]
-    if dtype == torch.float32 and columns >= 2 * rows:
-        return _orthogonalize_wide(x_nrc)
-    for a, b, c in _POLYNOMIALS:
-        square_nrr = x_nrc @ x_nrc.mT
-        change_nrr = torch.baddbmm(square_nrr, square_nrr, square_nrr, beta=b, alpha=c)
-        x_nrc = torch.baddbmm(x_nrc, change_nrr, x_nrc, beta=a)
-    return x_nrc.to(torch.float32)
+def _balance(matrices_nrc: Tensor) -> Tensor:
+    """Give all columns much the same length, in place."""
+    squares_n1c = matrices_nrc.square().sum(1, keepdim=True)
+    floor_n11 = _UNIT_FLOOR * squares_n1c.mean(2, keepdim=True).sqrt()
+    return matrices_nrc.mul_(1 / (squares_n1c.sqrt() + floor_n11 + _NOTHING))
 
 
-def _orthogonalize_wide(x_nrc: Tensor) -> Tensor:
-    """The same iterations on x x^T alone, whose product is then applied once.
+def orthogonalize(
+    matrices_nrc: Tensor, dtype: torch.dtype = torch.float32, gain: float = 1.0
+) -> Tensor:
+    """Make each wide matrix the nearest orthogonal one, roughly, times a gain: by Newton-Schulz.
 
-    Half the time where matrices are four times as wide as high. Half the precision would not do.
+    Where they are twice as wide as high, the iterations are done on x x^T alone, and their product
+    is applied once. Half the precision would not do for that.
     """
-    first, *others = _POLYNOMIALS
+    x_nrc, (rows, columns) = matrices_nrc.to(dtype), matrices_nrc.shape[1:]
+    first, *others = _NARROW_POLYNOMIALS if rows <= _NARROW else _POLYNOMIALS
+    is_deferred = dtype == torch.float32 and columns >= 2 * rows
     square_nrr = x_nrc @ x_nrc.mT
-    factor_nrr = product_nrr = _compute_factor(square_nrr, first)
-    for polynomial in others:
-        square_nrr = factor_nrr @ square_nrr @ factor_nrr
-        factor_nrr = _compute_factor(square_nrr, polynomial)
-        product_nrr = factor_nrr @ product_nrr
-    return product_nrr @ x_nrc
+    factor_nrr = product_nrr = _compute_first_factor(square_nrr, first)
+    for a, b, c in others:
+        if is_deferred:
+            square_nrr = factor_nrr @ square_nrr @ factor_nrr
+        else:
+            x_nrc = _multiply(factor_nrr, x_nrc)
+            square_nrr = x_nrc @ x_nrc.mT
+        factor_nrr = torch.baddbmm(square_nrr, square_nrr, square_nrr, beta=b, alpha=c)
+        factor_nrr.diagonal(dim1=1, dim2=2).add_(a)
+        product_nrr = factor_nrr @ product_nrr if is_deferred else factor_nrr
+    return torch.mul(_multiply(product_nrr, x_nrc), gain, out=matrices_nrc)
 
 
-def _compute_factor(square_nrr: Tensor, polynomial: tuple[float, float, float]) -> Tensor:
-    """What an iteration multiplies x with."""
+def _compute_first_factor(square_nrr: Tensor, polynomial: tuple[float, float, float]) -> Tensor:
+    """What the first iteration multiplies x with, whose singular values have to be at most 1.
+
+    Their eighth powers, which come for free here, bound the largest far better than their squares.
+    """
     a, b, c = polynomial
-    factor_nrr = torch.baddbmm(square_nrr, square_nrr, square_nrr, beta=b, alpha=c)
-    factor_nrr.diagonal(dim1=1, dim2=2).add_(a)
-    return factor_nrr
+    fourth_nrr = (square_nrr @ square_nrr).float()
+    scale_n11 = (_measure(fourth_nrr, (1, 2)) + _NOTHING) ** -0.25
+    factor_nrr = fourth_nrr.mul_(c * scale_n11**5).addcmul_(square_nrr, b * scale_n11**3)
+    factor_nrr.diagonal(dim1=1, dim2=2).add_(a * scale_n11[:, 0])
+    return factor_nrr.to(square_nrr.dtype)
 
 
-def _root_mean_square(tensor: Tensor, dim: int | None = None) -> Tensor:
-    return tensor.square().mean(dim, keepdim=True).sqrt()
+def _multiply(factor_nrr: Tensor, x_nrc: Tensor) -> Tensor:
+    """The product, laid out in memory as x is: to transpose it would take as long again."""
+    return factor_nrr @ x_nrc if x_nrc.is_contiguous() else (x_nrc.mT @ factor_nrr.mT).mT
+
+
+def _measure(tensor: Tensor, dim: int | tuple[int, int] | None = None) -> Tensor:
+    lengths: Tensor = torch.linalg.vector_norm(tensor, dim=dim, keepdim=True)
+    return lengths

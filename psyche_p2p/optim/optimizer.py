@@ -15,17 +15,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes, VoteSource
+from psyche_p2p.codec import Votes, VoteSource, join_votes
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.optim.counting import Contribution, VoteCounter, cut
+from psyche_p2p.optim.counting import VECTOR_UNIT, Contribution, VoteCounter, cut
+from psyche_p2p.optim.distrust import Distrust, Slope
 from psyche_p2p.optim.muon import turn_into_steps
 
 _EXPERT = ".experts."
-_OWN_SHARE = 1 / 3
-"""How much of what is not said yet the forward pass sees."""
+_OWN_SHARE = 2 / 3
+"""How much the forward pass sees of own steps that the masters lack, said or not."""
+_LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
+"""How much longer a window's last step is, and those before: momentum is about to be lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,8 @@ class _Sent:
 
     votes: Votes
     unit: float
+    slope: Slope | None
+    """Where that round began: others' votes are held against it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,7 @@ class Optimizer:
         precision; all else stays, and gradients are to come from main memory, too.
         """
         self._config = config
+        self._tier = tier
         self._counter = VoteCounter(model, tier)
         layout = self._counter.layout
         first = torch.cat([parameters[name].detach().reshape(-1) for name in layout.shapes])
@@ -91,9 +97,12 @@ class Optimizer:
         for name, part in self._working.items():
             parameters[name].data = part
         self._sent: dict[int, _Sent] = {}
+        self._slope: Slope | None = None
+        self._distrust = Distrust()
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
+        self._steps_left = 0  # of the window
         self.dtype: torch.dtype | None = None
         """What steps are computed in; None for what suits the device."""
 
@@ -101,6 +110,11 @@ class Optimizer:
     def local_steps(self) -> int:
         """How many gradients the round takes that has begun."""
         return self._config.local_steps * self._stretch
+
+    @property
+    def distrusted(self) -> tuple[PeerId, ...]:
+        """Whose votes have led uphill lately."""
+        return self._distrust.peers
 
     @torch.no_grad()
     def begin_round(
@@ -115,13 +129,16 @@ class Optimizer:
             self._window = window
             self._momentum.zero_()
             self._unsaid.zero_()
-        self._learning_rate, self._stretch = learning_rate, stretch
+        self._learning_rate, self._stretch, self._slope = learning_rate, stretch, None
+        rounds = self._config.memory_rounds
+        self._steps_left = (rounds - round_index % rounds) * self.local_steps
         if self._ahead is None:
             self._send_working()
             return
-        self._ahead.copy_(self._masters).add_(self._unsaid, alpha=_OWN_SHARE)
+        masters = self._masters if self._ahead.is_cpu else self._ahead.copy_(self._masters)
+        torch.add(masters, self._unsaid, alpha=_OWN_SHARE, out=self._ahead)
         for sent in self._sent.values():
-            _move(self._ahead, sent.votes, sent.unit)
+            _move(self._ahead, sent.votes, _OWN_SHARE * sent.unit)
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor]) -> None:
@@ -129,18 +146,21 @@ class Optimizer:
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
         layout, decay = self._counter.layout, self._config.momentum_decay
+        self._slope = self._slope or Slope.of(gradients, layout)
         momentum, unsaid = layout.split(self._momentum), layout.split(self._unsaid)
         for name, gradient in gradients.items():
             momentum[name].lerp_(gradient.mul_(scale), 1 - decay)
             gradient.lerp_(momentum[name], decay)
         device = next(iter(self._working.values())).device
         turn_into_steps(gradients, self.dtype, device)
+        left = self._steps_left = max(0, self._steps_left - 1)
+        rate = self._learning_rate * (_LAST_GAINS[left] if left < len(_LAST_GAINS) else 1)
         for name, step in gradients.items():
-            unsaid[name].sub_(step, alpha=self._learning_rate)
+            unsaid[name].sub_(step, alpha=rate / VECTOR_UNIT if step.ndim < 2 else rate)
         if self.local_steps > 1:
             for name, step in gradients.items():
                 working = self._working[name]
-                working.sub_(step.to(working.device), alpha=self._learning_rate)
+                working.sub_(step.to(working.device), alpha=rate)
 
     def take_votes(self, round_index: int) -> Votes:
         """The round's votes, which count as said then."""
@@ -150,15 +170,19 @@ class Optimizer:
 
     @torch.no_grad()
     def choose_votes(self) -> Votes:
-        """A vote wherever more than half a unit is unsaid."""
+        """A vote wherever more than half a unit is unsaid; if that is nowhere, where most is.
+
+        An update without votes is refused, after which its trainer would begin anew for ever.
+        """
         unit = self._compute_unit(self._learning_rate, self._stretch)
         limit = unit / 2 or math.inf  # votes that move nothing are not worth their bytes
         parts = cut(self._unsaid.numel(), self._unsaid.device)
-        positions = torch.cat(
-            [(self._unsaid[one].abs() > limit).nonzero().squeeze(1) + one.start for one in parts]
-        )
-        down = self._unsaid[positions] < 0
-        return Votes(positions.cpu().numpy(), down.cpu().numpy())
+        votes = join_votes([_find_above(self._unsaid, part, limit) for part in parts])
+        if len(votes) or not unit:
+            return votes
+        ends = int(self._unsaid.argmax()), int(self._unsaid.argmin())
+        most = max(ends, key=lambda one: abs(float(self._unsaid[one])))
+        return _find_above(self._unsaid, slice(most, most + 1), 0.0)
 
     @torch.no_grad()
     def measure_distance(self, votes: Votes) -> float:
@@ -179,7 +203,9 @@ class Optimizer:
         """These were the round's votes, whether `choose_votes` would have them or not."""
         unit = self._compute_unit(self._learning_rate, self._stretch)
         _move(self._unsaid, votes, -unit)
-        self._sent[round_index] = _Sent(votes, unit)
+        if self._slope is not None:
+            self._slope.hide(votes)
+        self._sent[round_index] = _Sent(votes, unit, self._slope)
 
     @torch.no_grad()
     def apply(
@@ -190,7 +216,7 @@ class Optimizer:
         stretch: int = 1,
     ) -> tuple[bool, ...]:
         """Move the masters by a round's accepted contributions; says whose votes counted."""
-        counted = self._counter.find_counted(contributions)
+        counted = self._judge(round_index, contributions)
         decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
         if decay:
             self._masters.mul_(float(np.float32(1) - decay))
@@ -238,6 +264,25 @@ class Optimizer:
         for index in [one for one in tuple(self._sent) if one < round_index]:
             del self._sent[index]
 
+    def _judge(
+        self, round_index: int, contributions: Sequence[Contribution[VoteSource]]
+    ) -> tuple[bool, ...]:
+        """Whose votes count; if we trained in this round, too, note where they lead."""
+        sent = self._sent.get(round_index)
+        if sent is None or sent.slope is None:
+            return self._counter.find_counted(contributions)
+        slope, counts = sent.slope, dict[PeerId, tuple[int, int]]()
+
+        def look(whose: Contribution[VoteSource], votes: Votes) -> None:
+            # what is good for a larger model than ours we cannot tell
+            if whose.peer is not None and whose.tier >= self._tier:
+                (downhill, uphill), known = slope.count(votes), counts.get(whose.peer, (0, 0))
+                counts[whose.peer] = known[0] + downhill, known[1] + uphill
+
+        counted = self._counter.find_counted(contributions, look)
+        self._distrust.on_round(round_index, counts)
+        return counted
+
     def _compute_unit(self, learning_rate: float, stretch: int) -> float:
         """What a parameter moves by if all its holders say the same."""
         return learning_rate * self._config.vote_size * self._config.local_steps * stretch
@@ -250,8 +295,18 @@ class Optimizer:
                 here = slice(whole.start + part.start, whole.start + part.stop)
                 ahead = torch.add(self._masters[here], self._unsaid[here], alpha=_OWN_SHARE)
                 for sent in self._sent.values():
-                    _move(ahead, sent.votes.on(here), sent.unit)
+                    _move(ahead, sent.votes.on(here), _OWN_SHARE * sent.unit)
                 target[part].copy_(ahead)
+
+
+def _find_above(vector: Tensor, part: slice, limit: float) -> Votes:
+    """Votes for what is further from 0 than this; numpy finds them in a third of torch's time."""
+    if vector.is_cpu:
+        values = vector[part].numpy()
+        places = np.flatnonzero(np.abs(values) > np.float32(limit))
+        return Votes(places + part.start, values[places] < 0)
+    found = (vector[part].abs() > limit).nonzero().squeeze(1) + part.start
+    return Votes(found.cpu().numpy(), (vector[found] < 0).cpu().numpy())
 
 
 def _move(vector: Tensor, votes: Votes, unit: float) -> None:

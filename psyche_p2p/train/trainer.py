@@ -183,6 +183,7 @@ class Trainer:
             votes,
             tokens=tokens,
             loss=loss,
+            distrusted=state.optimizer.distrusted,
             lesson=decode(SignedCommitment, lesson) if lesson else None,
             base_precision="" if state.base is None else state.base.form.precision.value,
             param_round=param_round,
@@ -358,4 +359,7 @@ def open_contributions(store: BlobStore, blobs: Iterable[str]) -> list[Contribut
     found = [store.read(BlobHash(bytes.fromhex(one))) for one in blobs]
     is_large = sum(map(len, found)) > _DECODED_AT_ONCE
     updates = ((open_update if is_large else read_update)(read_layout(one)) for one in found)
-    return [Contribution(Tier(one.header.tier), one.votes) for one in updates]
+    return [
+        Contribution(one.header.tier, one.votes, one.header.producer, one.header.distrusted)
+        for one in updates
+    ]

@@ -355,6 +355,9 @@ class CodecParameters:
     top_k: int
 
 
+MAX_DISTRUSTED = 32
+
+
 @dataclass(frozen=True, slots=True)
 class BlobHeader:
     """Everything a reader must trust about a blob; the blob's hash covers it."""
@@ -382,6 +385,8 @@ class BlobHeader:
     """How many rounds the parameters had had that an update was trained from."""
     is_fresh: bool = False
     """Whether an update's trainer remembered nothing that it had not said yet."""
+    distrusted: tuple[PeerId, ...] = ()
+    """Whose votes an update's trainer finds to lead uphill."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import Buffer
+from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import BlobKind, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.blobs.builders import (
@@ -192,6 +193,14 @@ def test_a_kind_without_what_it_needs_is_refused(kind: str) -> None:
         assert f"a {name}" in told
     assert flaws(with_header(sealed, version=2), ANYTHING) == {Flaw.LAYOUT}
     assert flaws(with_header(sealed, tier=Tier(8)), ANYTHING) == {Flaw.HEADER}
+
+
+@pytest.mark.parametrize("kind", MAKERS)
+def test_only_an_update_distrusts_anybody_and_no_crowd(kind: str) -> None:
+    sealed, peer = MAKERS[kind](), Identity.from_seed(bytes(32)).peer_id
+    for count, is_refused in ((32, "update" not in kind), (33, True)):
+        told = details(with_header(sealed, distrusted=(peer,) * count), ANYTHING)
+        assert ("distrusted peers" in told) == is_refused
 
 
 @pytest.mark.parametrize("kind", MAKERS)

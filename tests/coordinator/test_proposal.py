@@ -47,9 +47,7 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int
     digest, signature = BlobHash(bytes(32)), Signature(bytes(64))
     count = MAX_CONTRIBUTIONS - refused * REFUSED_AS_CONTRIBUTIONS
     contributions = tuple(
-        Contribution(
-            index, digest, MAX_BLOB_BYTES, digest, HUGE, signature, needs_previous=True
-        )
+        Contribution(index, digest, MAX_BLOB_BYTES, digest, HUGE, signature, needs_previous=True)
         for index in range(MAX_CONTRIBUTIONS)
     )
     held = encode_held(range(count), count)

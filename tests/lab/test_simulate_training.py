@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import partial
+from typing import Any
 
 import pytest
 
@@ -52,8 +53,8 @@ def test_nonsense_is_refused_in_one_line(arguments: list[str]) -> None:
     assert "Traceback" not in result.stderr
 
 
-def train_small(seed: int, restarts: int) -> float:
-    """The held-out loss of three peers after 50 rounds."""
+def train_small(seed: int, restarts: int = 0, lie: str = "") -> dict[str, Any]:
+    """What comes of three peers in 50 rounds."""
     setting = Setting(
         model=ModelConfig(
             vocab_size=256,
@@ -74,12 +75,32 @@ def train_small(seed: int, restarts: int) -> float:
         samples_per_step=4,
         heldout_samples=128,
         restarts=restarts,
+        lie=lie,
     )
-    return float(simulate_run(setting)[0]["heldout"]["tier0"])
+    return simulate_run(setting)[0]
+
+
+def test_a_liar_that_agrees_wherever_others_vote_is_left_out_and_they_are_not() -> None:
+    *honest, liar = train_small(0, lie="disguised-against")["uncounted_rounds"]
+    assert honest == [0, 0]
+    assert liar >= 40
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lie", ["disguised-down", "norms"])
+def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
+    without, beside = (
+        json.loads(simulate(*words, "--json").stdout)["heldout"]["tier0"]
+        for words in (("--tiers", "0,0"), ("--lie", lie))
+    )
+    assert beside < without + 0.1
 
 
 @pytest.mark.long
 def test_five_restarts_cost_less_than_another_seed() -> None:
-    calm, killed = ([train_small(seed, restarts) for seed in range(3)] for restarts in (0, 5))
+    calm, killed = (
+        [train_small(seed, restarts)["heldout"]["tier0"] for seed in range(3)]
+        for restarts in (0, 5)
+    )
     cost = sum(killed) / 3 - sum(calm) / 3
     assert cost < max(calm) - min(calm), f"{calm} without, {killed} with restarts"

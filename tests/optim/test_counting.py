@@ -93,7 +93,8 @@ def test_parameters_move_by_the_mean_of_those_who_hold_them(held_tier: int, shar
         total, number = sums[place[name]], holders[place[name]]
         if name[0] in TOKEN_TENSORS and len(speakers[name[0], name[1][0]]) < 2:
             total = 0
-        expected.append(before + np.float32(np.float64(total) * UNIT / np.float64(number)))
+        unit = UNIT / 2 if len(name[1]) == 1 else UNIT
+        expected.append(before + np.float32(np.float64(total) * unit / np.float64(number)))
     VoteCounter(MODEL, Tier(held_tier)).apply(parameters, contributions, UNIT)
     np.testing.assert_array_equal(parameters.numpy(), np.array(expected, np.float32))
 

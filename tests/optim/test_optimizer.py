@@ -97,20 +97,20 @@ def test_memory_ends_for_all_at_the_same_moment(then: tuple[int, int]) -> None:
 
 
 def test_a_late_round_is_in_the_parameters_that_the_next_one_trains_at() -> None:
-    """A peer goes on from its own votes, and from a third of what it has not said."""
+    """A peer goes on from two thirds of its own votes, and of what it has not said."""
     optimizer, parameters = make()
     for index in range(6):
         votes = train(optimizer, parameters, index)
         optimizer.forget_before(index)  # all but this round's are applied
     optimizer.begin_round(0, 6, RATE)
-    expected = join(optimizer.masters) + optimizer._unsaid / 3
+    expected = join(optimizer.masters) + optimizer._unsaid * 2 / 3
     signs = torch.from_numpy(np.where(votes.down, np.float32(-1), np.float32(1)))
-    expected[torch.from_numpy(votes.positions)] += signs * (2 * RATE)
+    expected[torch.from_numpy(votes.positions)] += signs * (2 * RATE) * 2 / 3
     assert len(votes) > 0
     assert torch.allclose(join(parameters), expected, atol=1e-7)
     optimizer.apply(5, [], RATE)
     optimizer.begin_round(0, 6, RATE)
-    assert torch.allclose(join(parameters), join(optimizer.masters) + optimizer._unsaid / 3)
+    assert torch.allclose(join(parameters), join(optimizer.masters) + optimizer._unsaid * 2 / 3)
 
 
 def test_local_steps_move_the_working_copy_and_make_larger_votes() -> None:
@@ -188,7 +188,7 @@ def test_matrices_that_do_not_fit_at_once_take_the_same_steps(
     _, parameters = make()
     together, apart = make_gradients(parameters, 1), make_gradients(parameters, 1)
     turn_into_steps(together)
-    monkeypatch.setattr(muon, "_AT_ONCE", 1)
+    monkeypatch.setattr(muon, "_IN_CACHE", 1)
     turn_into_steps(apart)
     for name, step in together.items():
         torch.testing.assert_close(apart[name], step)
@@ -226,17 +226,48 @@ def test_small_models_take_the_same_steps_on_every_device(
     assert choose_dtype([torch.empty(size, device="meta")]) is dtype
 
 
-@pytest.mark.parametrize("columns", [16, 24, 64])
-def test_matrices_become_nearly_orthogonal(columns: int) -> None:
-    matrices = torch.randn(3, 16, columns, generator=torch.Generator().manual_seed(0))
-    left, sizes, right = torch.linalg.svd(matrices.double(), full_matrices=False)
-    sizes /= sizes.norm(dim=1, keepdim=True)
-    for a, b, c in muon._POLYNOMIALS:
+@pytest.mark.parametrize("widening", [1, 1.5, 4])
+@pytest.mark.parametrize(("rows", "least", "error"), [(16, 0.02, 0.53), (272, 0.01, 0.29)])
+def test_matrices_become_nearly_orthogonal(
+    widening: float, rows: int, least: float, error: float
+) -> None:
+    shape = (3, rows, int(widening * rows))
+    matrices = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    left, before, right = torch.linalg.svd(matrices.double(), full_matrices=False)
+    sizes = before = before / before.norm(8, dim=1, keepdim=True)
+    for a, b, c in muon._POLYNOMIALS if rows > 256 else muon._NARROW_POLYNOMIALS:
         sizes = a * sizes + b * sizes**3 + c * sizes**5
     expected = left @ torch.diag_embed(sizes) @ right
-    torch.testing.assert_close(orthogonalize(matrices).double(), expected, atol=1e-4, rtol=0)
-    assert float(sizes[:, :-3].min()) > 0.6
-    assert float(sizes.max()) < 1.3
+    for stored in (matrices.mT.contiguous().mT, matrices):
+        torch.testing.assert_close(orthogonalize(stored).double(), expected, atol=1e-4, rtol=0)
+    assert float((sizes[before >= least] - 1).abs().max()) < error
+
+
+def test_a_unit_with_a_small_gradient_learns_and_a_dead_one_does_not() -> None:
+    units_rc = torch.randn(256, 32, generator=torch.Generator().manual_seed(0))
+    units_rc[3] *= 0.2
+    units_rc[4] *= 1e-6
+    turn_into_steps({"model.layers.0.mlp.up_proj.weight": units_rc})
+    steps_r = units_rc.norm(dim=1) / units_rc.norm(dim=1).median()
+    assert float(steps_r[4]) < 1e-4 < 0.5 < float(steps_r[3])
+
+
+@pytest.mark.parametrize(("index", "gain"), [(11, 1.0), (12, 1.25), (15, 2.0), (16, 1.0)])
+def test_the_last_steps_of_a_window_are_longer(index: int, gain: float) -> None:
+    steps = []
+    for one in (0, index):
+        optimizer, parameters = make()
+        optimizer.begin_round(0, one, RATE)
+        optimizer.step(make_gradients(parameters, 1))
+        steps.append(optimizer._unsaid)
+    torch.testing.assert_close(steps[1], gain * steps[0])
+
+
+def test_who_has_little_to_say_still_has_a_vote() -> None:
+    optimizer, parameters = make(vote_size=1000.0)
+    optimizer.begin_round(0, 0, RATE)
+    optimizer.step(make_gradients(parameters, 1))
+    assert optimizer.choose_votes().positions.tolist() == [int(optimizer._unsaid.abs().argmax())]
 
 
 @pytest.fixture(autouse=True)

@@ -264,11 +264,12 @@ def test_half_the_precision_explains_what_differs_and_no_lie(
     """The auditor computes in float32, and everybody whom it audits in bfloat16.
 
     So does who has the parameters themselves in half the precision, and the optimizer elsewhere.
-    With a momentum that lasts long there is more to explain.
+    With more layers, and a momentum that lasts long, there is more to explain.
     """
     monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    deeper = config.model.model_copy(update={"num_layers": 3})
     lasting = config.optimizer.model_copy(update={"momentum_decay": 0.95})
-    config = config.model_copy(update={"optimizer": lasting})
+    config = config.model_copy(update={"optimizer": lasting, "model": deeper})
     run = Run(tmp_path, config, Precision.BFLOAT16, offload)
     run.play(2 * WINDOW, liar=1, restarted=2)
     for peer in (0, 2):

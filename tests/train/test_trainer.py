@@ -15,11 +15,15 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.codec import BLOCK, portions, votes
 from psyche_p2p.config import OptimizerConfig, RunConfig, load_run_config
 from psyche_p2p.coordinator.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.identity import Identity
+from psyche_p2p.ids import BlobHash
+from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.model import param_root
 from psyche_p2p.model.gradients import accumulate_gradients
 from psyche_p2p.train import gradients as gradient_maker
@@ -29,6 +33,7 @@ from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.codec.builders import make_votes
 from tests.train.teams import make_setup
+from tests.train.test_distillation import config_with
 
 CONFIG = Path(__file__).parents[2] / "configs" / "nano.toml"
 BITS = learning_rate_to_bits(2e-3)
@@ -229,3 +234,24 @@ def test_the_updates_of_many_peers_are_not_in_memory_at_once(
 
     few, many = measure(3), measure(11)
     assert many - few < 8 * (said.positions.nbytes + said.down.nbytes) / 2
+
+
+def test_updates_say_whom_their_trainers_distrust_and_everybody_leaves_it_out(
+    tmp_path: Path,
+) -> None:
+    config = config_with(distillation={"enabled": False})
+    peers = [Identity.from_seed(bytes([one]) * 32).peer_id for one in range(3)]
+    states = [open_training_state(make_setup(tmp_path, config, 0, peer=one)) for one in peers]
+    trainers, store = [Trainer(one, lambda _: None) for one in states], states[0].store
+    for index in range(8):
+        starts = range(12 * index, 12 * index + 12, 4)
+        commands = [Train(0, index, start, start + 4, BITS) for start in starts]
+        blobs = [one.train(asked).blob for one, asked in zip(trainers, commands, strict=True)]
+        *honest, own = (
+            read_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in blobs
+        )
+        lie = LIES["disguised-against"](own.votes, [one.votes for one in honest], own.layout)
+        blobs[-1] = store.add(trainers[-1].seal(commands[-1], lie, 1, 1.0)).hex()
+        applied = [one.apply(Apply(index, tuple(blobs), BITS)) for one in trainers]
+    assert {one.header.distrusted for one in honest} == {(peers[-1],)}
+    assert {(one.roots, one.uncounted) for one in applied} == {(applied[0].roots, (blobs[-1],))}

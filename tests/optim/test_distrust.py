@@ -1,0 +1,86 @@
+"""Votes that pass every count and lead uphill: who sees it, and what follows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from psyche_p2p.codec import Votes
+from psyche_p2p.config import OptimizerConfig
+from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.optim import distrust
+from psyche_p2p.optim.counting import Contribution, VoteCounter
+from psyche_p2p.optim.distrust import FIRST_ROUNDS, Distrust, Slope
+from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.wire.messages import MAX_DISTRUSTED
+from tests.optim.rounds import MODEL, make_contributions, make_layout
+
+LIAR, HONEST = PeerId("liar"), PeerId("honest")
+DOWNHILL, UPHILL = (5100, 4900), (2000, 8000)
+
+
+@pytest.mark.parametrize("sampled", [1 << 18, 5000])
+def test_votes_are_held_against_the_gradient_where_we_were_silent(
+    monkeypatch: pytest.MonkeyPatch, sampled: int
+) -> None:
+    monkeypatch.setattr(distrust, "_SAMPLED", sampled)
+    layout = make_layout(0)
+    gradient = torch.randn(layout.size, generator=torch.Generator().manual_seed(0))
+    slope = Slope.of(layout.split(gradient), layout)
+    right = Votes(np.arange(layout.size), (gradient > 0).numpy())
+    seen, wrong = slope.count(right)
+    inside = sum(np.prod(one) for name, one in layout.shapes.items() if "proj" in name)
+    assert seen == pytest.approx(inside / slope.stride, rel=0.005)
+    assert wrong == 0
+    assert slope.count(replace(right, down=~right.down)) == (0, seen)
+    own = Votes(right.positions[::2], right.down[::2])
+    slope.hide(own)
+    assert slope.count(own) == (0, 0), "to repeat what we said earns nothing"
+
+
+@pytest.mark.parametrize(("tier", "named"), [(0, ()), (1, (LIAR,)), (2, (LIAR,))])
+def test_a_trainer_judges_its_own_tier_and_smaller_ones(tier: int, named: tuple[PeerId]) -> None:
+    parameters = dict(initial_model(MODEL, 0, Tier(1)).named_parameters())
+    optimizer = Optimizer(OptimizerConfig(), MODEL, parameters, Tier(1))
+    optimizer.begin_round(0, 0, 0.01)
+    optimizer.step({name: torch.ones_like(one) for name, one in parameters.items()})
+    said = [Contribution(Tier(1), optimizer.take_votes(0), PeerId("we"))]
+    size = make_layout(tier).size
+    for peer in (LIAR, HONEST):
+        votes = Votes(np.arange(size), np.full(size, peer == HONEST))
+        said.append(Contribution(Tier(tier), votes, peer))
+    optimizer.apply(0, said, 0.01)
+    assert optimizer.distrusted == named
+
+
+def test_distrust_ends_and_lasts_longer_each_time() -> None:
+    found, rounds = Distrust(), [0, 0]
+    for index in range(400):
+        ways = UPHILL if index % 200 == 100 else DOWNHILL
+        found.on_round(index, {LIAR: ways})
+        rounds[index // 200] += found.peers == (LIAR,)
+    assert FIRST_ROUNDS <= rounds[0] == rounds[1] - FIRST_ROUNDS
+    assert found.peers == ()
+
+
+def test_a_few_votes_prove_nothing_and_a_header_has_room_for_the_worst() -> None:
+    found = Distrust()
+    found.on_round(0, {HONEST: (45, 55)})
+    assert HONEST not in found.peers
+    found.on_round(1, {PeerId(str(one)): UPHILL for one in range(40)} | {LIAR: (0, 10_000)})
+    assert (found.peers[0], len(found.peers)) == (LIAR, MAX_DISTRUSTED)
+
+
+@pytest.mark.parametrize(("peers", "needed"), [(2, 2), (3, 2), (4, 2), (7, 4)])
+def test_it_takes_most_of_the_others_to_leave_somebody_out(peers: int, needed: int) -> None:
+    """To name a peer twice is to name it once; of two, neither judges."""
+    suspect, *others = make_contributions([0] * peers, seed=3)
+    for naming in range(peers):
+        said = [replace(one, distrusted=(LIAR, LIAR)) for one in others[:naming]]
+        everybody = [replace(suspect, peer=LIAR), *said, *others[naming:]]
+        counted = VoteCounter(MODEL, Tier(0)).find_counted(everybody)
+        assert counted == (naming < needed, *[True] * len(others))
