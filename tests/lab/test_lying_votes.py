@@ -8,7 +8,12 @@ import pytest
 from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
 from psyche_p2p.lab.lying_votes import LIES
 
-LAYOUT = VectorLayout.of({"model.embed_tokens.weight": (40, 16), "model.norm.weight": (2000,)})
+PUSHED = {
+    "embedding": "model.embed_tokens.weight",
+    "one-matrix": "model.layers.1.self_attn.o_proj.weight",
+    "norms": "model.norm.weight",
+}
+LAYOUT = VectorLayout.of(dict(zip(PUSHED.values(), [(40, 16), (16, 16), (2000,)], strict=True)))
 
 
 def some_votes(seed: int) -> Votes:
@@ -17,12 +22,37 @@ def some_votes(seed: int) -> Votes:
     return Votes(positions, generator.random(200) < 1 / 2)
 
 
-@pytest.mark.parametrize("name", LIES)
-def test_a_lie_is_well_formed_and_says_no_more_than_the_truth(name: str) -> None:
+def tell(name: str) -> tuple[Votes, Votes]:
+    """Honest votes, and what others read in their place."""
     honest, others = some_votes(0), [some_votes(1), some_votes(2)]
     lie = LIES[name](honest, others, LAYOUT)
     read = decode_votes(encode_votes(lie, LAYOUT.size), LAYOUT.size)
     assert np.array_equal(read.positions, lie.positions)
+    return honest, read
+
+
+@pytest.mark.parametrize("name", sorted(LIES.keys() - {*PUSHED, "half-down"}))
+def test_a_lie_is_well_formed_and_says_no_more_than_the_truth(name: str) -> None:
+    honest, lie = tell(name)
     assert 0.9 * len(honest) < len(lie) <= len(honest)
     same = np.intersect1d(2 * lie.positions + lie.down, 2 * honest.positions + honest.down)
     assert len(same) < 0.7 * len(honest)
+
+
+def test_half_a_push_leaves_every_other_vote_as_it_was() -> None:
+    honest, lie = tell("half-down")
+    assert np.array_equal(lie.positions, honest.positions)
+    assert np.array_equal(lie.down[::2], honest.down[::2])
+    assert lie.down[1::2].all()
+
+
+@pytest.mark.parametrize("name", PUSHED)
+def test_a_push_takes_a_whole_tensor_and_nothing_else(name: str) -> None:
+    honest, lie = tell(name)
+    for tensor, part in LAYOUT.parts.items():
+        said, true = lie.on(part), honest.on(part)
+        if tensor == PUSHED[name]:
+            assert said.down.sum() == part.stop - part.start
+        else:
+            assert np.array_equal(said.positions, true.positions)
+            assert np.array_equal(said.down, true.down)

@@ -206,8 +206,9 @@ def test_data_that_differs(host: Host, tmp_path: Path) -> None:
 
 def test_too_little_memory(tmp_path: Path) -> None:
     run_file = tmp_path / "run.toml"
-    huge = NANO.read_text().replace("intermediate_size = 512", "intermediate_size = 1048576")
-    huge = huge.replace("hidden_size = 128", "hidden_size = 1024")
+    # by its activations: whether the disk has room for the parameters is asked first
+    huge = NANO.read_text().replace("intermediate_size = 512", "intermediate_size = 65536")
+    huge = re.sub("(max_seq_len|sequence_length) = 128", r"\1 = 65536", huge)
     run_file.write_text(huge.replace("max_tier = 2", "max_tier = 7"))
     code, line = refuse(tmp_path / "home", "start", "--run-file", str(run_file))
     assert code == ExitCode.RESOURCES, line
