@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, ParamRoot, RoundIndex
+from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
 
@@ -132,26 +132,26 @@ class RememberedWork:
 
     def __init__(self, history: RoundHistory) -> None:
         self._history = history
-        self._unsettled: dict[RoundIndex, BlobHash | None] = {}
-        """Our updates that the log has yet to show; None where training came to nothing."""
+        self._unsettled: dict[RoundIndex, bool] = {}
+        """Rounds that were begun, and that the log has yet to show: whether each was finished."""
 
-    def begin(self, index: RoundIndex) -> bool:
+    def begin(self, index: RoundIndex, trainer: PeerId) -> bool:
         """A round is about to be trained: whether the trainer has to forget all else first."""
-        is_lost = any(self._is_lost(*one) for one in self._unsettled.items())
+        is_lost = any(self._is_lost(one, trainer) for one in self._unsettled)
         first = index if is_lost else self._history.closed_count
-        self._unsettled = {k: v for k, v in self._unsettled.items() if k >= first} | {index: None}
+        self._unsettled = {k: v for k, v in self._unsettled.items() if k >= first} | {index: False}
         return is_lost
 
-    def finish(self, index: RoundIndex, update: BlobHash) -> bool:
+    def finish(self, index: RoundIndex) -> bool:
         """It was trained: whether that builds on work which the log may yet leave out."""
-        self._unsettled[index] = update
+        self._unsettled[index] = True
         return len(self._unsettled) > 1
 
-    def _is_lost(self, index: RoundIndex, update: BlobHash | None) -> bool:
+    def _is_lost(self, index: RoundIndex, trainer: PeerId) -> bool:
         if index >= self._history.closed_count:
-            return update is None
+            return not self._unsettled[index]
         closed = self._history.round(index)
-        return closed is None or all(one.blob_hash != update for one in closed.work)
+        return closed is None or all(one.trainer != trainer for one in closed.work)
 
 
 def _keep_last(table: dict[RoundIndex, Any]) -> None:

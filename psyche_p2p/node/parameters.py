@@ -196,7 +196,7 @@ class Parameters:
             targets="" if train.targets is None else train.targets.hex(),
             lesson="" if train.lesson is None else encode(train.lesson).hex(),
             stretch=opened.stretch,
-            is_fresh=self._remembered.begin(opened.round),
+            is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
         if made.distillation is not None:
@@ -213,7 +213,7 @@ class Parameters:
             self._tell(events.MemoryLeft(made.round, made.free_bytes))
         speed = int(made.tokens / max(made.seconds, 1e-3))
         commitment = self._commit(made, train.epoch, batch, speed)
-        needs_previous = self._remembered.finish(opened.round, commitment.blob_hash)
+        needs_previous = self._remembered.finish(opened.round)
         self._tell(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
         self._audits.begin()
 

@@ -47,13 +47,13 @@ class Career:
         return [one.round for one in list_work(self.history, self.me, RoundIndex(first), most)]
 
     def _train(self, index: RoundIndex, fate: str) -> None:
-        self.builds_on[index] = set() if self._remembered.begin(index) else self._memory
+        self.builds_on[index] = set() if self._remembered.begin(index, self.me) else self._memory
         self._memory = self.builds_on[index] | {index}
         if fate != "failed":
             (opened,) = (one for one in self.world.state.open_rounds if one.round == index)
             (slot,) = (one for one in opened.slots if one.trainer == self.me)
             made = make_commitment(self.world.state, opened, slot)
-            needs_previous = self._remembered.finish(index, made.blob_hash)
+            needs_previous = self._remembered.finish(index)
             self._said[index] = replace(made, needs_previous=needs_previous)
 
     def _close(self, fate: str) -> None:

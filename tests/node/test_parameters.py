@@ -351,6 +351,29 @@ def train(at: Bench) -> Train:
     return Train(at.world.state.epoch, opened, opened.slots[0], None)
 
 
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_work_says_what_it_builds_on_and_begins_anew_if_the_log_lacks_that(
+    tmp_path: Path, is_accepted: bool
+) -> None:
+    at = Bench(tmp_path)
+    slot = head(at.world).slots[0]
+    if not is_accepted:
+        slot = replace(slot, trainer=PeerId("of whom no round has any work"))
+
+    async def act() -> None:
+        for opened in at.world.state.open_rounds:
+            at.worker.perform(replace(train(at), opened=opened, slot=slot))
+        await at.worker.drain()
+        at.close_rounds(2)
+        at.worker.perform(replace(train(at), slot=slot))
+
+    at.play(act)
+    asked = [one.is_fresh for one in at.asked if isinstance(one, messages.Train)]
+    said = [one.commitment.needs_previous for one in at.told if isinstance(one, UpdateTrained)]
+    assert asked == [False, False, not is_accepted]
+    assert said == [False, True, False]
+
+
 def test_a_trained_batch_is_committed_to_with_its_speed(tmp_path: Path) -> None:
     at = Bench(tmp_path)
     batch = head(at.world).slots[0].batch
