@@ -44,6 +44,8 @@ def run_trainer(trainable: Trainable | None = None) -> NoReturn:
 
 def main(trainable: Trainable | None = None) -> int:
     """Serve one peer; 0 when it has closed the pipe, else the exit code of what went wrong."""
+    gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     die_with_parent()
     configure_logging(level=logging.WARNING)
@@ -99,6 +101,4 @@ def _end_with(pipe: MessagePipe) -> Callable[[str], None]:
 
 
 if __name__ == "__main__":
-    gc.freeze()
-    gc.enable()
     run_trainer()

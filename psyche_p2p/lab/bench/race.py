@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import click
@@ -28,10 +29,10 @@ from psyche_p2p.lab.wan.links import parse_profile
 from psyche_p2p.lab.wan.network import Wan
 
 _PEERS = 3
-_ROUND_S = 1.09
+_ROUND_S, _AUDITS_S = 1.045, 0.075
 """What a round of ours takes, in gradients: how many fit into the time has to be known before."""
 _NOTE_EVERY_S = 20.0
-_OWN = "psyche-p2p"
+_VOTES = "votes"
 _ALONE = "alone"
 
 
@@ -42,6 +43,7 @@ class Contestant:
     optimizer: str
     learning_rate: float
     peers: int = _PEERS
+    has_audits: bool = False
 
 
 CONTESTANTS = {
@@ -49,7 +51,8 @@ CONTESTANTS = {
     "data parallel": Contestant("muon", 0.012),
     "DiLoCo": Contestant("muon", 0.012),
     "hivemind": Contestant("muon", 0.012),
-    _OWN: Contestant("votes", 0.012),
+    "psyche-p2p": Contestant(_VOTES, 0.012, has_audits=True),
+    "without audits": Contestant(_VOTES, 0.012),
 }
 
 
@@ -63,12 +66,17 @@ class Race:
     gradient_s: float
     folder: Path
 
-    def make_config(self, seed: int, learning_rate: float) -> tuple[Plan, RunConfig]:
+    def make_config(self, seed: int, contestant: Contestant) -> tuple[Plan, RunConfig]:
         plan = Plan(tiers=(0,) * _PEERS, seed=seed)
-        rounds = int(self.seconds / (self.gradient_s * _ROUND_S))
-        changes = ("rounds.equal_batches=true", f"schedule.learning_rate={learning_rate}")
+        round_s = self.gradient_s * (_ROUND_S + _AUDITS_S * contestant.has_audits)
+        changes = (
+            "rounds.equal_batches=true",
+            f"rounds.epoch_s={2 * self.seconds}",
+            f"schedule.learning_rate={contestant.learning_rate}",
+            *(() if contestant.has_audits else ("committee.audit_share=0.0",)),
+        )
         base = load_run_config(self.path)
-        return plan, make_run_config(base, plan, rounds, changes)
+        return plan, make_run_config(base, plan, int(self.seconds / round_s), changes)
 
 
 @click.command(epilog="Example: tools/bench race --minutes 4 --seeds 1 --link 25ms,0,100mbit")
@@ -109,7 +117,8 @@ def bench(
 
     Three machines of the same speed with this project, with plain data parallelism, DiLoCo and
     hivemind's optimizer, and one machine alone, which is the line to beat. Every contestant has the
-    optimizer and learning rate that suited it best. Needs root, for the links.
+    optimizer and learning rate that suited it best. No rival checks anybody's work, so this project
+    also runs without audits. Needs root, for the links.
 
     A race that is in --out is not run again. The table (table.md) and a plot for every link are
     written anew after every race.
@@ -120,7 +129,8 @@ def bench(
     for seed in range(seeds):
         for name in names or CONTESTANTS:
             for link in links[:1] if name == _ALONE else links:
-                results.append(_find_or_run(race, name, link, seed, _choose(name, tried)))
+                result = _find_or_run(race, name, link, seed, _choose(name, tried))
+                results.append(result.cut_off(race.seconds))
                 _write(results, links, folder)
     for one in results:
         details = {"contestant": one.name, "link": one.link, "seed": one.seed}
@@ -134,7 +144,7 @@ def _choose(name: str, tried: str | None) -> Contestant:
     if tried is None:
         return CONTESTANTS[name]
     optimizer, _, rate = tried.partition(",")
-    return Contestant(optimizer, float(rate), CONTESTANTS[name].peers)
+    return replace(CONTESTANTS[name], optimizer=optimizer, learning_rate=float(rate))
 
 
 def _find_or_run(
@@ -147,9 +157,10 @@ def _find_or_run(
     if path.exists():
         return judge.load(path)
     click.echo(f"{name}, {link}, seed {seed}: {race.seconds:.0f} s", err=True)
+    shutil.rmtree(work, ignore_errors=True)  # of a race that was broken off
     work.mkdir(parents=True)
-    plan, config = race.make_config(seed, contestant.learning_rate)
-    if name == _OWN:
+    plan, config = race.make_config(seed, contestant)
+    if CONTESTANTS[name].optimizer == _VOTES:
         _run_own(race, plan, config, link, work)
     else:
         _run_rival(race, name, contestant, config, link, work)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean, stdev
 
@@ -42,6 +42,14 @@ class Result:
     @property
     def last_loss(self) -> float:
         return self.losses[-1][1]
+
+    def cut_off(self, seconds: float) -> Result:
+        """Without what it learned after the race's time, by a straight line between two looks."""
+        times, losses = zip(*self.losses, strict=True)
+        if times[-1] <= seconds:
+            return self
+        last = (seconds, round(float(np.interp(seconds, times, losses)), 4))
+        return replace(self, losses=(*(one for one in self.losses if one[0] < seconds), last))
 
     def find_time_to(self, loss: float) -> float | None:
         """When it was first that good, between two looks by a straight line."""

@@ -7,8 +7,10 @@ them better than AdamW's.
 from __future__ import annotations
 
 import math
+import os
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +29,7 @@ from psyche_p2p.optim.muon import turn_into_steps
 MOMENTUM = 0.85
 """Muon's usual 0.95 is clearly worse in runs as short as these, and would flatter this project."""
 _CLIP = 1.0
+_NICER = 12
 _WARMUP, _FINAL = 0.04, 0.1
 
 
@@ -83,16 +86,15 @@ class Racer:
 
     def compute_gradients(self, seconds: float | None = None) -> None:
         """The next batch's, when a machine of that speed would have them."""
-        began, start = time.monotonic(), self.start
+        start = self.start
         first = (self.steps * start.peers + start.number) * self.batch_size
         tokens_bt = torch.from_numpy(
             self._samples.train_samples(BatchInterval(first, first + self.batch_size))
         )
-        self.model.zero_grad(set_to_none=False)
-        accumulate_gradients(self.model, tokens_bt, precision=self._precision)
+        with pace(start.gradient_s if seconds is None else seconds):
+            self.model.zero_grad(set_to_none=False)
+            accumulate_gradients(self.model, tokens_bt, precision=self._precision)
         self.steps += 1
-        paced_s = start.gradient_s if seconds is None else seconds
-        time.sleep(max(0.0, began + paced_s - time.monotonic()))
 
     def step(self, optimizer: torch.optim.Optimizer, share: float) -> None:
         """At the learning rate of that share of the race."""
@@ -128,6 +130,22 @@ class Muon(torch.optim.Optimizer):
         turn_into_steps({name: step for name, (_, step) in steps.items()})
         for parameter, step in steps.values():
             parameter.sub_(step, alpha=group["lr"])
+
+
+@contextmanager
+def pace(seconds: float) -> Iterator[None]:
+    """Let this take as long as on the machine that is emulated.
+
+    There it would not keep other machines waiting for a core: here it gives way to them.
+    """
+    until, usual = time.monotonic() + seconds, os.getpriority(os.PRIO_PROCESS, 0)
+    os.setpriority(os.PRIO_PROCESS, 0, usual + _NICER)
+    try:
+        yield
+    finally:
+        with suppress(PermissionError):  # only root may, as only root may make the links
+            os.setpriority(os.PRIO_PROCESS, 0, usual)
+    time.sleep(max(0.0, until - time.monotonic()))
 
 
 def make_optimizer(

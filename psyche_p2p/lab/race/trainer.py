@@ -6,21 +6,22 @@ python -m psyche_p2p.lab.race.trainer FOLDER GRADIENT_S NOTE_EVERY_S IN OUT
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 
 from torch import Tensor
 
 from psyche_p2p.distill.student import StudentLoss
+from psyche_p2p.lab.race.racer import pace
 from psyche_p2p.lab.race.record import Recorder
 from psyche_p2p.train import __main__ as train
+from psyche_p2p.train import audit, trainer
 from psyche_p2p.train.gradients import GradientMaker
 from psyche_p2p.train.messages import Applied, Apply, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
 
 class PacedGradients(GradientMaker):
-    """Hands gradients over when a machine of that speed would have them."""
+    """Hands gradients over when a machine of that speed would have them, those of audits too."""
 
     gradient_s: float
 
@@ -32,10 +33,8 @@ class PacedGradients(GradientMaker):
         *,
         predicted: int | None = None,
     ) -> float:
-        began = time.monotonic()
-        found = super().compute(round_index, tokens_bt, loss, predicted=predicted)
-        time.sleep(max(0.0, began + self.gradient_s - time.monotonic()))
-        return found
+        with pace(self.gradient_s):
+            return super().compute(round_index, tokens_bt, loss, predicted=predicted)
 
 
 class RacingTrainer(Trainer):
@@ -66,7 +65,8 @@ def main() -> int:
     RacingTrainer.folder, RacingTrainer.note_every_s = Path(folder), float(every_s)
     PacedGradients.gradient_s = float(gradient_s)
     setattr(train, "Trainer", RacingTrainer)  # noqa: B010 - it is not exported
-    setattr(sys.modules[Trainer.__module__], "GradientMaker", PacedGradients)  # noqa: B010
+    for module in (trainer, audit):
+        setattr(module, "GradientMaker", PacedGradients)  # noqa: B010
     return train.main()
 
 

@@ -1,0 +1,41 @@
+"""A race is fair: all have the same time, and machines of the same speed."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from psyche_p2p.lab.bench.race import CONTESTANTS, Race
+from psyche_p2p.lab.race import trainer as racing
+from psyche_p2p.lab.race.judge import Result, table_lines
+from psyche_p2p.train import __main__ as train
+from psyche_p2p.train import audit, trainer
+
+NANO = Path(__file__).parents[2] / "configs" / "nano.toml"
+
+
+def test_what_is_learned_after_the_time_does_not_count() -> None:
+    alone = Result("alone", "none", 0, 100, 100.0, 0, ((0.0, 5.0), (100.0, 3.0)))
+    late = Result("late", "slow", 0, 100, 120.0, 10**6, ((0.0, 5.0), (80.0, 2.5), (120.0, 1.5)))
+    *_, first, second = table_lines([one.cut_off(100.0) for one in (alone, late)], "alone")
+    assert first == "| alone | none | 1 | 1.00 | 3.000 | 100 s | 0.0 |"
+    assert second == "| late | slow | 1 | 1.20 | 2.000 | 64 s | 1.0 |"
+
+
+def test_this_project_races_with_its_usual_audits_and_without(tmp_path: Path) -> None:
+    race = Race(NANO, 600.0, 1.0, tmp_path)
+    _, usual = race.make_config(0, CONTESTANTS["psyche-p2p"])
+    _, trusting = race.make_config(0, CONTESTANTS["without audits"])
+    assert usual.committee.audit_share > trusting.committee.audit_share == 0
+    assert usual.run.total_rounds < trusting.run.total_rounds < 600
+
+
+def test_audits_have_no_faster_machine_than_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((audit, "GradientMaker"), (trainer, "GradientMaker"), (train, "Trainer")):
+        monkeypatch.setattr(module, name, None)  # so that they are put back
+    monkeypatch.setattr(train, "main", lambda: 0)
+    monkeypatch.setattr(sys, "argv", ["trainer", "notes", "1", "20"])
+    racing.main()
+    assert vars(audit)["GradientMaker"] is vars(trainer)["GradientMaker"] is racing.PacedGradients
