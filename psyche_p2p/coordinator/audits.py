@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank, score
+from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.membership import eject, forfeit
 from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
 from psyche_p2p.coordinator.require import require_account, require_rising
@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.rules import Rules
 from psyche_p2p.coordinator.signed import Signed, Verify, require_signed
 from psyche_p2p.coordinator.state import State
 from psyche_p2p.errors import Rejected
+from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import Judge, PeerSignature
 from psyche_p2p.wire.messages import Role, Verdict
@@ -46,12 +47,11 @@ def draw_audits(state: State) -> State:
     first = RoundIndex(max(last - window, state.epoch_since_round))
     oldest = last - AUDIT_WINDOWS * window
     trusted = [one for one in _list_trainers(state.voters) if not _is_distrusted(state, one)]
-    drawn = (_draw(state, one, first, last - first, trusted) for one in _list_auditable(state))
     return replace(
         state,
         audits=(
             *(one for one in state.audits if one.first_round >= oldest),
-            *(one for one in drawn if one is not None),
+            *_draw(state, first, last - first, trusted),
         ),
         searches=(
             *(one for one in state.searches if one.first_round >= oldest),
@@ -60,20 +60,22 @@ def draw_audits(state: State) -> State:
     )
 
 
-def _draw(
-    state: State, member: Member, first: RoundIndex, most: int, trusted: Sequence[Member]
-) -> Audit | None:
+def _draw(state: State, first: RoundIndex, most: int, trusted: Sequence[Member]) -> Iterator[Audit]:
     """Half of all audits repeat one round, a quarter two, and so on.
 
-    Whoever always lies is found out by the shortest, and yet no round is safe.
+    Whoever always lies is found out by the shortest, and yet no round is safe. Rounds wait for the
+    busiest auditor, so there is one lot for all, and each audits its neighbour in a drawn circle.
     """
-    lot = score(state.seed, "audit", member.peer)
-    chance, length, choice = (int.from_bytes(lot[at : at + 8], "little") for at in (0, 8, 16))
-    others = _select_others(trusted, member)
-    if not others or chance % _ALWAYS >= _count_chances(state, member, first):
-        return None
+    lot = hash_parts("audit", state.seed)
+    chance, length = (int.from_bytes(lot[at : at + 8], "little") for at in (0, 8))
     rounds = min(most, length & -length or most)
-    return Audit(member.peer, others[choice % len(others)], first, rounds, state.seed)
+    circle = rank((one.peer for one in state.members), state.seed, "audit")
+    for member in _list_auditable(state):
+        able = set(_select_others(trusted, member))
+        if able and chance % _ALWAYS < _count_chances(state, member, first):
+            place = circle.index(member.peer)
+            auditor = next(one for one in circle[place:] + circle[:place] if one in able)
+            yield Audit(member.peer, auditor, first, rounds, state.seed)
 
 
 def _draw_search(state: State, first: RoundIndex, trusted: Sequence[Member]) -> tuple[Search, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -110,15 +111,30 @@ def test_who_left_before_the_draw_answers_for_its_work(share: float) -> None:
 @pytest.mark.parametrize("window", [3, 16, 40])
 def test_audits_take_the_share_that_the_run_gives_them(window: int) -> None:
     world = audited(share=0.06, window=window)
-    repeated, longest = 0, 0
-    for number in range(DRAWS):
+    repeated, longest, draws = 0, 0, 5 * DRAWS
+    for number in range(draws):
         seed = BlobHash(hash_bytes(b"%d" % number))
         drawn = draw_audits(replace(world.state, seed=seed, audits=())).audits
         repeated += sum(one.rounds for one in drawn)
         longest += sum(one.rounds == window for one in drawn)
-    share = repeated / (DRAWS * len(world.state.members) * window)
+    share = repeated / (draws * len(world.state.members) * window)
     assert 0.05 < share < 0.065
     assert longest > 0, "there is a round in which it would be safe to lie"
+
+
+@pytest.mark.parametrize("peers", [3, 16])
+def test_the_run_waits_no_longer_than_that_for_its_busiest_auditors(peers: int) -> None:
+    world = audited(peers, share=0.06, window=16)
+    waited, pairs = 0, Counter[tuple[PeerId, PeerId]]()
+    for number in range(DRAWS):
+        seed = BlobHash(hash_bytes(b"%d" % number))
+        drawn = draw_audits(replace(world.state, seed=seed, audits=())).audits
+        loads = Counter(one.auditor for one in drawn for _ in range(one.rounds))
+        waited += max(loads.values(), default=0)
+        pairs.update((one.peer, one.auditor) for one in drawn)
+    assert waited / (DRAWS * 16) < 0.065
+    assert len(pairs) == peers * (peers - 1)
+    assert max(pairs.values()) < 3 * min(pairs.values()), "friends could count on each other"
 
 
 def test_no_share_no_audits() -> None:
