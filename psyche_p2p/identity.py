@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from psyche_p2p import vrf
 from psyche_p2p.errors import IdentityError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import hash_bytes
@@ -39,6 +40,8 @@ from psyche_p2p.ids import (
 
 SEED_BYTES = 32
 KEY_FILE_BYTES = 68
+SEED_CONTEXT = "seed"
+"""Lots are drawn from signatures for this purpose: they are proofs of `vrf.py`, not Ed25519's."""
 _SIGNING_PREFIX = b"psyche-p2p/v1 "
 _MAX_CONTEXT_BYTES = 255
 _MAX_SEEN = 4096
@@ -89,7 +92,10 @@ class Identity:
 
     def sign(self, context: str, message: bytes) -> Signature:
         """Sign a message for one purpose."""
-        return Signature(self._private_key.sign(_signed_bytes(context, message)))
+        signed = _signed_bytes(context, message)
+        if context == SEED_CONTEXT:
+            return Signature(vrf.prove(self.seed, signed))
+        return Signature(self._private_key.sign(signed))
 
     def derive_secret(self, purpose: str, length: int) -> bytes:
         """Secret bytes for another key of this peer: the same after every restart (HKDF-SHA256)."""
@@ -103,20 +109,24 @@ def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: 
         raw = public_key_from_peer_id(PeerId(signer)) if isinstance(signer, str) else signer
     except ValueError:
         return False
-    if len(signature) != SIGNATURE_BYTES or not is_acceptable_key(raw):
+    if len(signature) != count_signature_bytes(context) or not is_acceptable_key(raw):
         return False
     signed = _signed_bytes(context, message)
-    seen = hash_bytes(raw + signature + signed)  # both of fixed length
+    seen = hash_bytes(raw + bytes([len(signature)]) + signature + signed)
     if seen in _seen_good:
         return True
-    try:
-        Ed25519PublicKey.from_public_bytes(raw).verify(signature, signed)
-    except (InvalidSignature, ValueError):
+    is_good = vrf.is_proven if context == SEED_CONTEXT else _is_signed
+    if not is_good(raw, signed, signature):
         return False
     _seen_good[seen] = None
     while len(_seen_good) > _MAX_SEEN:
         _seen_good.popitem(last=False)
     return True
+
+
+def count_signature_bytes(context: str) -> int:
+    """How long signatures for this purpose are."""
+    return vrf.PROOF_BYTES if context == SEED_CONTEXT else SIGNATURE_BYTES
 
 
 def is_acceptable_key(public_key: bytes) -> bool:
@@ -170,6 +180,14 @@ def load_key(path: Path) -> Identity:
         return decode_key(os.read(descriptor, KEY_FILE_BYTES + 1), source)
     finally:
         os.close(descriptor)
+
+
+def _is_signed(key: bytes, message: bytes, signature: bytes) -> bool:
+    try:
+        Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
 
 
 def _signed_bytes(context: str, message: bytes) -> bytes:

@@ -14,6 +14,7 @@ from typing import NewType
 PeerId = NewType("PeerId", str)
 PublicKey = NewType("PublicKey", bytes)
 Signature = NewType("Signature", bytes)
+SeedSignature = NewType("SeedSignature", bytes)
 RunId = NewType("RunId", bytes)
 BlobHash = NewType("BlobHash", bytes)
 BlockHash = NewType("BlockHash", bytes)

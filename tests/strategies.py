@@ -64,6 +64,7 @@ _OF_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     **dict.fromkeys((ids.RunId, ids.BlobHash, ids.BlockHash, ids.StateRoot), hashes),
     **dict.fromkeys((ids.ParamRoot, ids.SchemaHash), hashes),
     ids.Signature: signatures,
+    ids.SeedSignature: st.binary(min_size=80, max_size=80),
     PeerId: peers,
     BatchInterval: batches,
     bool: st.booleans(),

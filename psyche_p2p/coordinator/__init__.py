@@ -1,7 +1,6 @@
 """The run's replicated state machine: pure, deterministic, the same on every peer."""
 
 from psyche_p2p.coordinator.blocks import (
-    SEED_CONTEXT,
     AnyCommand,
     compute_block_hash,
     decode_command,
@@ -55,7 +54,6 @@ __all__ = [
     "compute_block_hash",
     "next_seed",
     "seed_message",
-    "SEED_CONTEXT",
     "AnyCommand",
     "encode_command",
     "decode_command",

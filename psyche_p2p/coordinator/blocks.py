@@ -1,7 +1,7 @@
 """Blocks of the run's log: their hash, the seed each one draws from the last, the commands inside.
 
-The seed of a height is blake3 over the seed before it and the proposer's signature of that, so no
-clock goes into it, and nobody knows it before the proposer speaks.
+The seed of a height is blake3 over the seed before it and the proposer's random value for that
+(`vrf.py`): nobody knows it before the proposer speaks, and the proposer cannot choose it.
 """
 
 from __future__ import annotations
@@ -9,15 +9,14 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TypeAlias
 
+from psyche_p2p import vrf
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, BlockHash, Height, RunId, Signature
+from psyche_p2p.ids import BlobHash, BlockHash, Height, RunId, SeedSignature
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.codec import decode, encode
 from psyche_p2p.wire.commands import CommandKind
 from psyche_p2p.wire.messages import Block
-
-SEED_CONTEXT = "seed"
 
 AnyCommand: TypeAlias = (
     wire.Admit
@@ -60,9 +59,9 @@ def seed_message(run_id: RunId, height: Height, previous_seed: BlobHash) -> byte
     return run_id + height.to_bytes(8, "little") + previous_seed
 
 
-def next_seed(previous_seed: BlobHash, signature: Signature) -> BlobHash:
+def next_seed(previous_seed: BlobHash, signature: SeedSignature) -> BlobHash:
     """The seed of the block that carries this signature."""
-    return BlobHash(hash_parts("seed", previous_seed, signature))
+    return BlobHash(hash_parts("seed", previous_seed, vrf.read_value(signature)))
 
 
 def encode_command(command: AnyCommand) -> bytes:

@@ -14,7 +14,6 @@ from itertools import chain
 from psyche_p2p.coordinator.assignment import first_round_count, learning_rates, rounds_left
 from psyche_p2p.coordinator.audits import make_judgements
 from psyche_p2p.coordinator.blocks import (
-    SEED_CONTEXT,
     AnyCommand,
     encode_command,
     next_seed,
@@ -41,11 +40,13 @@ from psyche_p2p.coordinator.state import State, state_root
 from psyche_p2p.coordinator.transition import apply_command, run_block
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES
+from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import (
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     Height,
     PeerId,
+    SeedSignature,
     StateRoot,
     View,
 )
@@ -124,7 +125,7 @@ def build_block(
     Signatures inside the commands are not checked again: they come from opened envelopes.
     """
     height = Height(state.height + 1)
-    signature = sign(SEED_CONTEXT, seed_message(state.run_id, height, state.seed))
+    signature = SeedSignature(sign(SEED_CONTEXT, seed_message(state.run_id, height, state.seed)))
     draft = Block(
         height=height,
         prev_hash=state.block_hash,

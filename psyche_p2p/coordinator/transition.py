@@ -11,7 +11,6 @@ from typing import Any
 
 from psyche_p2p.coordinator.audits import apply_judge
 from psyche_p2p.coordinator.blocks import (
-    SEED_CONTEXT,
     AnyCommand,
     compute_block_hash,
     decode_command,
@@ -35,6 +34,7 @@ from psyche_p2p.coordinator.rounds import apply_close_round
 from psyche_p2p.coordinator.signed import Verify
 from psyche_p2p.coordinator.state import State, note_enough, state_root
 from psyche_p2p.errors import Rejected
+from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.ids import PeerId, StateRoot, short_id
 from psyche_p2p.wire import commands as wire

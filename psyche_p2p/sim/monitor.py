@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from psyche_p2p.coordinator import (
-    SEED_CONTEXT,
     State,
     Verify,
     committee_at,
@@ -15,6 +14,7 @@ from psyche_p2p.coordinator import (
     seed_message,
 )
 from psyche_p2p.coordinator.audits import find_audit
+from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
 from psyche_p2p.sim import duties
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Role, Vote, VoteStep

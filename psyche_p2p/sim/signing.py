@@ -12,7 +12,7 @@ from typing import Any
 
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
+from psyche_p2p.identity import Identity, count_signature_bytes
 from psyche_p2p.identity import verify as verify_real
 from psyche_p2p.ids import BlockHash, PeerId, RunId, Signature
 from psyche_p2p.wire import (
@@ -73,7 +73,7 @@ class CountedKeys:
 def count_signature(signer: PeerId, context: str, message: bytes) -> Signature:
     """What only the signer's own object makes."""
     digest = hash_bytes(f"{signer} {context} ".encode() + message)
-    return Signature(digest + digest)
+    return Signature(digest.ljust(count_signature_bytes(context)))
 
 
 def verify_counted(signer: PeerId, context: str, message: bytes, signature: bytes) -> bool:

@@ -18,7 +18,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from psyche_p2p import ids
+from psyche_p2p import ids, vrf
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.identity import is_acceptable_key
 from psyche_p2p.text import is_printable
@@ -34,6 +34,7 @@ _FIXED_LENGTHS: dict[Any, int] = {
     ids.ParamRoot: DIGEST_BYTES,
     ids.SchemaHash: DIGEST_BYTES,
     ids.Signature: ids.SIGNATURE_BYTES,
+    ids.SeedSignature: vrf.PROOF_BYTES,
 }
 _MAX_COUNTS: dict[Any, int] = {ids.ParamRoot: ids.MAX_TIER + 1}
 

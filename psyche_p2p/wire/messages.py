@@ -20,6 +20,7 @@ from psyche_p2p.ids import (
     RoundIndex,
     RunId,
     SchemaHash,
+    SeedSignature,
     Signature,
     StateRoot,
     Tier,
@@ -268,7 +269,7 @@ class Block:
     proposer: PeerId
     time_ms: int
     seed: BlobHash
-    seed_signature: Signature
+    seed_signature: SeedSignature
     commands: tuple[bytes, ...]
     state_root: StateRoot
 

@@ -22,7 +22,16 @@ from psyche_p2p.consensus.wal import Memory
 from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.coordinator.quorum import compute_quorum
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, Signature, StateRoot, View
+from psyche_p2p.ids import (
+    BlobHash,
+    BlockHash,
+    Height,
+    PeerId,
+    RunId,
+    SeedSignature,
+    StateRoot,
+    View,
+)
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Vote, VoteStep
 
 RUN = RunId(b"r" * 32)
@@ -81,7 +90,7 @@ class ToyApplication:
             proposer=self.me,
             time_ms=now_ms,
             seed=BlobHash(bytes(32)),
-            seed_signature=Signature(bytes(64)),
+            seed_signature=SeedSignature(bytes(80)),
             commands=self.commands,
             state_root=StateRoot(bytes(32)),
         )

@@ -25,7 +25,7 @@ from psyche_p2p.ids import (
     BlockHash,
     Height,
     PeerId,
-    Signature,
+    SeedSignature,
     StateRoot,
     View,
 )
@@ -61,7 +61,7 @@ def test_a_block_moves_the_chain_on() -> None:
         ({"view": View(1)}, "view 1 is"),
         ({"proposer": PeerId(identity(40).peer_id)}, "proposed it"),
         ({"seed": BlobHash(bytes(32))}, "not the hash of its seed signature"),
-        ({"seed_signature": Signature(bytes(64))}, "did not sign the previous seed"),
+        ({"seed_signature": SeedSignature(bytes(80))}, "did not sign the previous seed"),
         ({"state_root": StateRoot(bytes(32))}, "the block ends in state"),
         ({"time_ms": 2**63 - 1}, "the block ends in state"),
     ],
@@ -92,7 +92,7 @@ def test_the_seed_signature_is_bound_to_run_height_and_seed() -> None:
         world.run_id + (1).to_bytes(8, "little") + bytes(32),
         world.run_id + world.state.seed,
     ):
-        signature = proposer.sign("seed", message)
+        signature = SeedSignature(proposer.sign("seed", message))
         seed = next_seed(world.state.seed, signature)
         with pytest.raises(Rejected, match=r"^its proposer did not sign the previous seed$"):
             apply(world.state, replace(block, seed=seed, seed_signature=signature))

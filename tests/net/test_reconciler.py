@@ -23,7 +23,7 @@ from psyche_p2p.ids import (
     EpochIndex,
     Height,
     PeerId,
-    Signature,
+    SeedSignature,
     StateRoot,
     View,
 )
@@ -71,7 +71,7 @@ def make_block(height: int) -> DecidedBlock:
         PEOPLE[0].peer,
         0,
         BlobHash(b"s" * 32),
-        Signature(b"s" * 64),
+        SeedSignature(b"s" * 80),
         (),
         StateRoot(b"r" * 32),
     )

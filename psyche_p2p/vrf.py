@@ -1,0 +1,77 @@
+"""A random value that only a key's owner can compute, that all can check, and nobody can choose.
+
+ECVRF-EDWARDS25519-SHA512-TAI of RFC 9381, with the keys of Ed25519 and libsodium's arithmetic. An
+ordinary signature would not do: a signer that picks its own nonce has as many as it likes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from hashlib import sha512
+
+from nacl import bindings as sodium
+from nacl.exceptions import CryptoError
+
+PROOF_BYTES = 80
+_POINT_BYTES, _CHALLENGE_BYTES = 32, 16
+_SUITE, _TO_POINT, _TO_CHALLENGE = b"\x03", b"\x01", b"\x02"
+_COFACTOR_BITS = 3
+
+# both raise where a point is not of prime order, or has another encoding
+_multiply = sodium.crypto_scalarmult_ed25519_noclamp
+_multiply_base = sodium.crypto_scalarmult_ed25519_base_noclamp
+
+
+def prove(seed: bytes, message: bytes) -> bytes:
+    """The value of a message under the key of this Ed25519 seed, and then why it is that."""
+    expanded = sha512(seed).digest()
+    secret = _reduce(bytes([expanded[0] & 0xF8, *expanded[1:31], expanded[31] & 0x7F | 0x40]))
+    key = _multiply_base(secret)
+    point = _hash_to_point(key, message)
+    value, nonce = _multiply(secret, point), _reduce(sha512(expanded[32:] + point).digest())
+    challenge = _make_challenge(key, point, value, _multiply_base(nonce), _multiply(nonce, point))
+    product = sodium.crypto_core_ed25519_scalar_mul(_reduce(challenge), secret)
+    return value + challenge + sodium.crypto_core_ed25519_scalar_add(nonce, product)
+
+
+def is_proven(key: bytes, message: bytes, proof: bytes) -> bool:
+    """Whether the proof's value is that of this key and message; never raises for bad input."""
+    value, rest = proof[:_POINT_BYTES], proof[_POINT_BYTES:]
+    challenge, answer = rest[:_CHALLENGE_BYTES], rest[_CHALLENGE_BYTES:]
+    if len(proof) != PROOF_BYTES or _reduce(answer) != answer:
+        return False
+    try:
+        point, factor = _hash_to_point(key, message), _reduce(challenge)
+        first = sodium.crypto_core_ed25519_sub(_multiply_base(answer), _multiply(factor, key))
+        second = sodium.crypto_core_ed25519_sub(_multiply(answer, point), _multiply(factor, value))
+    except CryptoError:
+        return False
+    return challenge == _make_challenge(key, point, value, first, second)
+
+
+def read_value(proof: bytes) -> bytes:
+    """What all good proofs of one key and message have in common: hash this, never the rest."""
+    return proof[:_POINT_BYTES]
+
+
+def _hash_to_point(key: bytes, message: bytes) -> bytes:
+    for attempt in range(256):
+        point = _hash(_TO_POINT, key, message, bytes([attempt]))[:_POINT_BYTES]
+        with suppress(CryptoError):  # every other one is not on the curve
+            for _ in range(_COFACTOR_BITS):
+                point = sodium.crypto_core_ed25519_add(point, point)
+            return point
+    raise AssertionError("a coin fell on one side 256 times")
+
+
+def _make_challenge(*points: bytes) -> bytes:
+    return _hash(_TO_CHALLENGE, *points)[:_CHALLENGE_BYTES]
+
+
+def _hash(purpose: bytes, *parts: bytes) -> bytes:
+    return sha512(b"".join((_SUITE, purpose, *parts, b"\0"))).digest()
+
+
+def _reduce(number: bytes) -> bytes:
+    """Modulo the group's order; little-endian, as all numbers here."""
+    return sodium.crypto_core_ed25519_scalar_reduce(number.ljust(64, b"\0"))
