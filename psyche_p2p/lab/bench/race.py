@@ -34,6 +34,8 @@ _ROUND_S, _AUDITS_S = 1.045, 0.075
 _NOTE_EVERY_S = 20.0
 _VOTES = "votes"
 _ALONE = "alone"
+_WITHOUT_AUDITS = ("committee.audit_share=0.0", "optimizer.memory_rounds=128")
+"""It is for audits that trainers forget so often."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +70,14 @@ class Race:
 
     def make_config(self, seed: int, contestant: Contestant) -> tuple[Plan, RunConfig]:
         plan = Plan(tiers=(0,) * _PEERS, seed=seed)
+        base = load_run_config(self.path)
         round_s = self.gradient_s * (_ROUND_S + _AUDITS_S * contestant.has_audits)
         changes = (
             "rounds.equal_batches=true",
-            f"rounds.epoch_s={2 * self.seconds}",
+            f"rounds.epoch_s={base.rounds.epoch_s + self.seconds}",
             f"schedule.learning_rate={contestant.learning_rate}",
-            *(() if contestant.has_audits else ("committee.audit_share=0.0",)),
+            *(() if contestant.has_audits else _WITHOUT_AUDITS),
         )
-        base = load_run_config(self.path)
         return plan, make_run_config(base, plan, int(self.seconds / round_s), changes)
 
 
