@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import sys
 from typing import Any, NoReturn
@@ -104,6 +106,8 @@ def main(arguments: list[str] | None = None) -> None:
 
 def run_command(command: click.Command, arguments: list[str] | None = None) -> NoReturn:
     """Run a command; every error a person can mend becomes one line and a documented exit code."""
+    # Python's last search for garbage took longer than all else that a peer does after Ctrl-C.
+    atexit.register(gc.freeze)
     sys.exit(_exit_code(command, arguments))
 
 

@@ -36,6 +36,15 @@ def refused(*arguments: str | Path) -> tuple[ExitCode, str]:
     return ExitCode(result.returncode), line
 
 
+def test_a_command_that_is_done_does_not_stay_to_collect_garbage() -> None:
+    code = (
+        "import gc, os, weakref; from psyche_p2p.cli.main import main; gc.set_threshold(0);"
+        "watched = weakref.ref(type('InACycle', (), {}), lambda _, end=os._exit: end(99));"
+        "main(['--version'])"
+    )
+    subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
+
+
 def test_a_new_key_prints_its_peer_id_alone_and_shows_the_same(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
     made = peer("keys", "new", "--out", path)
