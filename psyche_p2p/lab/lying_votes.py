@@ -44,6 +44,12 @@ def _push_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayo
     return Votes(honest.positions, said[honest.positions] <= 0)
 
 
+def _push_mostly(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """Down in three of four places where it votes alone: near to what makes others distrust it."""
+    is_alone = _count(others, layout)[honest.positions] == 0
+    return Votes(honest.positions, honest.down | (is_alone & (np.arange(len(honest)) % 4 < 3)))
+
+
 def _oppose_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """Honest wherever others vote, too, and else the opposite."""
     return Votes(honest.positions, honest.down ^ (_count(others, layout)[honest.positions] == 0))
@@ -92,6 +98,7 @@ LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
     "half-against": _hide,
     "down": _push_down,
     "half-down": _push_half,
+    "mostly-down": _push_mostly,
     "disguised-down": _push_in_disguise,
     "disguised-against": _oppose_in_disguise,
     "norms": partial(_push_tensors, "norm.weight"),

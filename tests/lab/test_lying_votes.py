@@ -31,7 +31,7 @@ def tell(name: str) -> tuple[Votes, Votes]:
     return honest, read
 
 
-@pytest.mark.parametrize("name", sorted(LIES.keys() - {*PUSHED, "half-down"}))
+@pytest.mark.parametrize("name", sorted(LIES.keys() - {*PUSHED, "half-down", "mostly-down"}))
 def test_a_lie_is_well_formed_and_says_no_more_than_the_truth(name: str) -> None:
     honest, lie = tell(name)
     assert 0.9 * len(honest) < len(lie) <= len(honest)
@@ -44,6 +44,14 @@ def test_half_a_push_leaves_every_other_vote_as_it_was() -> None:
     assert np.array_equal(lie.positions, honest.positions)
     assert np.array_equal(lie.down[::2], honest.down[::2])
     assert lie.down[1::2].all()
+
+
+def test_most_of_a_push_is_honest_wherever_others_vote() -> None:
+    honest, lie = tell("mostly-down")
+    is_seen = np.isin(honest.positions, [some_votes(1).positions, some_votes(2).positions])
+    assert np.array_equal(lie.positions, honest.positions)
+    assert np.array_equal(lie.down[is_seen], honest.down[is_seen])
+    assert lie.down[~is_seen].mean() == pytest.approx(7 / 8, abs=0.05)
 
 
 @pytest.mark.parametrize("name", PUSHED)
