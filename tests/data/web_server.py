@@ -6,6 +6,7 @@ import re
 import ssl
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -97,7 +98,8 @@ class WebServer:
             def do_GET(self) -> None:
                 request = Request(self, folder, served._over)
                 served.asked.append(request.name)
-                served.behaviour(request)
+                with suppress(ConnectionError):  # whoever asked may have seen enough
+                    served.behaviour(request)
 
             def log_message(self, *_: object) -> None:
                 pass
