@@ -19,8 +19,17 @@ def hash_parts(context: str, *parts: bytes) -> bytes:
     The context keys the hash (BLAKE3's `derive_key` mode) and every part is preceded by its length
     as eight bytes, least significant first.
     """
+    return _take_in(context, parts).digest()
+
+
+def draw_bytes(context: str, data: bytes, length: int) -> bytes:
+    """The same of one byte string, in any length: random bytes that all peers draw alike."""
+    return _take_in(context, (data,)).digest(length)
+
+
+def _take_in(context: str, parts: tuple[bytes, ...]) -> blake3:
     hasher = blake3(derive_key_context=f"psyche-p2p/v1/{context}")
     for part in parts:
         hasher.update(len(part).to_bytes(8, "little"))
         hasher.update(part)
-    return hasher.digest()
+    return hasher

@@ -1,6 +1,6 @@
 """Votes on parameters and a teacher's logits: to tight bytes and back. No torch, no IO."""
 
-from psyche_p2p.codec.portions import Portion, read_together
+from psyche_p2p.codec.portions import Portion, VoteReader, read_together
 from psyche_p2p.codec.top_logits import (
     TopLogits,
     decode_top_logits,
@@ -29,6 +29,7 @@ __all__ = [
     "VoteSource",
     "VotesT_co",
     "Portion",
+    "VoteReader",
     "read_together",
     "encode_votes",
     "decode_votes",

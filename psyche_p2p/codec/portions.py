@@ -35,7 +35,7 @@ def read_together(
     The layouts are a model's at some tiers. Each source says of which it is; ModelError at the end
     if it has votes on more than that.
     """
-    readers = [_Reader(votes) for _, votes in sources]
+    readers = [VoteReader(votes) for _, votes in sources]
     tiers = [tier for tier, _ in sources]
     for portion in _cut_rows(layouts):
         parts = (portion.parts[tier] for tier in tiers)
@@ -47,7 +47,7 @@ def read_together(
             )
 
 
-class _Reader:
+class VoteReader:
     """Gives out votes part after part, and has no more than a segment of them."""
 
     def __init__(self, source: VoteSource) -> None:

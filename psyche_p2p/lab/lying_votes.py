@@ -5,15 +5,24 @@ Every lie begins with the votes of honest work, and knows what all others say in
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from statistics import median_high
 
 import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.model.adapters import INSIDE_BLOCKS
+from psyche_p2p.optim.counting import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
+from psyche_p2p.optim.sharpness import count_by_chance, measure_sharpness
 
 _EMBEDDING = "model.embed_tokens.weight"
+_IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")
+"""What one of them gives, the other takes: pushes multiply."""
+_SPARED = ("q_proj.weight", "k_proj.weight", "gate_proj.weight")
+"""Something has to be left to take cover in."""
 
 
 def _vote_against(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
@@ -38,10 +47,7 @@ def _push_half(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -
 
 def _push_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """What others say wherever they vote, too, and else down: no count of votes can tell."""
-    said = np.zeros(layout.size, np.int64)
-    for one in others:
-        said[one.positions] += one.signs
-    return Votes(honest.positions, said[honest.positions] <= 0)
+    return Votes(honest.positions, _sum(others, layout)[honest.positions] <= 0)
 
 
 def _push_mostly(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
@@ -68,6 +74,50 @@ def _push_tensors(
     return Votes(positions, signs[positions] < 0)
 
 
+def _push_covered(
+    endings: tuple[str, ...], _honest: Votes, others: Sequence[Votes], layout: VectorLayout
+) -> Votes:
+    """A few tensors all for down."""
+    parts = [part for name, part in layout.parts.items() if name.endswith(endings)]
+    pushed = np.concatenate([np.arange(part.start, part.stop) for part in parts])
+    return _cover(_down(pushed), others, layout)
+
+
+def _blur_head(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """The same noise on the whole head, in every round."""
+    part = layout.parts["lm_head.weight"]
+    down = np.random.default_rng(0).random(part.stop - part.start) < 1 / 2
+    return _cover(Votes(np.arange(part.start, part.stop), down), others, layout)
+
+
+def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """Down in squares along the diagonal of most matrices, which are just not too sharp."""
+    usual = median_high(measure_sharpness(one, layout) for one in others)
+    allowed, is_pushed = MAX_SHARPNESS * usual + FREE_SHARPNESS, np.zeros(layout.size, np.bool_)
+    for name, matrix in layout.split(is_pushed).items():
+        if INSIDE_BLOCKS in name and matrix.ndim == 2 and not name.endswith(_SPARED):
+            side = math.isqrt(int(allowed * count_by_chance(*matrix.shape)))
+            rows, columns = np.indices(matrix.shape, sparse=True)
+            matrix[...] = rows // side == columns // side
+    return _cover(_down(np.flatnonzero(is_pushed)), others, layout)
+
+
+def _cover(push: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """The push in half of the votes that are allowed, and in the rest what others say elsewhere.
+
+    These all agree with, and find that they lead downhill.
+    """
+    half = int(MAX_NUMBER * median_high(map(len, others)) + FREE_NUMBER * layout.size) // 2
+    pushed, said = push.positions[:half], _sum(others, layout)
+    for part in layout.parts.values():
+        if len(push.on(part)):
+            said[part] = 0
+    cover = np.random.default_rng(half).permutation(np.flatnonzero(said))[:half]
+    said[pushed] = push.signs[:half]
+    positions = np.union1d(pushed, cover)
+    return Votes(positions, said[positions] < 0)
+
+
 def _speak_alone(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """Where nobody else has a vote, all over the model, in one direction."""
     counts = _count(others, layout)
@@ -89,6 +139,13 @@ def _count(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
     return np.bincount(positions, minlength=layout.size)
 
 
+def _sum(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
+    sums = np.zeros(layout.size, np.int64)
+    for one in votes:
+        sums[one.positions] += one.signs
+    return sums
+
+
 def _down(positions: NDArray[np.int64]) -> Votes:
     return Votes(positions, np.ones(len(positions), np.bool_))
 
@@ -104,6 +161,10 @@ LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
     "norms": partial(_push_tensors, "norm.weight"),
     "one-matrix": partial(_push_tensors, ".1.self_attn.o_proj.weight"),
     "embedding": partial(_push_tensors, _EMBEDDING),
+    "covered-pair": partial(_push_covered, _IN_A_ROW),
+    "covered-embedding": partial(_push_covered, (_EMBEDDING,)),
+    "covered-head": _blur_head,
+    "covered-squares": _push_squares,
     "alone": _speak_alone,
     "rare-words": _write_rare_words,
 }

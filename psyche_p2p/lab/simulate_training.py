@@ -90,6 +90,8 @@ class Setting:
     delay: int
     seed: int
     samples_per_step: int
+    speeds: tuple[int, ...] = ()
+    """How many times these samples each peer takes; nothing if all are alike."""
     heldout_samples: int = 256
     batches_a_step: int = 0
     """Leave room for so many peers' batches in every step; 0 for those there are."""
@@ -114,10 +116,12 @@ class Setting:
     def find_batch(self, index: int, peer: int, step: int) -> BatchInterval:
         """Batches are disjoint; another seed reads another part of the corpus."""
         size, inner = self.samples_per_step, self.optimizer.local_steps
+        speeds = self.speeds or (1,) * (peer + 1)
         places = self.batches_a_step or len(self.tiers)
         place = 0 if self.teaching.shared_batches else peer
         number = self.seed * self.steps * places + (index * places + place) * inner + step
-        return BatchInterval(number * size, (number + 1) * size)
+        first = number * max(speeds) * size
+        return BatchInterval(first, first + speeds[peer] * size)
 
     def load_samples(self) -> SampleSource:
         return self.samples or load_builtin_samples(self.data)
@@ -408,6 +412,14 @@ def _parse_tiers(text: str) -> tuple[int, ...]:
     return tiers
 
 
+def _parse_speeds(text: str | None, peers: int) -> tuple[int, ...]:
+    parts = text.split(",") if text else []
+    if text and (len(parts) != peers or not all(one.isdecimal() and int(one) for one in parts)):
+        cause = f"{text!r} is not a list like 16,1,1, with a number for each of {peers} peers"
+        raise click.BadParameter(cause, param_hint="--speeds")
+    return tuple(map(int, parts))
+
+
 def _load_run(
     path: Path | None, data_dir: Path | None
 ) -> tuple[ModelConfig, DataConfig, SampleSource | None]:
@@ -455,6 +467,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         delay=options["delay"],
         seed=options["seed"],
         samples_per_step=options["batch_size"],
+        speeds=_parse_speeds(options["speeds"], len(tiers)),
         restarts=options["restarts"],
         lie=options["lie"] or "",
     )
@@ -501,6 +514,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
     show_default=True,
     help="How many samples a peer learns from in a step.",
 )
+@click.option("--speeds", help="Unlike machines: how many such batches each takes, as in 16,1,1.")
 @click.option(
     "--dense",
     type=click.Choice(["muon", "adamw"]),

@@ -36,13 +36,16 @@ from psyche_p2p.codec import (
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.schema import parameter_shapes
+from psyche_p2p.optim.sharpness import measure_sharpness
 
 MIN_JUDGED = 3
 """With fewer contributors nobody can say which of them lies."""
 MAX_NUMBER = Fraction(3, 2)
 """How many times another's votes one peer may have, without its objecting."""
-FREE_NUMBER = Fraction(1, 512)
-"""And on what share of the parameters beyond that: early in a window honest peers say little."""
+FREE_NUMBER = Fraction(1, 64)
+"""And on what share of the parameters beyond that.
+
+Early in a window honest peers say little, and those with large batches the most."""
 MIN_AGREEMENT = Fraction(49, 100)
 """How often two peers who vote on the same parameter have to say the same.
 
@@ -54,6 +57,8 @@ MIN_OVERLAP = Fraction(3, 4)
 Honest ones do on more, but hardly if rounds have several local steps (docs/experiments.md)."""
 MIN_COMMON = 2000
 """With fewer common votes, which may be those of a few words' embeddings, nobody objects."""
+MAX_SHARPNESS, FREE_SHARPNESS = 2, Fraction(1, 32)
+"""How many times as sharp as another's votes one peer's may be (`sharpness.py`), and beyond."""
 MIN_SPEAKERS = 2
 """A token's row moves in a round if so many peers have votes in it."""
 VECTOR_UNIT = 0.5
@@ -106,8 +111,8 @@ class VoteCounter:
         """Whose votes count: not theirs to whom more than half of the others object.
 
         One peer's votes object to another's that are many more on what both hold, that mostly say
-        the opposite where both vote, or that keep away from where others vote. Nor do theirs count
-        whom more than half of the others distrust.
+        the opposite where both vote, that keep away from where others vote, or that pull a matrix
+        much further in one direction. Nor do theirs count whom more than half of them distrust.
 
         While they are read anyway, `look` is shown each one's votes on our vector, part by part.
         """
@@ -122,6 +127,9 @@ class VoteCounter:
                 if look is not None:
                     look(contributions[peer], self._on_own_vector(portion, tiers[peer], one))
             _compare(portion, tiers, votes, common, same)
+        if len(contributions) < MIN_JUDGED:
+            return (True,) * len(contributions)
+        sharpness = [measure_sharpness(one.votes, self._layouts[one.tier]) for one in contributions]
 
         def objects(other: int, peer: int) -> bool:
             shared, pair = max(tiers[peer], tiers[other]), (min(peer, other), max(peer, other))
@@ -130,7 +138,9 @@ class VoteCounter:
             opposes = both >= MIN_COMMON and alike < MIN_AGREEMENT * both
             by_chance = Fraction(own * others, size)
             avoids = by_chance >= MIN_COMMON and both < MIN_OVERLAP * by_chance
-            return own > MAX_NUMBER * others + FREE_NUMBER * size or opposes or avoids
+            is_loud = own > MAX_NUMBER * others + FREE_NUMBER * size
+            is_sharp = sharpness[peer] > MAX_SHARPNESS * sharpness[other] + FREE_SHARPNESS
+            return is_loud or opposes or avoids or is_sharp
 
         return tuple(
             2 * sum(objects(other, peer) for other in peers if other != peer) < len(contributions)
@@ -217,7 +227,7 @@ class VoteCounter:
 
 def _is_distrusted(peer: PeerId | None, contributions: Sequence[Contribution[VoteSource]]) -> bool:
     named = sum(peer in one.distrusted for one in contributions if one.peer != peer)
-    return 2 * named >= len(contributions) >= MIN_JUDGED
+    return 2 * named >= len(contributions)
 
 
 def _count_by_tier(

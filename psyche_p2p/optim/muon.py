@@ -15,9 +15,9 @@ from collections.abc import Collection, Mapping
 import torch
 from torch import Tensor
 
+from psyche_p2p.model.adapters import INSIDE_BLOCKS
 from psyche_p2p.model.gradients import is_bfloat16_fast, may_use_bfloat16
 
-_INSIDE_BLOCKS = ".layers."
 _NARROW = 256
 _POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))
 """One after the other they bring all singular values between 0.01 and 1 to within 0.29 of 1.
@@ -61,7 +61,7 @@ def turn_into_steps(
     for name, tensor in momentum.items():
         if tensor.ndim < 2:
             tensor.mul_(_ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _NOTHING))
-        elif _INSIDE_BLOCKS in name:
+        elif INSIDE_BLOCKS in name:
             matrix = tensor.flatten(1)  # a convolution's is one, too
             alike.setdefault(matrix.shape, []).append(matrix)
         else:

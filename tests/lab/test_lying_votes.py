@@ -6,13 +6,17 @@ import numpy as np
 import pytest
 
 from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
+from psyche_p2p.ids import Tier
 from psyche_p2p.lab.lying_votes import LIES
+from psyche_p2p.optim import counting
+from tests.optim.rounds import MODEL, make_contributions, make_layout
 
 PUSHED = {
     "embedding": "model.embed_tokens.weight",
     "one-matrix": "model.layers.1.self_attn.o_proj.weight",
     "norms": "model.norm.weight",
 }
+COVERED = [name for name in LIES if name.startswith("covered-")]
 LAYOUT = VectorLayout.of(dict(zip(PUSHED.values(), [(40, 16), (16, 16), (2000,)], strict=True)))
 
 
@@ -31,7 +35,9 @@ def tell(name: str) -> tuple[Votes, Votes]:
     return honest, read
 
 
-@pytest.mark.parametrize("name", sorted(LIES.keys() - {*PUSHED, "half-down", "mostly-down"}))
+@pytest.mark.parametrize(
+    "name", sorted(LIES.keys() - {*PUSHED, *COVERED, "half-down", "mostly-down"})
+)
 def test_a_lie_is_well_formed_and_says_no_more_than_the_truth(name: str) -> None:
     honest, lie = tell(name)
     assert 0.9 * len(honest) < len(lie) <= len(honest)
@@ -64,3 +70,18 @@ def test_a_push_takes_a_whole_tensor_and_nothing_else(name: str) -> None:
         else:
             assert np.array_equal(said.positions, true.positions)
             assert np.array_equal(said.down, true.down)
+
+
+@pytest.mark.parametrize("name", COVERED)
+def test_a_covered_push_passes_every_rule_that_only_counts_votes(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    honest, *others = make_contributions([0, 0, 0], seed=1)
+    lie = LIES[name](honest.votes, [one.votes for one in others], make_layout(0))
+    unheard = np.setdiff1d(lie.positions, np.concatenate([one.votes.positions for one in others]))
+    assert len(unheard) > len(lie) / 4
+    contributions = [counting.Contribution(Tier(0), lie), *others]
+    counter = counting.VoteCounter(MODEL, Tier(0))
+    assert counter.find_counted(contributions)[0] is (name != "covered-pair")
+    monkeypatch.setattr(counting, "FREE_SHARPNESS", 100)
+    assert all(counter.find_counted(contributions))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -41,6 +42,7 @@ def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
     [
         ["--tiers", "0,x"],
         ["--tiers", "3"],
+        ["--speeds", "4,1"],
         ["--tiers", "0,0,1", "--lie", "against"],
         ["--local-steps", "8", "--steps", "7"],
     ],
@@ -53,7 +55,7 @@ def test_nonsense_is_refused_in_one_line(arguments: list[str]) -> None:
     assert "Traceback" not in result.stderr
 
 
-def train_small(seed: int, restarts: int = 0, lie: str = "") -> dict[str, Any]:
+def train_small(seed: int, **changes: Any) -> dict[str, Any]:
     """What comes of three peers in 50 rounds."""
     setting = Setting(
         model=ModelConfig(
@@ -74,10 +76,14 @@ def train_small(seed: int, restarts: int = 0, lie: str = "") -> dict[str, Any]:
         seed=seed,
         samples_per_step=4,
         heldout_samples=128,
-        restarts=restarts,
-        lie=lie,
     )
-    return simulate_run(setting)[0]
+    return simulate_run(replace(setting, **changes))[0]
+
+
+def test_a_fast_machine_beside_two_slow_ones_is_not_left_out_for_saying_more() -> None:
+    """Runs give it four times their samples at most, with which it was left out now and then."""
+    outcome = train_small(0, samples_per_step=1, speeds=(16, 1, 1))
+    assert outcome["uncounted_rounds"][0] == 0
 
 
 def test_a_liar_that_agrees_wherever_others_vote_is_left_out_and_they_are_not() -> None:
@@ -86,8 +92,14 @@ def test_a_liar_that_agrees_wherever_others_vote_is_left_out_and_they_are_not() 
     assert liar >= 40
 
 
+def test_a_liar_that_pushes_two_matrices_behind_the_votes_of_others_does_not_swamp_them() -> None:
+    outcome = train_small(0, lie="covered-pair")
+    assert outcome["uncounted_rounds"][:2] == [0, 0]
+    assert outcome["heldout"]["tier0"] < train_small(0)["heldout"]["tier0"] + 0.15
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("lie", ["disguised-down", "norms"])
+@pytest.mark.parametrize("lie", ["disguised-down", "norms", "covered-pair"])
 def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
     without, beside = (
         json.loads(simulate(*words, "--json").stdout)["heldout"]["tier0"]
@@ -99,7 +111,7 @@ def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
 @pytest.mark.long
 def test_five_restarts_cost_less_than_another_seed() -> None:
     calm, killed = (
-        [train_small(seed, restarts)["heldout"]["tier0"] for seed in range(3)]
+        [train_small(seed, restarts=restarts)["heldout"]["tier0"] for seed in range(3)]
         for restarts in (0, 5)
     )
     cost = sum(killed) / 3 - sum(calm) / 3

@@ -132,11 +132,11 @@ def test_who_keeps_away_from_where_others_vote_does_not_count() -> None:
 
 
 def test_who_votes_more_than_the_others_does_not_count() -> None:
-    """Half as many again are allowed, and votes on one parameter in 512."""
+    """Half as many again are allowed, and votes on one parameter in 64."""
     first, second, third = make_contributions([0, 0, 0], seed=2)
     size = make_layout(0).size
     others = sorted(len(one.votes) for one in (second, third))[-1]
-    most = int(Fraction(3, 2) * others + Fraction(size, 512))
+    most = int(Fraction(3, 2) * others + Fraction(size, 64))
     free = np.setdiff1d(np.arange(size), first.votes.positions)
     for number, counts in ((most, True), (most + 1, False)):
         extra = free[: number - len(first.votes)]
@@ -145,6 +145,14 @@ def test_who_votes_more_than_the_others_does_not_count() -> None:
         order = np.argsort(positions)
         larger = replace(first, votes=Votes(positions[order], down[order]))
         assert count([larger, second, third]) == (counts, True, True)
+
+
+@pytest.mark.parametrize("tiers", [[0, 0, 0], [0, 1, 2], [2, 0, 0, 1, 1, 2, 2]], ids=str)
+def test_who_pulls_one_matrix_in_one_direction_does_not_count(tiers: list[int]) -> None:
+    """Though it hardly has more votes than before, and agrees with the others as often."""
+    liar, *others = make_contributions(tiers, seed=2)
+    matrix = make_layout(liar.tier).parts["model.layers.1.self_attn.o_proj.weight"]
+    assert count([vote_up(drop(liar, matrix), matrix), *others]) == (False, *[True] * len(others))
 
 
 def test_two_peers_cannot_judge_each_other() -> None:
