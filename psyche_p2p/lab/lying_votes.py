@@ -96,9 +96,9 @@ def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout)
     allowed, is_pushed = MAX_SHARPNESS * usual + FREE_SHARPNESS, np.zeros(layout.size, np.bool_)
     for name, matrix in layout.split(is_pushed).items():
         if INSIDE_BLOCKS in name and matrix.ndim == 2 and not name.endswith(_SPARED):
-            side = math.isqrt(int(allowed * count_by_chance(*matrix.shape)))
-            rows, columns = np.indices(matrix.shape, sparse=True)
-            matrix[...] = rows // side == columns // side
+            rows, columns = layout.shapes[name]
+            side = math.isqrt(int(allowed * count_by_chance(rows, columns)))
+            matrix[...] = np.arange(rows)[:, None] // side == np.arange(columns) // side
     return _cover(_down(np.flatnonzero(is_pushed)), others, layout)
 
 
