@@ -11,10 +11,10 @@ import importlib
 import importlib.util
 import math
 import sys
-import traceback
 import warnings
 from collections.abc import Coroutine, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
@@ -75,6 +75,7 @@ def _hollow_packages() -> Iterator[None]:
 
 _node = _load("hivemind.dht.node")
 _p2p = _load("hivemind.p2p")
+_client = _load("hivemind.p2p.p2p_daemon_bindings.p2pclient")
 dht_pb2 = _load("hivemind.proto.dht_pb2")
 use_hivemind_log_handler = _load("hivemind.utils.logging").use_hivemind_log_handler
 HivemindMultiaddr = _load("hivemind.utils.multiaddr").Multiaddr
@@ -136,15 +137,30 @@ def _forget_nodes(table: Any, nodes: Iterable[Any]) -> None:
             del table[one]
 
 
-_node.DHTProtocol = DHTProtocol
+_sockets: ContextVar[ExitStack] = ContextVar("sockets")
+"""What closes those of the node that is being started."""
+
+
+class _Connector(_client.DaemonConnector):  # type: ignore[misc,name-defined]
+    """hivemind leaves a socket open if a call breaks off, or a task is cancelled before it ran."""
+
+    async def open_connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await super().open_connection()
+        if (sockets := _sockets.get(None)) is not None:
+            sockets.callback(writer.close)
+        return reader, writer
+
+
+_node.DHTProtocol, _client.DaemonConnector = DHTProtocol, _Connector
 DHTNode, DHTID = _node.DHTNode, _node.DHTID
 
 
 class Dht:
     """One node of the DHT; lives as long as one daemon does."""
 
-    def __init__(self, node: Any, p2p: Any) -> None:
+    def __init__(self, node: Any, p2p: Any, sockets: ExitStack) -> None:
         self._node = node
+        self._sockets = sockets
         self._p2p = p2p
         self._gone: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         control = p2p._client.control
@@ -164,9 +180,9 @@ class Dht:
         use_hivemind_log_handler("nowhere")  # our own lines say what matters
         address = HivemindMultiaddr(f"/unix{control_socket}")
         with ExitStack() as undo:
+            token = _sockets.set(undo)
             try:
-                connecting = _closing_what_it_opened(P2P.replicate(address))
-                p2p = await asyncio.wait_for(connecting, CALL_TIMEOUT_S)
+                p2p = await asyncio.wait_for(P2P.replicate(address), CALL_TIMEOUT_S)
                 undo.callback(p2p._client.control.close)
                 node = await asyncio.wait_for(
                     DHTNode.create(
@@ -184,11 +200,13 @@ class Dht:
                 )
             except (OSError, EOFError, asyncio.TimeoutError) as error:
                 raise daemon_gone() from error
-            undo.pop_all()
+            finally:
+                _sockets.reset(token)
+            sockets = undo.pop_all()
         BoundedStorage(node.protocol.storage, subkey_of(PeerId(p2p.peer_id.to_base58())))
         # the cache has no bounds, is believed first, and others may ask for an entry to go there
         node.protocol.cache = node.protocol.storage
-        return cls(node, p2p)
+        return cls(node, p2p, sockets)
 
     @property
     def is_alone(self) -> bool:
@@ -246,7 +264,7 @@ class Dht:
             if not call.done():
                 call.set_exception(ConnectionError("the daemon is gone"))
         control.call_unary_handler = _refuse  # what hivemind still has in the air ends as well
-        control.close()
+        self._sockets.close()
 
     def _on_broken(self, task: asyncio.Future[None]) -> None:
         """One way to the daemon has ended: so does the other, and the daemon begins anew."""
@@ -266,17 +284,6 @@ class Dht:
         if not is_done:
             raise daemon_gone() if self._gone.done() else Unavailable("the DHT is silent")
         return _result_of(task)
-
-
-async def _closing_what_it_opened(work: Coroutine[Any, Any, T]) -> T:
-    """The result; if it fails, sockets are closed that hivemind leaves open when a call breaks."""
-    try:
-        return await work
-    except BaseException as error:
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            if isinstance(writer := frame.f_locals.get("writer"), asyncio.StreamWriter):
-                writer.close()
-        raise
 
 
 def _result_of(task: asyncio.Future[T]) -> T:

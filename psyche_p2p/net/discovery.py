@@ -281,14 +281,19 @@ class Discovery:
         starting = asyncio.create_task(
             Dht.start(control.path, self._validator, is_client=self._is_client)
         )
+        is_wanted = False
         try:
             await asyncio.wait({stopped, starting}, return_when=asyncio.FIRST_COMPLETED)
-            if not starting.done():
-                raise daemon_gone()
-            return starting.result()
+            is_wanted = starting.done()
         finally:
             stopped.cancel()
-            starting.cancel()
+            if not is_wanted:
+                await cancel_all([starting])
+                if not starting.cancelled() and starting.exception() is None:  # it was just ready
+                    starting.result().abandon()
+        if not is_wanted:
+            raise daemon_gone()
+        return starting.result()
 
     async def _keep_up(self) -> None:
         """Look around and refresh records, until the daemon dies."""

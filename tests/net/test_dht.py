@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.net.dht import DHTID, Dht, DHTProtocol, PeerID, dht_pb2
 from psyche_p2p.net.dht_records import RecordValidator
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.wire.framing import encode_frame
 from tests.net.real import daemon_of, identity_of
 
 
@@ -33,6 +36,44 @@ def test_no_socket_stays_open_if_the_daemon_goes_while_we_connect(tmp_path: Path
     finally:
         gc.enable()
     gc.collect()  # what is still open fails this test
+
+
+async def test_no_socket_stays_open_whenever_the_start_is_broken_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As at the end of a program, where all tasks are cancelled, also those that never ran."""
+    connect, path = asyncio.open_unix_connection, tmp_path / "control.sock"
+    writers, theirs = list[asyncio.StreamWriter](), list[asyncio.StreamWriter]()
+
+    async def noting(where: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await connect(where)
+        writers.append(writer)
+        return reader, writer
+
+    def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        theirs.append(writer)
+        name = PeerID.from_base58(identity_of("alice").peer_id).to_bytes()
+        writer.write(encode_frame(bytes.fromhex("0800 2228 0a26") + name))  # all is well; who it is
+
+    monkeypatch.setattr(asyncio, "open_unix_connection", noting)
+    validator = RecordValidator(identity_of("alice"), SystemClock())
+    async with await asyncio.start_unix_server(answer, path):
+        for turns in count():
+            before = asyncio.all_tasks()
+            starting = asyncio.create_task(Dht.start(path, validator, is_client=True))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await cancel_all(
+                [one for one in asyncio.all_tasks() - before if "accept" not in str(one)]
+            )
+            if not starting.cancelled():
+                starting.result().abandon()
+            assert all(one.is_closing() for one in writers), f"after {turns} turns of the loop"
+            if not starting.cancelled():
+                break
+        for writer in theirs:
+            writer.close()
+    assert len(writers) > 2
 
 
 @pytest.mark.slow  # a daemon

@@ -6,7 +6,11 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
+import pytest
+
+from psyche_p2p.errors import Unavailable
 from psyche_p2p.net.libp2p.control import Publisher
 
 
@@ -20,7 +24,7 @@ class Daemon:
 
     async def open(self) -> Any:
         await asyncio.sleep(0)
-        self.opened.append(SimpleNamespace(is_over=False, ask=self.take))
+        self.opened.append(SimpleNamespace(is_over=False, ask=self.take, writer=Mock()))
         return self.opened[-1]
 
     async def take(self, _request: bytes) -> None:
@@ -34,3 +38,14 @@ async def test_the_first_messages_share_a_connection() -> None:
     publisher = Publisher()
     await asyncio.gather(*(publisher.publish(daemon, "topic", b"news") for _ in range(8)))
     assert len(daemon.opened) == 1
+
+
+async def test_a_connection_that_is_made_while_we_leave_is_closed() -> None:
+    daemon: Any = Daemon()
+    publisher = Publisher()
+    publishing = asyncio.create_task(publisher.publish(daemon, "topic", b"news"))
+    await asyncio.sleep(0)
+    publisher.close()
+    with pytest.raises(Unavailable):
+        await publishing
+    daemon.opened[0].writer.close.assert_called_once()

@@ -146,19 +146,27 @@ class Publisher:
         self._session: Session | None = None
         self._path: Path | None = None
         self._opening = asyncio.Lock()
+        self._is_closed = False
 
     async def publish(self, socket: ControlSocket, topic: str, data: bytes) -> None:
         """Publish to a topic; Unavailable if the daemon is gone or refuses."""
         async with self._opening:  # or of two that are opened one would never be closed
             session = self._session
             if session is None or session.is_over or self._path != socket.path:
-                self.close()
+                self._let_go()
                 session = await socket.open()
                 self._session, self._path = session, socket.path
+            if self._is_closed:  # perhaps while the connection was made
+                self._let_go()
+                raise daemon_gone()
         await session.ask(control.publish_request(topic, data))
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Let go of the connection, for good."""
+        self._is_closed = True
+        self._let_go()
+
+    def _let_go(self) -> None:
         if self._session is not None:
             self._session.writer.close()
         self._session = None
