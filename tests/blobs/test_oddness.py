@@ -50,6 +50,7 @@ def play(lie: str, likeness: float = 1.0) -> PeerId | None:
         wishes = {peer: (common + batch) * strength for peer, batch in batches.items()}
         another = batches[PEERS[-index % len(PEERS)]]
         lies = {
+            "none": wishes[LIAR],
             "noise": rng.normal(size=SIZE) * 2**0.5,
             "the opposite": -wishes[LIAR],
             "hardly anything": wishes[LIAR] / 2,
@@ -77,6 +78,10 @@ def test_whoever_trains_on_others_batches_stands_out_once_trainers_disagree() ->
 
 def test_of_two_alike_it_is_one() -> None:
     assert play("a copy") in (LIAR, PEERS[0])
+
+
+def test_where_all_work_alike_nobody_is_worth_a_look() -> None:
+    assert play("none") is None
 
 
 def test_of_nobody_nothing_is_known() -> None:
