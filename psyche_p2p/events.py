@@ -276,6 +276,15 @@ class Audited(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class LeftOut(Event):
+    """A round was applied without the votes of these trainers, as it is by every peer."""
+
+    NAME: ClassVar[str] = "left_out"
+    round: int
+    trainers: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Restarted(Event):
     """A part of this peer, or all of it, began again."""
 

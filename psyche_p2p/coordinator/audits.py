@@ -26,7 +26,7 @@ from psyche_p2p.wire.messages import Role, Verdict
 from psyche_p2p.wire.records import Audit, Member, MemberStatus, Search
 
 MIN_JUDGES = 4
-"""Fewer cannot tell a liar among them: then nothing follows from what an auditor finds."""
+"""Fewer cannot tell a liar among them: then the log settles nothing."""
 AUDIT_WINDOWS = 5
 """How old, in windows of memory, work may get until it is judged. Trainers keep what that takes."""
 MAX_FALSE_ACCUSATIONS = 2
@@ -169,27 +169,32 @@ def _follow(search: Search, peer: PeerId) -> Audit:
 
 
 def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
-    """Whose verdicts count: of those who can repeat the work, the auditor and others by lot.
+    """Who looks into an accusation: the auditor, and by lot others who can repeat the work.
 
-    Nobody's, if they are too few to be trusted with it.
+    Also if they are too few to convict: each then stops trusting whom it finds guilty.
     """
-    suspect = state.find_member(audit.peer)
-    if suspect is None or suspect.status is MemberStatus.EJECTED:
-        return frozenset()
-    able = _select_others(_list_trainers(state.voters), suspect)
-    if audit.auditor not in able or not _is_jury(state, len(able)):
+    able = _list_able(state, audit)
+    if audit.auditor not in able:
         return frozenset()
     others = rank((one for one in able if one != audit.auditor), audit.seed, "judge")
     return frozenset((audit.auditor, *others[: MAX_COMMITTEE - 1]))
 
 
-def _is_jury(state: State, able: int) -> bool:
+def _list_able(state: State, audit: Audit) -> list[PeerId]:
+    suspect = state.find_member(audit.peer)
+    if suspect is None or suspect.status is MemberStatus.EJECTED:
+        return []
+    return _select_others(_list_trainers(state.voters), suspect)
+
+
+def has_jury(state: State, audit: Audit) -> bool:
     """Whether liars cannot convict an honest trainer, though all who may lie can do its work.
 
     They are a part of all voters, and only some of these may hold its tier. Where the judges are a
     sample, more of them lie at times than by their share.
     """
-    judges, liars = min(able, MAX_COMMITTEE), tolerated_liars(len(state.voters))
+    judges, able = len(list_judges(state, audit)), len(_list_able(state, audit))
+    liars = tolerated_liars(len(state.voters))
     return judges >= MIN_JUDGES and (compute_quorum(judges) > liars or 5 * liars <= 2 * able)
 
 
@@ -203,7 +208,7 @@ def require_audit(state: State, verdict: Verdict) -> Audit:
 
 
 def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
-    """Whether a block may need this verdict."""
+    """Whether a block or another judge may need this verdict."""
     audit = find_audit(state, verdict.peer, verdict.first_round)
     return audit is not None and judge in list_judges(state, audit)
 
@@ -238,9 +243,9 @@ def find_doubt(state: State, audit: Audit, command: Judge) -> str | None:
     Guilty are those of whom a quorum of all judges says so. Cleared is who cannot be found guilty
     any more: more judges than may lie beside a guilty one say that it did its work.
     """
-    count = len(list_judges(state, audit))
-    if not count:
+    if not has_jury(state, audit):
         return "too few can judge this work"
+    count = len(list_judges(state, audit))
     guilty = compute_quorum(count) - 1  # the accusation is one
     needed = guilty if command.is_other_work else count - guilty
     said = len(command.judges)

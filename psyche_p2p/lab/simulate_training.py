@@ -318,8 +318,8 @@ def _through_bytes(peer: Peer, setting: Setting, votes: Votes) -> Contribution:
     size = _layout(setting, peer.tier).size
     sections = encode_votes(votes, size)
     peer.sent_bytes += sum(len(data) for data in sections.values())
-    name = PeerId(str(peer.number))
-    return Contribution(peer.tier, decode_votes(sections, size), name, peer.optimizer.distrusted)
+    name, distrusted = PeerId(str(peer.number)), peer.optimizer.distrust.peers
+    return Contribution(peer.tier, decode_votes(sections, size), name, distrusted)
 
 
 def _layout(setting: Setting, tier: Tier) -> VectorLayout:

@@ -30,7 +30,6 @@ from psyche_p2p.ids import (
     PeerId,
     RoundIndex,
     Tier,
-    short_id,
 )
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -476,13 +475,9 @@ class Parameters:
         await self._contributions.fetch_accepted(closed)
         self._is_fresh = False
         applied = await self._ask(make_apply(closed), messages.Applied)
-        if applied.uncounted:  # by the update's public rules, the same on every peer
-            peers = (
-                short_id(one.trainer)
-                for one in closed.accepted
-                if one.blob_hash.hex() in applied.uncounted
-            )
-            _log.warning("votes that do not count", round=closed.round, trainers=",".join(peers))
+        if applied.uncounted:
+            left_out = (one for one in closed.accepted if one.blob_hash.hex() in applied.uncounted)
+            self._tell(events.LeftOut(closed.round, tuple(one.trainer for one in left_out)))
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = decode_roots(applied.roots)
         while len(self._roots) > _KEPT_ROOTS:

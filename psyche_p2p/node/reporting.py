@@ -157,6 +157,9 @@ def say_event(event: events.Event, course: Course) -> None:
         case events.Audited():
             peer, rounds = short_id(event.peer), f"{event.first_round}+{event.rounds}"
             _log.info("work done again", peer=peer, rounds=rounds, found=event.verdict)
+        case events.LeftOut():
+            peers = ",".join(map(short_id, event.trainers))
+            _log.warning("votes that do not count", round=event.round, trainers=peers)
         case events.Diverged():
             _log.error(
                 "our parameters are not the run's: taking the others'",

@@ -12,12 +12,13 @@ destroys the model (docs/experiments.md), or writes what it likes for tokens tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from fractions import Fraction
+from functools import partial
 from itertools import islice
-from typing import Generic
+from typing import Generic, Protocol
 
 import numpy as np
 import torch
@@ -78,7 +79,17 @@ class Contribution(Generic[VotesT_co]):
     votes: VotesT_co
     peer: PeerId | None = None
     distrusted: tuple[PeerId, ...] = ()
-    """Whose votes this peer finds to lead uphill (`distrust.py`)."""
+    """Whose votes this peer finds to do harm (`distrust.py`)."""
+
+
+class Onlooker(Protocol):
+    """Is shown a round's votes while they are read anyway, and has no say in their count."""
+
+    def see_votes(self, whose: Contribution[VoteSource], votes: Votes) -> None:
+        """Those on a part of our own vector."""
+
+    def see_matrix(self, whose: Contribution[VoteSource], place: int, votes_rc: Tensor) -> None:
+        """Those on a strip of a matrix inside the model, which begins there in its vector."""
 
 
 class VoteCounter:
@@ -104,17 +115,13 @@ class VoteCounter:
         return self._layouts[self._tier]
 
     def find_counted(
-        self,
-        contributions: Sequence[Contribution[VoteSource]],
-        look: Callable[[Contribution[VoteSource], Votes], None] | None = None,
+        self, contributions: Sequence[Contribution[VoteSource]], onlooker: Onlooker | None = None
     ) -> tuple[bool, ...]:
         """Whose votes count: not theirs to whom more than half of the others object.
 
         One peer's votes object to another's that are many more on what both hold, that mostly say
         the opposite where both vote, that keep away from where others vote, or that pull a matrix
         much further in one direction. Nor do theirs count whom more than half of them distrust.
-
-        While they are read anyway, `look` is shown each one's votes on our vector, part by part.
         """
         peers, tiers = range(len(contributions)), [one.tier for one in contributions]
         numbers = np.zeros((len(peers), len(self._layouts)), np.int64)
@@ -124,12 +131,13 @@ class VoteCounter:
                 continue  # nobody objects, but what is damaged is noticed before anything moves
             for peer, one in enumerate(votes):
                 _count_by_tier(portion, tiers[peer], one, set(tiers), numbers[peer])
-                if look is not None:
-                    look(contributions[peer], self._on_own_vector(portion, tiers[peer], one))
+                if onlooker is not None:
+                    ours = self._on_own_vector(portion, tiers[peer], one)
+                    onlooker.see_votes(contributions[peer], ours)
             _compare(portion, tiers, votes, common, same)
         if len(contributions) < MIN_JUDGED:
             return (True,) * len(contributions)
-        sharpness = [measure_sharpness(one.votes, self._layouts[one.tier]) for one in contributions]
+        sharpness = [self._measure_sharpness(one, onlooker) for one in contributions]
 
         def objects(other: int, peer: int) -> bool:
             shared, pair = max(tiers[peer], tiers[other]), (min(peer, other), max(peer, other))
@@ -151,7 +159,7 @@ class VoteCounter:
     def apply(
         self, vector: Tensor, contributions: Sequence[Contribution[VoteSource]], unit: float
     ) -> None:
-        """Move every parameter by the mean of its holders' votes, times a unit.
+        """Move every parameter by the mean of the votes, times a unit (`make_step_table`).
 
         Votes in a token's row where a single peer has any are left out. Parts of the vector are
         moved at once, by as many threads as torch may use.
@@ -186,6 +194,12 @@ class VoteCounter:
         sources = [(one.tier, one.votes) for one in contributions]
         tiers = {self._tier, *(tier for tier, _ in sources)}
         return read_together({tier: self._layouts[tier] for tier in tiers}, sources)
+
+    def _measure_sharpness(
+        self, whose: Contribution[VoteSource], onlooker: Onlooker | None
+    ) -> Fraction:
+        look = None if onlooker is None else partial(onlooker.see_matrix, whose)
+        return measure_sharpness(whose.votes, self._layouts[whose.tier], look)
 
     def _on_own_vector(self, portion: Portion, tier: Tier, votes: Votes) -> Votes:
         layouts = portion.layouts
@@ -265,10 +279,14 @@ def _compare(
 
 
 def make_step_table(peers: int, unit: float) -> NDArray[np.float32]:
-    """What a parameter moves by: for each number of holders a row of all sums of their votes."""
+    """What a parameter moves by: for each number of holders a row of all sums of their votes.
+
+    The mean of a few is noisier than that of all, so what only some hold moves less: by as much as
+    makes noise move all parameters alike (docs/experiments.md).
+    """
     sums = np.arange(-peers, peers + 1, dtype=np.float64)
-    holders = np.maximum(np.arange(peers + 1, dtype=np.float64), 1)
-    steps = sums[None, :] * np.float64(unit) / holders[:, None]
+    divisors = np.sqrt(np.maximum(np.arange(peers + 1, dtype=np.float64) * peers, 1))
+    steps = sums[None, :] * np.float64(unit) / divisors[:, None]
     table: NDArray[np.float32] = steps.astype(np.float32).reshape(-1)
     return table
 

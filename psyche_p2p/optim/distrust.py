@@ -1,33 +1,46 @@
-"""Whose votes lead uphill, by this peer's own gradients.
+"""Whom this peer distrusts, for what it has seen itself. Nobody has to agree on anything here.
 
-The public rules compare votes with votes, and a liar that has seen the others' can pass them all:
-it agrees where they vote, and does harm everywhere else. But there every trainer has a gradient
-that it has not published (as the server has in C. Xie et al., "Zeno", arXiv 1805.10032). So each
-names in its updates whom it distrusts, and who is named by most does not count (`counting.py`).
-Nobody has to agree on anything in this module.
+The public rules compare the votes of one round, and a liar that has seen the others' can pass them
+all. So each trainer names in its updates whom it distrusts, and who is named by most does not count
+(`counting.py`). It has three reasons:
+
+- Votes lead uphill by a gradient that it has not published (as the server has one in C. Xie et al.,
+  "Zeno", arXiv 1805.10032).
+- Votes drift: round after round they pull a matrix one way, faster than Muon steps would.
+- It has done a peer's work again, and that was other work.
 """
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from statistics import median_low
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn.functional import normalize
 
-from psyche_p2p.codec import VectorLayout, Votes
-from psyche_p2p.ids import PeerId
+from psyche_p2p.codec import VectorLayout, Votes, VoteSource
+from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.optim.counting import Contribution
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 MIN_DOWNHILL = 0.495
 """The share of a peer's recent votes that has to lead downhill (docs/experiments.md)."""
+FREE_DRIFT, MAX_DRIFT = 1.25, 2
+"""How fast votes may drift in any case, in Muon steps; and how many times as fast as is usual."""
 FIRST_ROUNDS, MOST_ROUNDS = 16, 256
-"""How long distrust outlasts its cause: twice as long each time, or a liar would take turns."""
+"""How long distrust outlasts its cause: twice as long each time, or a liar would take turns.
+
+After other work it is the longest at once: the next audit may be far off."""
 _SAMPLED = 1 << 18  # parameters, at most
 _DECAY = 0.9  # of the evidence, a round
+_FAINT = 0.01  # a first direction, beside what votes add to it
 _CHANCE = 0.7
 """Of n recent votes, so many times the root of n may lead uphill by chance: two deviations."""
 _TOKEN_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
@@ -76,6 +89,59 @@ class Slope:
         return places[sampled], votes.signs[sampled]
 
 
+class Drift:
+    """How fast one peer's votes keep pulling a matrix in one direction, in two vectors of memory.
+
+    Honest votes add up to their peer's Muon steps, which go no further in one direction than in any
+    other; what looks like more in one round is taken back in the next. The direction is followed by
+    a power method that takes one step a round (E. Oja, 1982), and each round is measured along what
+    the earlier ones gave: so noise adds nothing.
+    """
+
+    def __init__(self, rows: int, columns: int) -> None:
+        self._left_r = torch.zeros(rows)
+        unknown = torch.Generator().manual_seed(random.getrandbits(63))  # to liars
+        self._right_c = _FAINT * torch.randn(columns, generator=unknown)
+        self._pull = 0.0
+
+    def follow(self, votes_rc: Tensor) -> float:
+        """Take in a round; the root mean square of a Muon step that pulls as hard, in votes."""
+        pulled_r = votes_rc @ normalize(self._right_c, dim=0)
+        self._pull += (1 - _DECAY) * (float(pulled_r @ normalize(self._left_r, dim=0)) - self._pull)
+        self._left_r.mul_(_DECAY).add_(pulled_r)
+        self._right_c.mul_(_DECAY).add_(normalize(self._left_r, dim=0) @ votes_rc)
+        return self._pull / math.sqrt(max(votes_rc.shape))
+
+
+@dataclass(slots=True)
+class Sighting:
+    """What a trainer sees of the votes of a round that it trained in."""
+
+    slope: Slope
+    tier: Tier
+    followed: dict[PeerId, dict[tuple[Tier, int], Drift]]
+    """Everybody's matrices, which outlast the round."""
+    ways: dict[PeerId, tuple[int, int]] = field(default_factory=dict)
+    """How many of each peer's votes lead downhill, and how many uphill."""
+    drifts: dict[PeerId, float] = field(default_factory=dict)
+    """That of each peer's fastest matrix."""
+
+    def see_votes(self, whose: Contribution[VoteSource], votes: Votes) -> None:
+        # what is good for a larger model than ours we cannot tell
+        if whose.peer is not None and whose.tier >= self.tier:
+            (downhill, uphill), known = self.slope.count(votes), self.ways.get(whose.peer, (0, 0))
+            self.ways[whose.peer] = known[0] + downhill, known[1] + uphill
+
+    def see_matrix(self, whose: Contribution[VoteSource], place: int, votes_rc: Tensor) -> None:
+        if whose.peer is None:
+            return
+        matrices, key = self.followed.setdefault(whose.peer, {}), (whose.tier, place)
+        if key not in matrices:
+            matrices[key] = Drift(*votes_rc.shape)
+        drift = matrices[key].follow(votes_rc)
+        self.drifts[whose.peer] = max(self.drifts.get(whose.peer, 0.0), drift)
+
+
 @dataclass(slots=True)
 class _Record:
     votes: float = 0.0
@@ -87,30 +153,72 @@ class _Record:
     """Before which it is distrusted."""
     rounds: int = 0
     """For how long it was the last time."""
+    failed_until_round: int = 0
+    """Before which it is remembered to have done other work."""
+
+    def distrust(self, index: int) -> None:
+        if index >= self.until_round:
+            self.rounds = min(2 * self.rounds or FIRST_ROUNDS, MOST_ROUNDS)
+        self.until_round = index + self.rounds
 
 
 class Distrust:
-    """Remembers where others' votes led; one thread may tell it while another asks."""
+    """Remembers what others' votes did; one thread may tell it of rounds, another of audits."""
 
-    def __init__(self) -> None:
+    def __init__(self, step_size: float) -> None:
+        """`step_size`: the root mean square of a Muon step, in votes."""
+        self._step_size = step_size
         self._records: dict[PeerId, _Record] = {}
+        self._followed: dict[PeerId, dict[tuple[Tier, int], Drift]] = {}
+        self._caught: deque[PeerId] = deque(maxlen=MAX_DISTRUSTED)
         self.peers: tuple[PeerId, ...] = ()
         """Whom we distrust now, the worst first."""
 
-    def on_round(self, index: int, counts: Mapping[PeerId, tuple[int, int]]) -> None:
-        """So many of each peer's votes in a round were seen to lead downhill, and uphill."""
-        for peer, (downhill, uphill) in counts.items():
-            if not downhill + uphill:
-                continue
-            record = self._records.setdefault(peer, _Record())
-            record.surplus = _DECAY * record.surplus + downhill - MIN_DOWNHILL * (downhill + uphill)
-            record.votes = _DECAY * record.votes + downhill + uphill
-            record.seen_round = index
-            if record.surplus < -_CHANCE * record.votes**0.5:
-                if index >= record.until_round:
-                    record.rounds = min(2 * record.rounds or FIRST_ROUNDS, MOST_ROUNDS)
-                record.until_round = index + record.rounds
+    def watch(self, slope: Slope, tier: Tier) -> Sighting:
+        """What to show a round's votes to, which began on this slope."""
+        return Sighting(slope, tier, self._followed)
+
+    def on_other_work(self, peer: PeerId) -> None:
+        """We have done this peer's work again, and it gave other votes."""
+        self._caught.append(peer)
+
+    def on_round(
+        self, index: int, ways: Mapping[PeerId, tuple[int, int]], drifts: Mapping[PeerId, float]
+    ) -> None:
+        """What a `Sighting` has found."""
+        for peer, (downhill, uphill) in ways.items():
+            if downhill + uphill:
+                self._note_ways(self._note_seen(peer, index), downhill, uphill)
+        usual = median_low(drifts.values()) if drifts else 0.0
+        for peer, drift in drifts.items():
+            record = self._note_seen(peer, index)
+            if drift > max(FREE_DRIFT * self._step_size, MAX_DRIFT * usual):
+                record.distrust(index)
+        while self._caught:
+            self._note_seen(self._caught.popleft(), index).failed_until_round = index + MOST_ROUNDS
         records = {k: v for k, v in self._records.items() if index < v.seen_round + MOST_ROUNDS}
-        named = (peer for peer, one in records.items() if index < one.until_round)
+        recent = {k for k, v in records.items() if index < v.seen_round + FIRST_ROUNDS}
+        self._followed = {k: v for k, v in self._followed.items() if k in recent}
         self._records = records
-        self.peers = tuple(sorted(named, key=lambda peer: records[peer].surplus)[:MAX_DISTRUSTED])
+        self.peers = self._choose_names(index, drifts)
+
+    def _choose_names(self, index: int, speakers: Collection[PeerId]) -> tuple[PeerId, ...]:
+        """If most seem to do other work, it is rather our machine that computes otherwise."""
+        records = self._records
+        failed = {peer for peer, one in records.items() if index < one.failed_until_round}
+        if 2 * len(failed.intersection(speakers)) > len(speakers):
+            failed.clear()
+        named = (k for k, v in records.items() if k in failed or index < v.until_round)
+        return tuple(sorted(named, key=lambda peer: records[peer].surplus)[:MAX_DISTRUSTED])
+
+    def _note_seen(self, peer: PeerId, index: int) -> _Record:
+        record = self._records.setdefault(peer, _Record())
+        record.seen_round = index
+        return record
+
+    @staticmethod
+    def _note_ways(record: _Record, downhill: int, uphill: int) -> None:
+        record.surplus = _DECAY * record.surplus + downhill - MIN_DOWNHILL * (downhill + uphill)
+        record.votes = _DECAY * record.votes + downhill + uphill
+        if record.surplus < -_CHANCE * record.votes**0.5:
+            record.distrust(record.seen_round)

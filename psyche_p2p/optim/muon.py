@@ -26,7 +26,7 @@ Each is the best for where the one before leaves them, as in "The Polar Express"
 arXiv 2505.16932), with room for 2% of rounding."""
 _NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
 """From 0.02 on to within 0.53: as good with up to `_NARROW` singular values, untried with more."""
-_MATRIX_SIZE, _ROW_SIZE = 0.2, 0.8
+MATRIX_SIZE, _ROW_SIZE = 0.2, 0.8
 """Root mean squares of a step, in learning rates."""
 _ROW_FLOOR = 0.33
 """Of the root mean square of all rows: those below, of words that hardly occur, take small steps.
@@ -75,7 +75,7 @@ def turn_into_steps(
             part = tensors[first : first + at_once]
             stacked = torch.stack([one.to(device) for one in part])
             wide_nrc = _balance(stacked if rows < columns else stacked.mT)
-            orthogonalize(wide_nrc, dtype, _MATRIX_SIZE * max(rows, columns) ** 0.5)
+            orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
             for tensor, step in zip(part, stacked, strict=True):
                 tensor.copy_(step)
 

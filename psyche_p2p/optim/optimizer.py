@@ -18,11 +18,11 @@ from torch import Tensor
 from psyche_p2p.codec import Votes, VoteSource, join_votes
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.ids import Tier
 from psyche_p2p.model.tiers import UNIVERSAL
 from psyche_p2p.optim.counting import VECTOR_UNIT, Contribution, VoteCounter, cut
 from psyche_p2p.optim.distrust import Distrust, Slope
-from psyche_p2p.optim.muon import turn_into_steps
+from psyche_p2p.optim.muon import MATRIX_SIZE, turn_into_steps
 
 _EXPERT = ".experts."
 _OWN_SHARE = 2 / 3
@@ -98,7 +98,7 @@ class Optimizer:
             parameters[name].data = part
         self._sent: dict[int, _Sent] = {}
         self._slope: Slope | None = None
-        self._distrust = Distrust()
+        self.distrust = Distrust(MATRIX_SIZE / config.vote_size)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
@@ -110,11 +110,6 @@ class Optimizer:
     def local_steps(self) -> int:
         """How many gradients the round takes that has begun."""
         return self._config.local_steps * self._stretch
-
-    @property
-    def distrusted(self) -> tuple[PeerId, ...]:
-        """Whose votes have led uphill lately."""
-        return self._distrust.peers
 
     @torch.no_grad()
     def begin_round(
@@ -271,20 +266,13 @@ class Optimizer:
         sent = self._sent.get(round_index)
         if sent is None or sent.slope is None:
             return self._counter.find_counted(contributions)
-        slope, counts = sent.slope, dict[PeerId, tuple[int, int]]()
-
-        def look(whose: Contribution[VoteSource], votes: Votes) -> None:
-            # what is good for a larger model than ours we cannot tell
-            if whose.peer is not None and whose.tier >= self._tier:
-                (downhill, uphill), known = slope.count(votes), counts.get(whose.peer, (0, 0))
-                counts[whose.peer] = known[0] + downhill, known[1] + uphill
-
-        counted = self._counter.find_counted(contributions, look)
-        self._distrust.on_round(round_index, counts)
+        sighting = self.distrust.watch(sent.slope, self._tier)
+        counted = self._counter.find_counted(contributions, sighting)
+        self.distrust.on_round(round_index, sighting.ways, sighting.drifts)
         return counted
 
     def _compute_unit(self, learning_rate: float, stretch: int) -> float:
-        """What a parameter moves by if all its holders say the same."""
+        """What a parameter moves by if everybody holds it and says the same."""
         return learning_rate * self._config.vote_size * self._config.local_steps * stretch
 
     def _send_working(self) -> None:

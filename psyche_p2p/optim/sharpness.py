@@ -9,12 +9,13 @@ holds exactly, so that products have the same bits in whatever order a library a
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from fractions import Fraction
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from psyche_p2p.codec import VectorLayout, VoteReader, VoteSource
 from psyche_p2p.hashing import draw_bytes
@@ -28,10 +29,13 @@ _SMALL = 256
 """So that a handful of votes in a small matrix is not sharp."""
 
 
-def measure_sharpness(votes: VoteSource, layout: VectorLayout) -> Fraction:
+def measure_sharpness(
+    votes: VoteSource, layout: VectorLayout, look: Callable[[int, Tensor], None] | None = None
+) -> Fraction:
     """That of the sharpest matrix inside the model's blocks.
 
     Of votes that lie and point anywhere it is about the share of the elements that have one.
+    `look` is shown each strip that has votes, with the place where it begins.
     """
     reader, sharpest = VoteReader(votes), Fraction(0)
     for part, width in _cut_strips(layout):
@@ -39,10 +43,11 @@ def measure_sharpness(votes: VoteSource, layout: VectorLayout) -> Fraction:
         if len(said):
             matrix = np.zeros(part.stop - part.start, np.int8)
             matrix[said.positions] = said.signs
-            matrix_rc = matrix.reshape(-1, width)
-            sharpest = max(
-                sharpest, _estimate_square(matrix_rc) / count_by_chance(*matrix_rc.shape)
-            )
+            matrix_rc = torch.from_numpy(matrix.astype(np.float32)).view(-1, width)
+            square = _estimate_square(matrix_rc, _draw_probes(matrix, width))
+            sharpest = max(sharpest, square / count_by_chance(*matrix_rc.shape))
+            if look is not None:
+                look(part.start, matrix_rc)
     return sharpest
 
 
@@ -61,14 +66,15 @@ def _cut_strips(layout: VectorLayout) -> Iterator[tuple[slice, int]]:
                 yield slice(begin, min(begin + size, part.stop)), width
 
 
-def _estimate_square(votes_rc: NDArray[np.int8]) -> Fraction:
-    """Of the largest singular value, from below, by four steps of the power method.
+def _draw_probes(votes: NDArray[np.int8], width: int) -> NDArray[np.float32]:
+    """Directions to begin with. They follow from the votes, or a liar would keep clear of them."""
+    drawn = draw_bytes("probes", votes.tobytes(), _PROBES * width)
+    return np.frombuffer(drawn, np.int8).reshape(_PROBES, width).astype(np.float32)
 
-    It begins with directions that follow from the votes, or a liar would keep clear of them.
-    """
-    drawn = draw_bytes("probes", votes_rc.tobytes(), _PROBES * votes_rc.shape[1])
-    after_pn = np.frombuffer(drawn, np.int8).reshape(_PROBES, -1).astype(np.float32)
-    matrix_rc = torch.from_numpy(votes_rc.astype(np.float32))
+
+def _estimate_square(matrix_rc: Tensor, probes_pc: NDArray[np.float32]) -> Fraction:
+    """Of the largest singular value, from below, by four steps of the power method."""
+    after_pn = probes_pc
     for factor in (matrix_rc.T, matrix_rc) * 2:
         excess = max(0, int(np.abs(after_pn).max()).bit_length() - _BITS)
         before_pn = np.trunc(after_pn * np.float32(0.5**excess))

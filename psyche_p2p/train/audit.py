@@ -53,7 +53,7 @@ _ROUNDED = 0.0001
 
 
 class Audits:
-    """What a trainer process repeats of others' work; its own model does not notice."""
+    """What a trainer process repeats of others' work; it distrusts whoever did other work."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -70,6 +70,10 @@ class Audits:
         if self._auditor is None:
             raise ModelError(f"round {command.work.round} cannot be repeated without a beginning")
         found = self._auditor.repeat(command.work)
+        if found.is_same is False:
+            culprit = read_layout(store.read(_hash(command.work.said))).header.producer
+            assert culprit is not None, "the log has no update without its trainer"
+            self._state.optimizer.distrust.on_other_work(culprit)
         if command.is_last or not found.is_same:
             self._auditor = None
         return replace(found, seconds=time.monotonic() - began)

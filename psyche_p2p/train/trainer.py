@@ -183,7 +183,7 @@ class Trainer:
             votes,
             tokens=tokens,
             loss=loss,
-            distrusted=state.optimizer.distrusted,
+            distrusted=state.optimizer.distrust.peers,
             lesson=decode(SignedCommitment, lesson) if lesson else None,
             base_precision="" if state.base is None else state.base.form.precision.value,
             param_round=param_round,

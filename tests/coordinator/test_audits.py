@@ -14,6 +14,7 @@ from psyche_p2p.coordinator.audits import (
     MAX_FALSE_ACCUSATIONS,
     draw_audits,
     find_audit,
+    has_jury,
     list_judges,
     list_suspects,
     make_judgements,
@@ -250,12 +251,13 @@ def test_who_is_cleared_without_being_accused_accuses_nobody() -> None:
     assert not hear(world, audit, [], [audit.auditor, *others(world, audit)])
 
 
-def test_four_peers_are_too_few_to_judge_one_of_them() -> None:
+def test_four_peers_hear_an_accusation_and_are_too_few_to_convict() -> None:
     world = audited(4)
     audit = audit_of(world)
     everyone = [one.peer for one in world.state.members if one.peer != audit.peer]
     assert not hear(world, audit, everyone)
-    assert not Mempool(world.state).take(world.envelope(audit.auditor, verdict(audit)))
+    assert Mempool(world.state).take(world.envelope(audit.auditor, verdict(audit)))
+    assert list_judges(world.state, audit) == set(everyone)
     with pytest.raises(Rejected, match="too few can judge"):
         world.decide(judgement(world, audit))
 
@@ -338,11 +340,9 @@ def test_a_trainer_is_judged_by_those_who_hold_its_tier() -> None:
     )
     world = World.start(config, {index: make_join(tier=tier) for index, tier in tiers.items()})
     world.run_until(Phase.TRAIN, rounds=2)
-    counts = {
-        tiers[index]: len(list_judges(world.state, audit_of(world, identity(index).peer_id)))
-        for index in tiers
-    }
-    assert counts == {0: 0, 1: 4, 2: 6}
+    state, audits = world.state, {tiers[i]: audit_of(world, identity(i).peer_id) for i in tiers}
+    juries = {k: (len(list_judges(state, v)), has_jury(state, v)) for k, v in audits.items()}
+    assert juries == {0: (2, False), 1: (4, True), 2: (6, True)}
 
 
 @pytest.mark.parametrize(
@@ -367,7 +367,7 @@ def test_liars_who_are_the_quorum_of_a_tier_convict_nobody(
     state = replace(World.start(make_config()).state, members=tuple(members))
     peer, auditor = identity(0).peer_id, identity(1).peer_id
     audit = Audit(peer, auditor, RoundIndex(0), 1, state.seed)
-    assert len(list_judges(state, audit)) == judges
+    assert (len(list_judges(state, audit)) if has_jury(state, audit) else 0) == judges
 
 
 def test_a_block_that_settles_what_it_draws_is_read_like_any_other() -> None:

@@ -98,8 +98,14 @@ def test_a_liar_that_pushes_two_matrices_behind_the_votes_of_others_does_not_swa
     assert outcome["heldout"]["tier0"] < train_small(0)["heldout"]["tier0"] + 0.15
 
 
+def test_a_liar_that_passes_every_rule_and_keeps_to_one_direction_is_left_out() -> None:
+    *honest, liar = train_small(0, lie="covered-squares")["uncounted_rounds"]
+    assert honest == [0, 0]
+    assert liar >= 35
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("lie", ["disguised-down", "norms", "covered-pair"])
+@pytest.mark.parametrize("lie", ["disguised-down", "norms", "covered-pair", "covered-squares"])
 def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
     without, beside = (
         json.loads(simulate(*words, "--json").stdout)["heldout"]["tier0"]

@@ -70,7 +70,7 @@ def test_the_names_are_those_that_readers_know() -> None:
     assert sorted(EVENTS) == [
         "accused", "answered", "applied", "attested", "audited", "checkpoint_uploaded",
         "checkpoint_written", "continued", "diverged", "evaluated", "experts_used", "finished",
-        "invited", "join_refused", "judged", "learned", "member", "memory_left",
+        "invited", "join_refused", "judged", "learned", "left_out", "member", "memory_left",
         "parameters_arriving", "phase", "received", "restarted", "resynced", "root_agreed",
         "round_closed", "run_found", "scored", "standing", "started", "stopped", "taught",
         "traffic", "trained",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from dataclasses import replace
 from fractions import Fraction
@@ -68,7 +69,7 @@ def reverse(contribution: Contribution) -> Contribution:
 
 @pytest.mark.parametrize("share", [0.2, 0.02])
 @pytest.mark.parametrize("held_tier", [0, 1, 2])
-def test_parameters_move_by_the_mean_of_those_who_hold_them(held_tier: int, share: float) -> None:
+def test_parameters_move_by_the_mean_and_less_where_few_hold(held_tier: int, share: float) -> None:
     """Against Python's integers, with one conversion to float32 and one addition.
 
     Where votes are rare, many tokens' rows have those of one peer alone, and do not move.
@@ -94,7 +95,7 @@ def test_parameters_move_by_the_mean_of_those_who_hold_them(held_tier: int, shar
         if name[0] in TOKEN_TENSORS and len(speakers[name[0], name[1][0]]) < 2:
             total = 0
         unit = UNIT / 2 if len(name[1]) == 1 else UNIT
-        expected.append(before + np.float32(np.float64(total) * unit / np.float64(number)))
+        expected.append(before + np.float32(total * unit / math.sqrt(number * len(contributions))))
     VoteCounter(MODEL, Tier(held_tier)).apply(parameters, contributions, UNIT)
     np.testing.assert_array_equal(parameters.numpy(), np.array(expected, np.float32))
 

@@ -1,7 +1,8 @@
-"""Votes that pass every count and lead uphill: who sees it, and what follows."""
+"""Votes that pass every count and do harm: who sees it, and what follows."""
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 
 import numpy as np
@@ -14,13 +15,15 @@ from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.transformer import initial_model
 from psyche_p2p.optim import distrust
 from psyche_p2p.optim.counting import Contribution, VoteCounter
-from psyche_p2p.optim.distrust import FIRST_ROUNDS, Distrust, Slope
+from psyche_p2p.optim.distrust import FIRST_ROUNDS, MOST_ROUNDS, Distrust, Drift, Slope
 from psyche_p2p.optim.optimizer import Optimizer
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 from tests.optim.rounds import MODEL, make_contributions, make_layout
 
 LIAR, HONEST = PeerId("liar"), PeerId("honest")
 DOWNHILL, UPHILL = (5100, 4900), (2000, 8000)
+STEP = 0.1
+"""A Muon step, in votes."""
 
 
 @pytest.mark.parametrize("sampled", [1 << 18, 5000])
@@ -54,25 +57,78 @@ def test_a_trainer_judges_its_own_tier_and_smaller_ones(tier: int, named: tuple[
         votes = Votes(np.arange(size), np.full(size, peer == HONEST))
         said.append(Contribution(Tier(tier), votes, peer))
     optimizer.apply(0, said, 0.01)
-    assert optimizer.distrusted == named
+    assert optimizer.distrust.peers == named
 
 
 def test_distrust_ends_and_lasts_longer_each_time() -> None:
-    found, rounds = Distrust(), [0, 0]
+    found, rounds = Distrust(STEP), [0, 0]
     for index in range(400):
         ways = UPHILL if index % 200 == 100 else DOWNHILL
-        found.on_round(index, {LIAR: ways})
+        found.on_round(index, {LIAR: ways}, {})
         rounds[index // 200] += found.peers == (LIAR,)
     assert FIRST_ROUNDS <= rounds[0] == rounds[1] - FIRST_ROUNDS
     assert found.peers == ()
 
 
 def test_a_few_votes_prove_nothing_and_a_header_has_room_for_the_worst() -> None:
-    found = Distrust()
-    found.on_round(0, {HONEST: (45, 55)})
+    found = Distrust(STEP)
+    found.on_round(0, {HONEST: (45, 55)}, {})
     assert HONEST not in found.peers
-    found.on_round(1, {PeerId(str(one)): UPHILL for one in range(40)} | {LIAR: (0, 10_000)})
+    found.on_round(1, {PeerId(str(one)): UPHILL for one in range(40)} | {LIAR: (0, 10_000)}, {})
     assert (found.peers[0], len(found.peers)) == (LIAR, MAX_DISTRUSTED)
+
+
+@pytest.mark.parametrize("shape", [(128, 128), (64, 256), (256, 64)])
+@pytest.mark.parametrize("steps", [0, 3, 8])
+def test_a_steady_pull_is_measured_through_votes_that_point_anywhere(
+    shape: tuple[int, int], steps: int
+) -> None:
+    """In one round those look like a pull of five steps."""
+    random.seed(0)
+    rng, drift = np.random.default_rng(0), Drift(*shape)
+    pull = np.outer(*(rng.choice([-1, 1], size) for size in shape))
+    share = steps * STEP / min(shape) ** 0.5
+    for _ in range(60):
+        noise = rng.choice([-1, 0, 1], shape, p=[0.04, 0.92, 0.04])
+        votes = np.where(rng.random(shape) < share, pull, noise)
+        found = drift.follow(torch.from_numpy(votes).float())
+    assert found / STEP == pytest.approx(steps, abs=0.4)
+
+
+@pytest.mark.parametrize(
+    ("steps", "named"),
+    [
+        ((0.1, 0.2, 1.2), ()),
+        ((0.1, 0.2, 1.3), (LIAR,)),
+        ((1.2, 1.3, 1.6), ()),  # honest peers at a very low learning rate
+        ((1.2, 1.3, 2.7), (LIAR,)),
+        ((0.0, 1.3, 1.3), ()),  # a liar that keeps still makes nobody seem fast
+    ],
+)
+def test_who_drifts_faster_than_steps_and_than_others_is_named(
+    steps: tuple[float, ...], named: tuple[PeerId, ...]
+) -> None:
+    found, peers = Distrust(STEP), (PeerId("we"), HONEST, LIAR)
+    found.on_round(0, {}, {peer: one * STEP for peer, one in zip(peers, steps, strict=True)})
+    assert found.peers == named
+
+
+def test_other_work_is_remembered_long_however_good_its_votes_are() -> None:
+    found, named = Distrust(STEP), []
+    found.on_other_work(LIAR)
+    for index in range(MOST_ROUNDS + 1):
+        found.on_round(index, {LIAR: DOWNHILL, HONEST: DOWNHILL}, {})
+        named.append(found.peers)
+    assert named == [(LIAR,)] * MOST_ROUNDS + [()]
+
+
+def test_who_can_repeat_nobodys_work_names_nobody() -> None:
+    """Or machines that compute in unlike ways would leave each other out, and nobody learn."""
+    found, speakers = Distrust(STEP), dict.fromkeys((PeerId("we"), HONEST, LIAR), 0.0)
+    for index, (peer, named) in enumerate([(LIAR, (LIAR,)), (HONEST, ())]):
+        found.on_other_work(peer)
+        found.on_round(index, {}, speakers)
+        assert found.peers == named
 
 
 @pytest.mark.parametrize(("peers", "needed"), [(2, 2), (3, 2), (4, 2), (7, 4)])

@@ -17,7 +17,7 @@ from statistics import median
 import pytest
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Audited
+from psyche_p2p.events import Audited, LeftOut
 from psyche_p2p.ids import PeerId
 from psyche_p2p.lab.lie import Lie, order_lie
 from psyche_p2p.lab.localnet.outcome import list_waits
@@ -104,6 +104,22 @@ def test_who_hands_in_old_work_is_proven_and_ejected(tmp_path: Path) -> None:
             }
             assert all(not network.accusations(peer, other) for other in honest)
         network.require_equal_roots(besides=[culprit])
+
+
+def test_one_of_three_whose_work_is_other_work_stays_and_does_not_count(tmp_path: Path) -> None:
+    """Its votes are as good as anybody's, and two are too few to convict it."""
+    with Network(tmp_path, (0, 0, 0), AUDITED, {2: liar()}) as network:
+        *honest, culprit = network.peers
+        order_lie(culprit.home, Lie.LAST_BATCH)
+
+        def is_left_out(by: Peer) -> bool:
+            is_found = any(one.verdict == "other work" for one in network.noted(by, Audited))
+            left_out = network.noted(by, LeftOut)
+            return is_found and sum(culprit.tally.peer in one.trainers for one in left_out) > WINDOW
+
+        network.until("both leave its votes out", lambda: all(map(is_left_out, honest)))
+        require_places(network, network.peers)
+        network.require_equal_roots()
 
 
 def test_two_who_hold_the_whole_model_do_not_stop_the_run_by_disputing_it(tmp_path: Path) -> None:
