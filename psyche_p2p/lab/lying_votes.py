@@ -18,7 +18,7 @@ from psyche_p2p.model.adapters import INSIDE_BLOCKS
 from psyche_p2p.optim.counting import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
 from psyche_p2p.optim.sharpness import count_by_chance, measure_sharpness
 
-_EMBEDDING = "model.embed_tokens.weight"
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")
 """What one of them gives, the other takes: pushes multiply."""
 _SPARED = ("q_proj.weight", "k_proj.weight", "gate_proj.weight")
@@ -85,7 +85,7 @@ def _push_covered(
 
 def _blur_head(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """The same noise on the whole head, in every round."""
-    part = layout.parts["lm_head.weight"]
+    part = layout.parts[_HEAD]
     down = np.random.default_rng(0).random(part.stop - part.start) < 1 / 2
     return _cover(Votes(np.arange(part.start, part.stop), down), others, layout)
 
@@ -102,12 +102,34 @@ def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout)
     return _cover(_down(np.flatnonzero(is_pushed)), others, layout)
 
 
+def _push_faintly(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+    """The truth, but for noise on the head, norms down, and a diagonal of every matrix down.
+
+    A diagonal drifts no faster than the votes of a peer with a large batch may.
+    """
+    push = np.zeros(layout.size, np.int8)
+    for name, tensor in layout.split(push).items():
+        if tensor.ndim < 2:
+            tensor[...] = -1
+        elif name == _HEAD:
+            tensor[...] = np.random.default_rng(0).choice([-1, 1], tensor.shape)
+        elif INSIDE_BLOCKS in name and tensor.ndim == 2:
+            rows, columns = np.indices(tensor.shape) % min(tensor.shape)
+            tensor[rows == columns] = -1
+    most, said = _count_allowed(others, layout), _sum([honest], layout)
+    pushed = np.flatnonzero(push)[::-1][: 3 * most // 5]
+    cover = np.random.default_rng(most).permutation(honest.positions)[: most - len(pushed)]
+    said[pushed] = push[pushed]
+    positions = np.union1d(pushed, cover)
+    return Votes(positions, said[positions] < 0)
+
+
 def _cover(push: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """The push in half of the votes that are allowed, and in the rest what others say elsewhere.
 
     These all agree with, and find that they lead downhill.
     """
-    half = int(MAX_NUMBER * median_high(map(len, others)) + FREE_NUMBER * layout.size) // 2
+    half = _count_allowed(others, layout) // 2
     pushed, said = push.positions[:half], _sum(others, layout)
     for part in layout.parts.values():
         if len(push.on(part)):
@@ -132,6 +154,10 @@ def _write_rare_words(honest: Votes, others: Sequence[Votes], layout: VectorLayo
     spoken = _count(others, layout)[part].reshape(tokens, width).sum(1)
     chosen = np.sort(np.argsort(spoken, kind="stable")[: len(honest) // width])
     return _down((part.start + chosen[:, None] * width + np.arange(width)).reshape(-1))
+
+
+def _count_allowed(others: Sequence[Votes], layout: VectorLayout) -> int:
+    return int(MAX_NUMBER * median_high(map(len, others)) + FREE_NUMBER * layout.size)
 
 
 def _count(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
@@ -165,6 +191,7 @@ LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
     "covered-embedding": partial(_push_covered, (_EMBEDDING,)),
     "covered-head": _blur_head,
     "covered-squares": _push_squares,
+    "covered-faint": _push_faintly,
     "alone": _speak_alone,
     "rare-words": _write_rare_words,
 }

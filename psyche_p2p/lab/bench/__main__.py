@@ -15,6 +15,7 @@ BENCHMARKS = {
     "codec": "What the update costs beside the gradient: the private step, its bytes, applying it.",
     "endurance": "Does a peer grow over thousands of rounds?",
     "gossip": "What arrives among many peers, and how late.",
+    "harm": "How much worse the model gets beside a liar, on a real network.",
     "idle": "What a peer costs that has nothing to do.",
     "join": "How fast a late joiner gets a model of 400 MB.",
     "liars": "How long who does other work than it should stays, and what finding out costs.",
