@@ -1,10 +1,11 @@
 """Whose votes look least like work: a cheap hint at whose to do again first, and no proof.
 
 Noise agrees with the others' votes in half of the cases, and honest work in more. Copies have the
-same votes as somebody else, idlers the same as a round before, or hardly any. Whoever trains on the
-batch of another agrees with that one more than anybody else does. Where all memory has just ended
-there is little to say, but for whoever says it late. Who trains on old or wrong data cannot be told
-by this (docs/experiments.md).
+same votes as somebody else, idlers hardly any. They, and whoever pushes the model somewhere, say
+far more often than others what they said a round before. Whoever trains on the batch of another
+agrees with that one more than anybody else does. Where all memory has just ended there is little to
+say, but for whoever says it late. Who trains on old or wrong data cannot be told by this
+(docs/experiments.md).
 """
 
 from __future__ import annotations
@@ -116,11 +117,12 @@ class _Seen:
         agreement = [_share(self._same[peer, one], self._common[peer, one]) for one in others]
         likeness = [_share(self._common[peer, one], min(own, self.counts[one])) for one in others]
         speech = {one: _measure_speech(self.counts[one], self._places[one]) for one in self.counts}
+        again = {one: _SURE + _share(self._repeated[one], n) for one, n in self.counts.items()}
         return max(
             _ALL - median_low(agreement or [_ALL]),
             *likeness,
             _ALL - _share(self._nearest[peer], self._usual) ** 2 // _ALL,
-            _share(self._repeated[peer], own),
+            _ALL - _share(median_low(again.values()), again[peer]),
             _ALL - _share(speech[peer], median_low(speech.values())),
             _share(self._excess[peer], self._loudest[peer]),
         )

@@ -55,6 +55,7 @@ def play(lie: str, likeness: float = 1.0) -> PeerId | None:
             "the opposite": -wishes[LIAR],
             "hardly anything": wishes[LIAR] / 2,
             "the same again": last if index else wishes[LIAR],
+            "a push": np.where(np.arange(SIZE) % 50, wishes[LIAR], -3.0),
             "a copy": wishes[PEERS[0]] * 1.01,
             "a round late": due,
             "another's batch": (common + 0.8 * another + 0.6 * batches[LIAR]) * strength,
@@ -74,6 +75,10 @@ def test_whoever_does_no_work_is_the_oddest(lie: str) -> None:
 
 def test_whoever_trains_on_others_batches_stands_out_once_trainers_disagree() -> None:
     assert play("another's batch", likeness=0.3) == LIAR
+
+
+def test_whoever_pushes_beside_its_work_stands_out_by_repeating_itself() -> None:
+    assert play("a push", likeness=0.15) == LIAR
 
 
 def test_of_two_alike_it_is_one() -> None:
