@@ -31,12 +31,10 @@ _SURE = 50
 """Where hardly anybody disagrees, less of it means nothing."""
 _LOUD = 3
 """How many times as much as is usual in a round honest trainers may say."""
-_STANDS_OUT = 1050
-"""Of the others' usual oddness. Honest work is hardly odder, and the whole run waits for a look."""
 
 
 def find_oddest(rounds: Iterable[_Round], suspects: frozenset[PeerId]) -> PeerId | None:
-    """Which of these trainers did; None if none stands out, or nothing of them is known.
+    """Which of these trainers did; None if nothing of them is known.
 
     Author and copier are equally odd. Then it is one or the other, from window to window.
     """
@@ -44,16 +42,11 @@ def find_oddest(rounds: Iterable[_Round], suspects: frozenset[PeerId]) -> PeerId
     for updates in rounds:
         seen.add(updates)
     lot = repr(sorted(seen.counts.items())).encode()
-    oddness = {peer: seen.compute_oddness(peer) for peer in seen.counts}
-    oddest = max(
-        suspects & oddness.keys(),
-        key=lambda peer: (oddness[peer], hash_parts("odd", peer.encode(), lot)),
+    return max(
+        suspects & seen.counts.keys(),
+        key=lambda peer: (seen.compute_oddness(peer), hash_parts("odd", peer.encode(), lot)),
         default=None,
     )
-    if oddest is None:
-        return None
-    usual = median_low([one for peer, one in oddness.items() if peer != oddest] or [0])
-    return oddest if _share(oddness[oddest], usual) > _STANDS_OUT else None
 
 
 class _Seen:

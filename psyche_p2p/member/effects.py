@@ -105,7 +105,7 @@ class CompareTargets:
 
 @dataclass(frozen=True, slots=True)
 class FindOddest:
-    """Whose votes in these rounds look least like work: `OddestFound`, if any stand out."""
+    """Which of these trainers' votes look least like work, in these rounds: `OddestFound`."""
 
     first_round: RoundIndex
     rounds: int

@@ -50,7 +50,6 @@ def play(lie: str, likeness: float = 1.0) -> PeerId | None:
         wishes = {peer: (common + batch) * strength for peer, batch in batches.items()}
         another = batches[PEERS[-index % len(PEERS)]]
         lies = {
-            "none": wishes[LIAR],
             "noise": rng.normal(size=SIZE) * 2**0.5,
             "the opposite": -wishes[LIAR],
             "hardly anything": wishes[LIAR] / 2,
@@ -83,10 +82,6 @@ def test_whoever_pushes_beside_its_work_stands_out_by_repeating_itself() -> None
 
 def test_of_two_alike_it_is_one() -> None:
     assert play("a copy") in (LIAR, PEERS[0])
-
-
-def test_where_all_work_alike_nobody_is_worth_a_look() -> None:
-    assert play("none") is None
 
 
 def test_of_nobody_nothing_is_known() -> None:
