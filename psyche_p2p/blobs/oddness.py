@@ -1,7 +1,7 @@
 """Whose votes look least like work: a cheap hint at whose to do again first, and no proof.
 
 Noise agrees with the others' votes in half of the cases, and honest work in more. Copies have the
-same votes as somebody else, idlers hardly any. They, and whoever pushes the model somewhere, say
+same votes as somebody else, idlers hardly any. Idlers, and whoever pushes the model somewhere, say
 far more often than others what they said a round before. Whoever trains on the batch of another
 agrees with that one more than anybody else does. Where all memory has just ended there is little to
 say, but for whoever says it late. Who trains on old or wrong data cannot be told by this
