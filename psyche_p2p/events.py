@@ -317,7 +317,7 @@ class ParametersArriving(Event):
     chunks_total: int
     sources: tuple[PeerId, ...]
     chunks_given: tuple[int, ...]
-    """By each of `sources`."""
+    """By each of `sources`; one that came twice counts for the first."""
 
 
 @dataclass(frozen=True, slots=True)

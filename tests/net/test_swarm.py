@@ -74,6 +74,15 @@ async def test_a_blob_comes_from_several_holders_at_once(tmp_path: Path) -> None
     assert sum(bool(one) for one in sent) > 1
 
 
+async def test_a_chunk_that_two_holders_gave_is_told_of_once(tmp_path: Path) -> None:
+    async def lingers(_: int, data: bytes) -> AsyncIterator[bytes]:
+        yield data
+        await asyncio.Event().wait()
+
+    fetcher = await fetch_from(tmp_path, lingers, tricks.counts_slowly([]))
+    assert [event.chunks_here for event in fetcher.progress] == list(range(1, CHUNKS + 1))
+
+
 @pytest.mark.parametrize(
     "trick",
     [None, tricks.lies_in(0), tricks.stalls_in(0), tricks.omits(0), tricks.repeats(0)],

@@ -150,7 +150,7 @@ async def test_everyone_gives_a_part_and_it_is_told_who_gave_how_much(tmp_path: 
         assert set(given) == {person.peer for person in DONORS}
         assert max(given.values()) <= CHUNKS // 2, "the upload is spread"
         assert (last.param_round, last.chunks_here, last.chunks_total) == (0, CHUNKS, CHUNKS)
-        assert sum(given.values()) >= CHUNKS
+        assert sum(given.values()) == CHUNKS
         assert joiner.arriving[0].chunks_here == 1
         resynced = [event for event in joiner.told if isinstance(event, Resynced)]
         assert [set(event.sources) for event in resynced] == [set(given)]
@@ -208,6 +208,7 @@ async def test_whoever_was_interrupted_fetches_only_the_rest(tmp_path: Path) -> 
         await first.swarm.close()
         second = Joiner(tmp_path, first.client, first.hosts)
         await second.fetch()
-        assert second.arriving[0].chunks_here > 1
-        assert sum(second.given.values()) < CHUNKS
+        kept = second.arriving[0].chunks_here - 1
+        assert kept > 0
+        assert sum(second.given.values()) == CHUNKS - kept
         assert second.arriving[-1].chunks_here == CHUNKS

@@ -433,11 +433,12 @@ class _Download:
         return loop.run_in_executor(self._writers, self._partial.write_chunk, chunk, data)
 
     def _note_written(self, order: Order, chunk: int) -> None:
+        is_new = chunk in self._plan.missing  # the last ones are asked of two sources
         useless = self._plan.on_chunk(order.number, chunk, self._clock.monotonic_s())
         for number in useless:
             if number != order.number and number in self._fetching:
                 self._fetching[number].cancel()
-        if self._wanted.on_progress is not None:
+        if is_new and self._wanted.on_progress is not None:
             total = len(self._partial.manifest.chunks)
             here, sources = total - len(self._plan.missing), len(self._plan.sources())
             self._wanted.on_progress(
