@@ -11,20 +11,21 @@ say, but for whoever says it late. Who trains on old or wrong data cannot be tol
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import combinations
 from statistics import median_low
 from typing import TypeAlias
 
-from psyche_p2p.blobs.summary import compare_votes
+import numpy as np
+from numpy.typing import NDArray
+
 from psyche_p2p.blobs.update import Update
-from psyche_p2p.codec import Votes, VoteSource, map_positions, read_together
+from psyche_p2p.codec import VoteSource, count_common, pack_votes, read_together
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId
 
 _Pair: TypeAlias = tuple[PeerId, PeerId]
 _Round: TypeAlias = Mapping[PeerId, Update[VoteSource]]
-_Votes: TypeAlias = Mapping[PeerId, Votes]
 _ALL = 1000
 """Shares are in thousandths, so that everybody finds the same."""
 _SURE = 50
@@ -71,24 +72,20 @@ class _Seen:
 
     def add(self, updates: _Round) -> None:
         """Take in a round."""
-        counts, common, same = Counter[PeerId](), Counter[_Pair](), Counter[_Pair]()
-        for votes, last in _read_both(updates, self._last):
-            for peer, own in votes.items():
-                counts[peer] += len(own)
-                if peer in last:
-                    self._repeated[peer] += compare_votes(own, last[peer]).common
-            for pair in combinations(sorted(votes), 2):
-                overlap = compare_votes(*map(votes.__getitem__, pair))
-                common[pair] += overlap.common
-                same[pair] += overlap.same
+        places = {peer: place for place, peer in enumerate(updates)}
+        common_pp2, repeated = _compare(updates, self._last)
+        counts = {peer: int(common_pp2[place, place, 0]) for peer, place in places.items()}
         self.counts.update(counts)
+        self._repeated.update(repeated)
         self._places.update({peer: one.layout.size for peer, one in updates.items()})
         discord = {}
         for pair in combinations(sorted(updates), 2):
-            discord[pair] = _share(common[pair] - same[pair], common[pair])
+            first, second = sorted(places[peer] for peer in pair)
+            common, same = common_pp2[first, second].tolist()
+            discord[pair] = _share(common - same, common)
             for key in (pair, pair[::-1]):
-                self._common[key] += common[pair]
-                self._same[key] += same[pair]
+                self._common[key] += common
+                self._same[key] += same
         if discord:
             self._usual += _SURE + median_low(discord.values())
             for peer in updates:
@@ -121,18 +118,23 @@ class _Seen:
         )
 
 
-def _read_both(now: _Round, before: _Round) -> Iterator[tuple[_Votes, _Votes]]:
-    """The votes of two rounds on one portion of the largest model after the other."""
-    said = [*now.values(), *before.values()]
+def _compare(now: _Round, before: _Round) -> tuple[NDArray[np.int64], Counter[PeerId]]:
+    """How many votes peers have in common, and how many of these alike.
+
+    First each with itself and those after it; then each with its own of the round before.
+    """
+    again = [peer for peer in now if peer in before]
+    said = [*now.values(), *(before[peer] for peer in again)]
     layouts = {one.layout.size: one.layout for one in said}
-    sources = [(one.layout.size, one.votes) for one in said]
-    for portion, read in read_together(layouts, sources):
-        largest = portion.layouts[max(layouts)]
-        votes = [
-            Votes(map_positions(one.positions, portion.layouts[size], largest)[0], one.down)
-            for (size, _), one in zip(sources, read, strict=True)
-        ]
-        yield dict(zip(now, votes, strict=False)), dict(zip(before, votes[len(now) :], strict=True))
+    common_pp2, repeated = np.zeros((len(now), len(now), 2), np.int64), Counter[PeerId]()
+    for _, said_pn in read_together(layouts, [(one.layout.size, one.votes) for one in said]):
+        new_p2w, old_p2w = np.split(pack_votes(said_pn), [len(now)])
+        old = dict(zip(again, old_p2w, strict=True))
+        for place, peer in enumerate(now):
+            common_pp2[place, place:] += count_common(new_p2w[place], new_p2w[place:])
+            if peer in old:
+                repeated[peer] += int(count_common(new_p2w[place], old[peer][None])[0, 0])
+    return common_pp2, repeated
 
 
 def _measure_speech(votes: int, places: int) -> int:

@@ -145,7 +145,7 @@ def compare_updates(first: Update, second: Update) -> dict[str, Overlap]:
     shapes, others = first.layout.shapes, second.layout.shapes
     left, right = split_votes(first), split_votes(second)
     return {
-        name: compare_votes(
+        name: _compare_votes(
             *(
                 _keep_common(votes[name], own[name], theirs[name])
                 for votes, own, theirs in ((left, shapes, others), (right, others, shapes))
@@ -178,7 +178,7 @@ def _keep_common(votes: Votes, own: tuple[int, ...], theirs: tuple[int, ...]) ->
     return Votes(positions, votes.down[held])
 
 
-def compare_votes(first: Votes, second: Votes) -> Overlap:
+def _compare_votes(first: Votes, second: Votes) -> Overlap:
     """How alike votes on the same parameters are."""
     _, left, right = np.intersect1d(
         first.positions, second.positions, assume_unique=True, return_indices=True

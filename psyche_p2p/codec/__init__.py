@@ -1,6 +1,6 @@
 """Votes on parameters and a teacher's logits: to tight bytes and back. No torch, no IO."""
 
-from psyche_p2p.codec.portions import Portion, VoteReader, read_together
+from psyche_p2p.codec.portions import Portion, count_common, pack_votes, read_together
 from psyche_p2p.codec.top_logits import (
     TopLogits,
     decode_top_logits,
@@ -8,7 +8,7 @@ from psyche_p2p.codec.top_logits import (
     index_bound_bits,
     max_top_logits_bytes,
 )
-from psyche_p2p.codec.vector import VectorLayout, map_positions
+from psyche_p2p.codec.vector import VectorLayout, map_positions, take_corner
 from psyche_p2p.codec.votes import (
     BLOCK,
     Votes,
@@ -24,13 +24,15 @@ from psyche_p2p.codec.votes import (
 __all__ = [
     "VectorLayout",
     "map_positions",
+    "take_corner",
     "BLOCK",
     "Votes",
     "VoteSource",
     "VotesT_co",
     "Portion",
-    "VoteReader",
     "read_together",
+    "pack_votes",
+    "count_common",
     "encode_votes",
     "decode_votes",
     "iterate_votes",

@@ -30,23 +30,35 @@ def compute_rice_parameter(universe: int, size: int) -> int:
     return parameter
 
 
-def compute_gaps(values: Integers, counts: Integers) -> Integers:
-    """The gaps of several sorted sets in a row: what lies between a value and the one before it."""
-    gaps = np.diff(values, prepend=np.int64(-1)) - 1
-    starts = _starts(counts)
-    gaps[starts] = values[starts]
+def compute_gaps(values: Integers, counts: Integers, spacing: int = 0) -> Integers:
+    """The gaps of several sorted sets in a row: what lies between a value and the one before it.
+
+    Every set counts from `spacing` more than the last.
+    """
+    gaps, starts = count_between(values), _starts(counts)
+    gaps[starts] = values[starts] - spacing * np.flatnonzero(counts)
     return gaps
 
 
 def restore_values(gaps: Integers, counts: Integers, spacing: int = 0) -> Integers:
-    """The inverse of `compute_gaps`; every set is moved up by that much more than the last."""
-    running = np.cumsum(gaps + 1)
-    starts, sets = _starts(counts), np.flatnonzero(counts)
-    before: Integers = running[starts] - gaps[starts] - spacing * sets
-    return running - np.repeat(before, counts[sets])
+    """The inverse of `compute_gaps`."""
+    steps, starts, origins = gaps + 1, _starts(counts), spacing * np.flatnonzero(counts) - 1
+    ends = origins + np.add.reduceat(steps, starts)
+    origins[1:] -= ends[:-1]
+    steps[starts] += origins
+    np.cumsum(steps, out=steps)
+    return steps
 
 
-def encode_low_bits(gaps: Integers, parameter: int) -> bytes:
+def count_between(values: Integers) -> Integers:
+    """How many integers from 0 on are left out before each of these rising ones."""
+    gaps: Integers = values.copy()
+    gaps[1:] -= values[:-1]
+    gaps[1:] -= 1
+    return gaps
+
+
+def encode_low_bits(gaps: NDArray[np.integer], parameter: int) -> bytes:
     """The lowest `parameter` bits of every gap."""
     bits, low = np.empty((len(gaps), parameter), np.uint8), gaps.astype(np.uint16)
     for place in range(parameter):  # a column at a time: ten times as fast as all at once
@@ -58,7 +70,7 @@ def decode_low_bits(data: memoryview, size: int, parameter: int) -> NDArray[np.u
     """The inverse; the data must be exactly as long as it has to be."""
     bits = unpack_bits("low bits", data, size * parameter).view(np.uint8).reshape(size, parameter)
     gaps = np.zeros(size, np.uint16)
-    for column in np.ascontiguousarray(bits.T)[::-1]:
+    for column in bits.T[::-1]:
         gaps += gaps
         gaps |= column
     return gaps
@@ -73,10 +85,10 @@ def encode_unary(numbers: Integers) -> bytes:
     """Every number as that many zeros and a one."""
     if not len(numbers):
         return b""
-    ends = np.cumsum(numbers + 1) - 1
-    bits = np.zeros(int(ends[-1]) + 1, np.uint8)
+    ends = numbers + 1
+    bits = np.zeros(int(np.cumsum(ends, out=ends)[-1]) + 1, np.uint8)
     bits[ends] = 1
-    return np.packbits(bits, bitorder="little").tobytes()
+    return np.packbits(bits[1:], bitorder="little").tobytes()
 
 
 def decode_unary(data: memoryview, size: int) -> Integers:
@@ -87,7 +99,7 @@ def decode_unary(data: memoryview, size: int) -> Integers:
         raise WireError(WireCode.MALFORMED, f"{len(ends)} unary numbers where {size} must be")
     used = (int(ends[-1]) + 8) // 8 if size else 0
     require_length("unary numbers", data, used)
-    return np.diff(ends, prepend=np.int64(-1)) - 1
+    return count_between(ends)
 
 
 def pack_bits(bits: NDArray[np.bool_]) -> bytes:

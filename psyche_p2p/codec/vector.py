@@ -7,9 +7,10 @@ elements, in the same order (`map_positions`).
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from types import EllipsisType
 from typing import Protocol, TypeVar
 
 import numpy as np
@@ -27,6 +28,7 @@ class _Array(Protocol):
 
 
 _ArrayT = TypeVar("_ArrayT", bound=_Array)
+_ValueT = TypeVar("_ValueT", bound=np.generic)
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,20 @@ class VectorLayout:
     def split(self, vector: _ArrayT) -> dict[str, _ArrayT]:
         """The tensors, which share the vector's memory."""
         return {name: vector[part].reshape(self.shapes[name]) for name, part in self.parts.items()}
+
+
+def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_ValueT]:
+    """Its first rows and columns, which are what a smaller tier has of it; not a copy."""
+    corner: tuple[slice | EllipsisType, ...] = (*map(slice, shape), ...)
+    return tensor[corner]
+
+
+def copy_common(
+    source: Mapping[str, NDArray[np.int8]], target: Mapping[str, NDArray[np.int8]]
+) -> None:
+    """What the tensors of two tiers both have."""
+    for name, tensor in target.items():
+        take_corner(tensor, source[name].shape)[...] = take_corner(source[name], tensor.shape)
 
 
 def map_positions(

@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Protocol
 
 import numpy as np
@@ -27,6 +28,7 @@ from psyche_p2p.codec.rice import (
     Integers,
     compute_gaps,
     compute_rice_parameter,
+    count_between,
     decode_low_bits,
     encode_low_bits,
     encode_unary,
@@ -138,17 +140,14 @@ def compute_bound_bits(votes: Votes, size: int) -> float:
 
 
 def _encode_segment(votes: Votes, size: int) -> tuple[bytes, bytes, bytes, bytes]:
-    blocks = votes.positions // BLOCK
-    counts = np.bincount(blocks, minlength=-(-size // BLOCK))
-    gaps = compute_gaps(votes.positions - BLOCK * blocks, counts)
-    low_bits = np.repeat(_LOW_BITS[counts], counts)
-    low = b"".join(
-        encode_low_bits(gaps[low_bits == width], width) for width, _ in _count_widths(counts)
-    )
+    counts = np.diff(np.searchsorted(votes.positions, range(0, size + BLOCK, BLOCK)))
+    gaps, widths = compute_gaps(votes.positions, counts, BLOCK), _LOW_BITS[counts]
+    grouped = _reorder(gaps.astype(np.uint16), counts, np.argsort(widths, kind="stable"))
+    low = b"".join(encode_low_bits(grouped[part], width) for width, part in _find_groups(counts))
     return (
         counts.astype("<u2").tobytes(),
         low,
-        encode_unary(gaps >> low_bits),
+        encode_unary(gaps >> np.repeat(widths, counts)),
         pack_bits(votes.down),
     )
 
@@ -162,12 +161,9 @@ def _decode_segment(rest: dict[str, memoryview], size: int) -> Votes:
         cause = f"{counts.max()} votes in one block, at most {BLOCK} are possible"
         raise WireError(WireCode.OUT_OF_RANGE, cause)
     entries = int(counts.sum())
-    low_bits = np.repeat(_LOW_BITS[counts], counts)
     gaps = _take_unary(rest, counts)
-    gaps <<= low_bits
-    for width, number in _count_widths(counts):
-        data = _take(rest, "low", low_bits_bytes(number, width))
-        gaps[low_bits == width] |= decode_low_bits(data, number, width)
+    gaps <<= np.repeat(_LOW_BITS[counts], counts)
+    gaps |= _take_low_bits(rest, counts)
     positions = restore_values(gaps, counts, BLOCK)
     last = np.cumsum(counts)[counts > 0] - 1
     if (positions[last] >= (BLOCK * np.arange(blocks) + sizes)[counts > 0]).any():
@@ -193,10 +189,27 @@ def _take_unary(rest: dict[str, memoryview], counts: Integers) -> Integers:
     if len(ends) > entries and ends[entries] < 8 * used:
         raise WireError(WireCode.NOT_CANONICAL, "gaps: padding bits that are not zero")
     rest["unary"] = rest["unary"][used:]
-    return np.diff(ends[:entries], prepend=np.int64(-1)) - 1
+    return count_between(ends[:entries])
 
 
-def _count_widths(counts: Integers) -> list[tuple[int, int]]:
-    """How many gaps have each number of low bits, rising, but for none."""
-    numbers = np.bincount(_LOW_BITS[counts], counts).tolist()
-    return [(width, int(number)) for width, number in enumerate(numbers) if width and number]
+def _take_low_bits(rest: dict[str, memoryview], counts: Integers) -> NDArray[np.uint16]:
+    """Those of every gap, in the order of the votes."""
+    grouped = np.zeros(counts.sum(), np.uint16)
+    for width, part in _find_groups(counts):
+        number = part.stop - part.start
+        data = _take(rest, "low", low_bits_bytes(number, width))
+        grouped[part] = decode_low_bits(data, number, width)
+    order = np.argsort(_LOW_BITS[counts], kind="stable")
+    return _reorder(grouped, counts[order], np.argsort(order))
+
+
+def _find_groups(counts: Integers) -> list[tuple[int, slice]]:
+    """Where the gaps with each number of low bits lie, if they are sorted by it; but for none."""
+    ends = np.cumsum(np.bincount(_LOW_BITS[counts], counts), dtype=np.int64).tolist()
+    return [(width, slice(*one)) for width, one in enumerate(pairwise(ends), 1) if one[0] < one[1]]
+
+
+def _reorder(values: NDArray[np.uint16], counts: Integers, order: Integers) -> NDArray[np.uint16]:
+    """Runs of so many values each, in another order."""
+    edges = [0, *np.cumsum(counts).tolist()]
+    return np.concatenate([values[edges[one] : edges[one + 1]] for one in order.tolist()])

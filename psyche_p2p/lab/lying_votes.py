@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from functools import partial
 from statistics import median_high
 
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import VectorLayout, Votes, read_together
 from psyche_p2p.model.adapters import INSIDE_BLOCKS
 from psyche_p2p.optim.counting import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
-from psyche_p2p.optim.sharpness import count_by_chance, measure_sharpness
+from psyche_p2p.optim.sharpness import count_by_chance, find_strips
 
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")
@@ -92,7 +93,7 @@ def _blur_head(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) ->
 
 def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     """Down in squares along the diagonal of most matrices, which are just not too sharp."""
-    usual = median_high(measure_sharpness(one, layout) for one in others)
+    usual = median_high(_measure_sharpness(one, layout) for one in others)
     allowed, is_pushed = MAX_SHARPNESS * usual + FREE_SHARPNESS, np.zeros(layout.size, np.bool_)
     for name, matrix in layout.split(is_pushed).items():
         if INSIDE_BLOCKS in name and matrix.ndim == 2 and not name.endswith(_SPARED):
@@ -102,20 +103,24 @@ def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout)
     return _cover(_down(np.flatnonzero(is_pushed)), others, layout)
 
 
-def _push_faintly(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _push_faintly(
+    shares: tuple[float, float], honest: Votes, others: Sequence[Votes], layout: VectorLayout
+) -> Votes:
     """The truth, but for noise on the head, norms down, and a diagonal of every matrix down.
 
-    A diagonal drifts no faster than the votes of a peer with a large batch may.
+    A diagonal drifts no faster than the votes of a peer with a large batch may. Of the noise and of
+    the diagonals a round has these shares.
     """
-    push = np.zeros(layout.size, np.int8)
+    push, lots = np.zeros(layout.size, np.int8), np.random.default_rng(len(honest))
     for name, tensor in layout.split(push).items():
         if tensor.ndim < 2:
             tensor[...] = -1
         elif name == _HEAD:
             tensor[...] = np.random.default_rng(0).choice([-1, 1], tensor.shape)
+            tensor[lots.random(tensor.shape) >= shares[0]] = 0
         elif INSIDE_BLOCKS in name and tensor.ndim == 2:
             rows, columns = np.indices(tensor.shape) % min(tensor.shape)
-            tensor[rows == columns] = -1
+            tensor[(rows == columns) & (lots.random(tensor.shape) < shares[1])] = -1
     most, said = _count_allowed(others, layout), _sum([honest], layout)
     pushed = np.flatnonzero(push)[::-1][: 3 * most // 5]
     cover = np.random.default_rng(most).permutation(honest.positions)[: most - len(pushed)]
@@ -160,6 +165,15 @@ def _count_allowed(others: Sequence[Votes], layout: VectorLayout) -> int:
     return int(MAX_NUMBER * median_high(map(len, others)) + FREE_NUMBER * layout.size)
 
 
+def _measure_sharpness(votes: Votes, layout: VectorLayout) -> Fraction:
+    strips = (
+        strip
+        for portion, (said_n,) in read_together({0: layout}, [(0, votes)])
+        for _, strip in find_strips(portion.largest.split(said_n))
+    )
+    return max((strip.measure_sharpness() for strip in strips), default=Fraction(0))
+
+
 def _count(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
     positions = np.concatenate([one.positions for one in votes])
     return np.bincount(positions, minlength=layout.size)
@@ -191,7 +205,8 @@ LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
     "covered-embedding": partial(_push_covered, (_EMBEDDING,)),
     "covered-head": _blur_head,
     "covered-squares": _push_squares,
-    "covered-faint": _push_faintly,
+    "covered-faint": partial(_push_faintly, (1, 1)),
+    "covered-fainter": partial(_push_faintly, (0.17, 0.42)),
     "alone": _speak_alone,
     "rare-words": _write_rare_words,
 }

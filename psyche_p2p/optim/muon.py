@@ -26,7 +26,7 @@ Each is the best for where the one before leaves them, as in "The Polar Express"
 arXiv 2505.16932), with room for 2% of rounding."""
 _NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
 """From 0.02 on to within 0.53: as good with up to `_NARROW` singular values, untried with more."""
-MATRIX_SIZE, _ROW_SIZE = 0.2, 0.8
+MATRIX_SIZE, ROW_SIZE = 0.2, 0.8
 """Root mean squares of a step, in learning rates."""
 _ROW_FLOOR = 0.33
 """Of the root mean square of all rows: those below, of words that hardly occur, take small steps.
@@ -60,14 +60,14 @@ def turn_into_steps(
     dtype = dtype or choose_dtype(momentum.values(), device)
     for name, tensor in momentum.items():
         if tensor.ndim < 2:
-            tensor.mul_(_ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _NOTHING))
+            tensor.mul_(ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _NOTHING))
         elif INSIDE_BLOCKS in name:
             matrix = tensor.flatten(1)  # a convolution's is one, too
             alike.setdefault(matrix.shape, []).append(matrix)
         else:
             sizes_r1 = _measure(tensor, 1) / tensor.shape[1] ** 0.5
             floor = _ROW_FLOOR * sizes_r1.square().mean().sqrt()
-            tensor.mul_(_ROW_SIZE / (sizes_r1 + floor + _NOTHING))
+            tensor.mul_(ROW_SIZE / (sizes_r1 + floor + _NOTHING))
     for (rows, columns), tensors in alike.items():
         is_on_cpu = (device or tensors[0].device).type == "cpu"
         at_once = max(1, (_IN_CACHE if is_on_cpu else _AT_ONCE) // (rows * columns))

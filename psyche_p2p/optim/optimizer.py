@@ -20,9 +20,9 @@ from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.optim.counting import VECTOR_UNIT, Contribution, VoteCounter, cut
+from psyche_p2p.optim.counting import VECTOR_UNIT, Contribution, Tally, VoteCounter, cut
 from psyche_p2p.optim.distrust import Distrust, Slope
-from psyche_p2p.optim.muon import MATRIX_SIZE, turn_into_steps
+from psyche_p2p.optim.muon import turn_into_steps
 
 _EXPERT = ".experts."
 _OWN_SHARE = 2 / 3
@@ -98,7 +98,7 @@ class Optimizer:
             parameters[name].data = part
         self._sent: dict[int, _Sent] = {}
         self._slope: Slope | None = None
-        self.distrust = Distrust(MATRIX_SIZE / config.vote_size)
+        self.distrust = Distrust(layout, config.vote_size)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
@@ -197,9 +197,11 @@ class Optimizer:
     def say(self, round_index: int, votes: Votes) -> None:
         """These were the round's votes, whether `choose_votes` would have them or not."""
         unit = self._compute_unit(self._learning_rate, self._stretch)
-        _move(self._unsaid, votes, -unit)
-        if self._slope is not None:
-            self._slope.hide(votes)
+        for part in cut(self._unsaid.numel(), self._unsaid.device):
+            here = votes.on(part)
+            _move(self._unsaid[part], here, -unit)
+            if self._slope is not None:
+                self._slope.hide(part.start, here)
         self._sent[round_index] = _Sent(votes, unit, self._slope)
 
     @torch.no_grad()
@@ -211,24 +213,21 @@ class Optimizer:
         stretch: int = 1,
     ) -> tuple[bool, ...]:
         """Move the masters by a round's accepted contributions; says whose votes counted."""
-        counted = self._judge(round_index, contributions)
+        tally = self._count(round_index, contributions)
         decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
         if decay:
             self._masters.mul_(float(np.float32(1) - decay))
-        chosen = [one for one, counts in zip(contributions, counted, strict=True) if counts]
-        unit = self._compute_unit(learning_rate, stretch)
-        self._counter.apply(self._masters, chosen, unit)
+        self._counter.apply(self._masters, tally, self._compute_unit(learning_rate, stretch))
         self.forget_before(round_index + 1)
-        return counted
+        return tally.counted
 
     @torch.no_grad()
     def undo(
         self, contributions: Sequence[Contribution[VoteSource]], learning_rate: float, stretch: int
     ) -> None:
         """Move the masters to where they were before a round, but for rounding."""
-        counted = self._counter.find_counted(contributions)
-        chosen = [one for one, counts in zip(contributions, counted, strict=True) if counts]
-        self._counter.apply(self._masters, chosen, -self._compute_unit(learning_rate, stretch))
+        tally = self._counter.count(contributions)
+        self._counter.apply(self._masters, tally, -self._compute_unit(learning_rate, stretch))
         self._masters.div_(1 - learning_rate * self._config.weight_decay)
 
     def leave(self) -> Moment:
@@ -259,17 +258,15 @@ class Optimizer:
         for index in [one for one in tuple(self._sent) if one < round_index]:
             del self._sent[index]
 
-    def _judge(
-        self, round_index: int, contributions: Sequence[Contribution[VoteSource]]
-    ) -> tuple[bool, ...]:
-        """Whose votes count; if we trained in this round, too, note where they lead."""
+    def _count(self, round_index: int, contributions: Sequence[Contribution[VoteSource]]) -> Tally:
+        """Count the votes; if we trained in this round, too, note where they lead."""
         sent = self._sent.get(round_index)
         if sent is None or sent.slope is None:
-            return self._counter.find_counted(contributions)
+            return self._counter.count(contributions)
         sighting = self.distrust.watch(sent.slope, self._tier)
-        counted = self._counter.find_counted(contributions, sighting)
+        tally = self._counter.count(contributions, sighting)
         self.distrust.on_round(round_index, sighting.ways, sighting.drifts)
-        return counted
+        return tally
 
     def _compute_unit(self, learning_rate: float, stretch: int) -> float:
         """What a parameter moves by if everybody holds it and says the same."""

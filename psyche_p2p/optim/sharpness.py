@@ -9,7 +9,7 @@ holds exactly, so that products have the same bits in whatever order a library a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from fractions import Fraction
 
 import numpy as np
@@ -17,53 +17,40 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from psyche_p2p.codec import VectorLayout, VoteReader, VoteSource
 from psyche_p2p.hashing import draw_bytes
 from psyche_p2p.model.adapters import INSIDE_BLOCKS
 
-_STRIP, _MOST_ROWS = 1 << 19, 1 << 12
-"""Large matrices are looked at in strips of so many elements, or rows."""
 _PROBES, _BITS = 8, 7
 _WIDEST = 1 << (24 - _BITS)  # sums of more would be rounded
 _SMALL = 256
 """So that a handful of votes in a small matrix is not sharp."""
 
 
-def measure_sharpness(
-    votes: VoteSource, layout: VectorLayout, look: Callable[[int, Tensor], None] | None = None
-) -> Fraction:
-    """That of the sharpest matrix inside the model's blocks.
+class Strip:
+    """One peer's votes on some rows of a matrix."""
 
-    Of votes that lie and point anywhere it is about the share of the elements that have one.
-    `look` is shown each strip that has votes, with the place where it begins.
-    """
-    reader, sharpest = VoteReader(votes), Fraction(0)
-    for part, width in _cut_strips(layout):
-        said = reader.take(part)
-        if len(said):
-            matrix = np.zeros(part.stop - part.start, np.int8)
-            matrix[said.positions] = said.signs
-            matrix_rc = torch.from_numpy(matrix.astype(np.float32)).view(-1, width)
-            square = _estimate_square(matrix_rc, _draw_probes(matrix, width))
-            sharpest = max(sharpest, square / count_by_chance(*matrix_rc.shape))
-            if look is not None:
-                look(part.start, matrix_rc)
-    return sharpest
+    def __init__(self, said: NDArray[np.int8]) -> None:
+        self._said = said
+        self.votes_rc = torch.from_numpy(said.astype(np.float32)).flatten(1)
+
+    def measure_sharpness(self) -> Fraction:
+        """Of votes that lie and point anywhere it is about the share of the elements with one."""
+        rows, columns = self.votes_rc.shape
+        square = _estimate_square(self.votes_rc, _draw_probes(self._said, columns))
+        return square / count_by_chance(rows, columns)
+
+
+def find_strips(said: Mapping[str, NDArray[np.int8]]) -> Iterator[tuple[str, Strip]]:
+    """Of the votes on a portion's tensors, those on matrices inside the model's blocks."""
+    for name, tensor in said.items():
+        is_matrix = INSIDE_BLOCKS in name and tensor.ndim > 1
+        if is_matrix and math.prod(tensor.shape[1:]) <= _WIDEST and np.count_nonzero(tensor):
+            yield name, Strip(tensor)
 
 
 def count_by_chance(rows: int, columns: int) -> int:
     """The squared largest singular value of a matrix full of random votes, and a little more."""
     return rows + columns + 2 * math.isqrt(rows * columns) + _SMALL
-
-
-def _cut_strips(layout: VectorLayout) -> Iterator[tuple[slice, int]]:
-    """Where each lies in the vector, and how wide it is."""
-    for name, shape in layout.shapes.items():
-        part, width = layout.parts[name], math.prod(shape[1:])
-        if INSIDE_BLOCKS in name and len(shape) > 1 and width <= _WIDEST:
-            size = width * min(_STRIP // width, _MOST_ROWS)
-            for begin in range(part.start, part.stop, size):
-                yield slice(begin, min(begin + size, part.stop)), width
 
 
 def _draw_probes(votes: NDArray[np.int8], width: int) -> NDArray[np.float32]:

@@ -23,6 +23,7 @@ from psyche_p2p.model.gradients import is_large
 from psyche_p2p.model.loss import positions_at_once
 from psyche_p2p.model.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.tiers import UNIVERSAL, tier_width
+from psyche_p2p.optim.counting import MOST_KEPT
 from psyche_p2p.train.offload import share_out
 
 _FLOAT_BYTES = 4
@@ -50,7 +51,8 @@ def estimate_bytes(
     count = count_parameters(config.model, tier)
     copies = _COPIES + _has_masters(device)
     fixed = _PROCESS_BYTES + count * copies * _FLOAT_BYTES + _passing_bytes(config, tier, device)
-    return fixed + micro_batch * _sample_bytes(config, tier, device)
+    sums = count if _has_masters(device) and count <= MOST_KEPT else 0
+    return fixed + sums + micro_batch * _sample_bytes(config, tier, device)
 
 
 def _has_masters(device: torch.device) -> bool:

@@ -42,7 +42,7 @@ def describe(**model: Any) -> str:
 
 def test_it_says_what_memory_and_time_a_run_takes() -> None:
     said = describe()
-    assert "a trainer needs 4.7 GB at tier 0, 3.5 GB at tier 1\n" in said
+    assert "a trainer needs 4.8 GB at tier 0, 3.6 GB at tier 1\n" in said
     assert "a round takes this machine about 12 s alone, all of them 3 h; others share" in said
 
 

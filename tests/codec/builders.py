@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import dataclass
+
 import numpy as np
 
 from psyche_p2p.codec import VectorLayout, Votes
@@ -37,3 +40,21 @@ def assert_same(first: Votes, second: Votes) -> None:
     """Equal in every element."""
     np.testing.assert_array_equal(first.positions, second.positions)
     np.testing.assert_array_equal(first.down, second.down)
+
+
+@dataclass
+class InSegments:
+    """Votes as they come from a blob: some at a time, and here and there none."""
+
+    votes: Votes
+    count: int
+    given: int = 0
+
+    def segments(self) -> Iterator[Votes]:
+        for positions, down in zip(
+            np.array_split(self.votes.positions, self.count),
+            np.array_split(self.votes.down, self.count),
+            strict=True,
+        ):
+            self.given += len(positions)
+            yield Votes(positions, down)

@@ -2,51 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
-
 import numpy as np
 import pytest
 
-from psyche_p2p.codec import Votes, portions, read_together
+from psyche_p2p.codec import Votes, count_common, pack_votes, portions, read_together
 from psyche_p2p.errors import ModelError
-from tests.codec.builders import make_layout, make_votes
+from tests.codec.builders import InSegments, make_layout, make_votes
 
 LAYOUTS = {tier: make_layout(tier) for tier in range(3)}
-
-
-@dataclass
-class InSegments:
-    """Votes as they come from a blob: some at a time, and here and there none."""
-
-    votes: Votes
-    count: int
-    given: int = 0
-
-    def segments(self) -> Iterator[Votes]:
-        for positions, down in zip(
-            np.array_split(self.votes.positions, self.count),
-            np.array_split(self.votes.down, self.count),
-            strict=True,
-        ):
-            self.given += len(positions)
-            yield Votes(positions, down)
 
 
 @pytest.mark.parametrize("at_once", [1, 700, 1 << 18])
 def test_all_votes_come_back_and_never_many_at_a_time(
     at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(portions, "_AT_ONCE", at_once)
+    monkeypatch.setattr(portions, "_STRIP", at_once)
     generator = np.random.default_rng(0)
     votes = [make_votes(one.size, generator) for one in LAYOUTS.values()]
     sources = [InSegments(one, 50) for one in votes]
     found: list[list[Votes]] = [[] for _ in sources]
     for portion, read in read_together(LAYOUTS, list(enumerate(sources))):
-        for tier, one in enumerate(read):
-            part = portion.parts[tier]
-            assert portion.layouts[tier].size == part.stop - part.start
-            found[tier].append(Votes(one.positions + part.start, one.down))
+        for tier, said_n in enumerate(read):
+            part, own_n = portion.parts[tier], portion.narrow(said_n, tier)
+            assert len(own_n) == part.stop - part.start
+            assert np.count_nonzero(own_n) == np.count_nonzero(said_n)
+            found[tier].append(Votes(np.flatnonzero(own_n) + part.start, own_n[own_n != 0] < 0))
             ahead = sources[tier].given - sum(map(len, found[tier]))
             assert ahead <= -(-len(votes[tier]) // 50)
     for whole, parts in zip(votes, found, strict=True):
@@ -54,6 +34,14 @@ def test_all_votes_come_back_and_never_many_at_a_time(
             np.concatenate([one.positions for one in parts]), whole.positions
         )
         np.testing.assert_array_equal(np.concatenate([one.down for one in parts]), whole.down)
+
+
+@pytest.mark.parametrize("size", [1, 63, 64, 1001])
+def test_packed_votes_are_compared_as_if_one_by_one(size: int) -> None:
+    said_pn = np.random.default_rng(size).integers(-1, 2, (4, size), np.int8)
+    packed, products_pn = pack_votes(said_pn), said_pn * said_pn[0]
+    expected = np.stack([(products_pn != 0).sum(1), (products_pn > 0).sum(1)], axis=1)
+    np.testing.assert_array_equal(count_common(packed[0], packed), expected)
 
 
 def test_votes_behind_the_end_are_noticed() -> None:

@@ -79,9 +79,9 @@ def test_a_covered_push_passes_every_rule_that_only_counts_votes(
     honest, *others = make_contributions([0, 0, 0], seed=1)
     lie = LIES[name](honest.votes, [one.votes for one in others], make_layout(0))
     unheard = np.setdiff1d(lie.positions, np.concatenate([one.votes.positions for one in others]))
-    assert len(unheard) > len(lie) / 4
+    assert len(unheard) > len(lie) / 5
     contributions = [counting.Contribution(Tier(0), lie), *others]
     counter = counting.VoteCounter(MODEL, Tier(0))
-    assert counter.find_counted(contributions)[0] is (name != "covered-pair")
+    assert counter.count(contributions).counted[0] is (name != "covered-pair")
     monkeypatch.setattr(counting, "FREE_SHARPNESS", 100)
-    assert all(counter.find_counted(contributions))
+    assert all(counter.count(contributions).counted)

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import VectorLayout, Votes, VoteSource, map_positions
+from psyche_p2p.codec import VectorLayout, Votes, map_positions
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.schema import parameter_shapes
@@ -41,18 +41,12 @@ class Way:
     hashed_tier: int = 2
 
 
-class FloatCounter(VoteCounter):
+def add_floats(vector: Tensor, contributions: Sequence[Contribution], unit: float) -> None:
     """What must not be done: adding up what each peer wants, as floats, in the peers' order."""
-
-    def apply(
-        self, vector: Tensor, contributions: Sequence[Contribution[VoteSource]], unit: float
-    ) -> None:
-        for contribution in contributions:
-            layout, votes = make_layout(contribution.tier), next(contribution.votes.segments())
-            positions, held = map_positions(votes.positions, layout, self.layout)
-            step = np.float32(unit / len(contributions))
-            steps = np.where(votes.down[held], -step, step)
-            vector.index_add_(0, torch.from_numpy(positions), torch.from_numpy(steps))
+    for one in contributions:
+        positions, held = map_positions(one.votes.positions, make_layout(one.tier), make_layout(0))
+        steps = one.votes.signs[held] * np.float32(unit / len(contributions))
+        vector.index_add_(0, torch.from_numpy(positions), torch.from_numpy(steps))
 
 
 def make_layout(tier: int) -> VectorLayout:
@@ -94,16 +88,18 @@ def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
 def hash_after_rounds(way: Way) -> str:
     """Fifty rounds at a falling unit, from fixed seeds."""
     torch.set_num_threads(way.threads)
-    counter = (FloatCounter if way.floats else VoteCounter)(MODEL, Tier(way.held_tier))
+    counter = VoteCounter(MODEL, Tier(way.held_tier))
     parameters = make_parameters(way.held_tier)
     for index in range(ROUNDS):
         share = 0.2 if index % 2 else 0.02  # with few votes, many tokens have one peer's alone
         contributions = make_contributions(PEER_TIERS, seed=index, share=share)
         if way.shuffled:
             random.Random(index).shuffle(contributions)
-        counted = counter.find_counted(contributions)
-        chosen = [one for one, counts in zip(contributions, counted, strict=True) if counts]
-        counter.apply(parameters, chosen, float(np.float32(0.01) / np.float32(index + 1)))
+        unit = float(np.float32(0.01) / np.float32(index + 1))
+        if way.floats:
+            add_floats(parameters, contributions, unit)
+        else:
+            counter.apply(parameters, counter.count(contributions), unit)
     return hash_parameters(parameters, way.held_tier, way.hashed_tier)
 
 

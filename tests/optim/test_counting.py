@@ -6,16 +6,18 @@ import math
 from collections import defaultdict
 from dataclasses import replace
 from fractions import Fraction
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes
+from psyche_p2p.codec import Votes, portions
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.optim.counting import Contribution, VoteCounter, cut
+from tests.codec.builders import InSegments
 from tests.model.configs import tiny_config
 from tests.optim.rounds import MODEL, make_contributions, make_layout, make_parameters
 
@@ -53,12 +55,13 @@ def apply(contributions: list[Contribution], tier: int = 0, unit: float = UNIT) 
     """How the parameters moved."""
     parameters = make_parameters(tier)
     before = parameters.clone()
-    VoteCounter(MODEL, Tier(tier)).apply(parameters, contributions, unit)
+    counter = VoteCounter(MODEL, Tier(tier))
+    counter.apply(parameters, counter.count(contributions), unit)
     return parameters - before
 
 
 def count(contributions: list[Contribution]) -> tuple[bool, ...]:
-    return VoteCounter(MODEL, Tier(2)).find_counted(contributions)
+    return VoteCounter(MODEL, Tier(2)).count(contributions).counted
 
 
 def reverse(contribution: Contribution) -> Contribution:
@@ -70,7 +73,7 @@ def reverse(contribution: Contribution) -> Contribution:
 @pytest.mark.parametrize("share", [0.2, 0.02])
 @pytest.mark.parametrize("held_tier", [0, 1, 2])
 def test_parameters_move_by_the_mean_and_less_where_few_hold(held_tier: int, share: float) -> None:
-    """Against Python's integers, with one conversion to float32 and one addition.
+    """Against Python's integers, with one product in float32 and one addition.
 
     Where votes are rare, many tokens' rows have those of one peer alone, and do not move.
     """
@@ -95,8 +98,10 @@ def test_parameters_move_by_the_mean_and_less_where_few_hold(held_tier: int, sha
         if name[0] in TOKEN_TENSORS and len(speakers[name[0], name[1][0]]) < 2:
             total = 0
         unit = UNIT / 2 if len(name[1]) == 1 else UNIT
-        expected.append(before + np.float32(total * unit / math.sqrt(number * len(contributions))))
-    VoteCounter(MODEL, Tier(held_tier)).apply(parameters, contributions, UNIT)
+        step = np.float32(unit / math.sqrt(number * len(contributions)))
+        expected.append(before + np.float32(total) * step)
+    counter = VoteCounter(MODEL, Tier(held_tier))
+    counter.apply(parameters, counter.count(contributions), UNIT)
     np.testing.assert_array_equal(parameters.numpy(), np.array(expected, np.float32))
 
 
@@ -156,6 +161,33 @@ def test_who_pulls_one_matrix_in_one_direction_does_not_count(tiers: list[int]) 
     assert count([vote_up(drop(liar, matrix), matrix), *others]) == (False, *[True] * len(others))
 
 
+@pytest.mark.parametrize("held_tier", [0, 1, 2])
+def test_votes_that_do_not_count_move_nothing(held_tier: int) -> None:
+    liar, *others = make_contributions([0, 0, 1, 0], seed=2, share=0.5)
+    assert torch.equal(apply([reverse(liar), *others], held_tier), apply(others, held_tier))
+
+
+def test_votes_are_read_once_if_all_count() -> None:
+    """Reading them is a quarter of what a round costs."""
+    honest = make_contributions([0, 1, 0], seed=2)
+    sources = [InSegments(one.votes, 5) for one in honest]
+    read = [Contribution(one.tier, source) for one, source in zip(honest, sources, strict=True)]
+    counter = VoteCounter(MODEL, Tier(0))
+    counter.apply(make_parameters(0), counter.count(read), UNIT)
+    assert [one.given for one in sources] == [len(one.votes) for one in honest]
+
+
+def test_sharpness_is_the_same_to_peers_of_all_tiers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also where no contributor holds the whole model, whose strips are the measure."""
+    monkeypatch.setattr(portions, "_STRIP", 1000)
+    seen: list[list[tuple[int, int]]] = []
+    for tier in range(3):
+        onlooker = Mock()
+        VoteCounter(MODEL, Tier(tier)).count(make_contributions([2, 2, 2], seed=2), onlooker)
+        seen.append([(one.args[1], one.args[2].numel()) for one in onlooker.see_matrix.mock_calls])
+    assert seen[0] == seen[1] == seen[2] != []
+
+
 def test_two_peers_cannot_judge_each_other() -> None:
     one, other = make_contributions([0, 0], seed=2)
     assert count([one, reverse(other)]) == (True, True)
@@ -176,8 +208,9 @@ def test_one_peer_cannot_write_a_token_that_the_data_never_uses(tensor: str, pee
     for index in range(20):
         honest = [drop(one, row) for one in make_contributions([0] * peers, seed=index)]
         contributions = [vote_up(honest[0], row), *honest[1:]]
-        assert all(counter.find_counted(contributions))
-        counter.apply(parameters, contributions, UNIT)
+        tally = counter.count(contributions)
+        assert all(tally.counted)
+        counter.apply(parameters, tally, UNIT)
     assert torch.equal(parameters[row], before[row])
     assert int((parameters != before).sum()) > len(before) / 2
 
@@ -197,7 +230,8 @@ def test_one_peer_cannot_write_a_token_of_tied_embeddings() -> None:
     votes = Votes(np.array([end - 1, end]), np.zeros(2, np.bool_))
     silent = Votes(np.array([], np.int64), np.array([], np.bool_))
     parameters = torch.zeros(counter.layout.size)
-    counter.apply(parameters, [Contribution(Tier(0), one) for one in (votes, silent, silent)], UNIT)
+    tally = counter.count([Contribution(Tier(0), one) for one in (votes, silent, silent)])
+    counter.apply(parameters, tally, UNIT)
     assert parameters.nonzero().tolist() == [[end]]
 
 
@@ -214,11 +248,13 @@ def test_votes_that_do_not_fit_their_tier_are_refused() -> None:
         count([replace(whole, tier=Tier(1))])
 
 
-def test_the_largest_sum_is_in_the_table() -> None:
-    """As many peers as a run may have, all of one mind."""
-    one = Votes(np.array([7]), np.array([True]))
-    moved = apply([Contribution(Tier(0), one)] * 256)
-    assert moved[7] == pytest.approx(-UNIT, rel=1e-4)
+@pytest.mark.parametrize("peers", [127, 128, 256])
+@pytest.mark.parametrize("sign", [-1, 1])
+def test_the_largest_sum_fits(peers: int, sign: int) -> None:
+    """Up to as many peers as a run may have, all of one mind."""
+    one = Votes(np.array([7]), np.array([sign < 0]))
+    moved = apply([Contribution(Tier(0), one)] * peers)
+    assert moved[7] == pytest.approx(sign * UNIT, rel=1e-4)
     assert torch.count_nonzero(moved) == 1
 
 

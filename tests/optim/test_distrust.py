@@ -22,6 +22,7 @@ from tests.optim.rounds import MODEL, make_contributions, make_layout
 
 LIAR, HONEST = PeerId("liar"), PeerId("honest")
 DOWNHILL, UPHILL = (5100, 4900), (2000, 8000)
+LAYOUT, VOTE_SIZE = make_layout(0), 2.0
 STEP = 0.1
 """A Muon step, in votes."""
 
@@ -34,15 +35,20 @@ def test_votes_are_held_against_the_gradient_where_we_were_silent(
     layout = make_layout(0)
     gradient = torch.randn(layout.size, generator=torch.Generator().manual_seed(0))
     slope = Slope.of(layout.split(gradient), layout)
-    right = Votes(np.arange(layout.size), (gradient > 0).numpy())
-    seen, wrong = slope.count(right)
+    right = -gradient.sign().to(torch.int8).numpy()
+    seen, wrong = slope.count(0, right)
     inside = sum(np.prod(one) for name, one in layout.shapes.items() if "proj" in name)
     assert seen == pytest.approx(inside / slope.stride, rel=0.005)
     assert wrong == 0
-    assert slope.count(replace(right, down=~right.down)) == (0, seen)
-    own = Votes(right.positions[::2], right.down[::2])
-    slope.hide(own)
-    assert slope.count(own) == (0, 0), "to repeat what we said earns nothing"
+    assert slope.count(0, -right) == (0, seen)
+    middle = layout.size // 2 + 1
+    assert slope.count(0, right[:middle])[0] + slope.count(middle, right[middle:])[0] == seen
+    own = Votes(np.arange(middle, layout.size, 2), right[middle::2] < 0)
+    slope.hide(middle, own.on(slice(middle, layout.size)))
+    repeated = np.zeros_like(right)
+    repeated[own.positions] = own.signs
+    assert slope.count(0, repeated) == (0, 0), "to repeat what we said earns nothing"
+    assert slope.count(0, right - repeated)[0] > seen / 2
 
 
 @pytest.mark.parametrize(("tier", "named"), [(0, ()), (1, (LIAR,)), (2, (LIAR,))])
@@ -61,7 +67,7 @@ def test_a_trainer_judges_its_own_tier_and_smaller_ones(tier: int, named: tuple[
 
 
 def test_distrust_ends_and_lasts_longer_each_time() -> None:
-    found, rounds = Distrust(STEP), [0, 0]
+    found, rounds = Distrust(LAYOUT, VOTE_SIZE), [0, 0]
     for index in range(400):
         ways = UPHILL if index % 200 == 100 else DOWNHILL
         found.on_round(index, {LIAR: ways}, {})
@@ -71,7 +77,7 @@ def test_distrust_ends_and_lasts_longer_each_time() -> None:
 
 
 def test_a_few_votes_prove_nothing_and_a_header_has_room_for_the_worst() -> None:
-    found = Distrust(STEP)
+    found = Distrust(LAYOUT, VOTE_SIZE)
     found.on_round(0, {HONEST: (45, 55)}, {})
     assert HONEST not in found.peers
     found.on_round(1, {PeerId(str(one)): UPHILL for one in range(40)} | {LIAR: (0, 10_000)}, {})
@@ -108,13 +114,58 @@ def test_a_steady_pull_is_measured_through_votes_that_point_anywhere(
 def test_who_drifts_faster_than_steps_and_than_others_is_named(
     steps: tuple[float, ...], named: tuple[PeerId, ...]
 ) -> None:
-    found, peers = Distrust(STEP), (PeerId("we"), HONEST, LIAR)
+    found, peers = Distrust(LAYOUT, VOTE_SIZE), (PeerId("we"), HONEST, LIAR)
     found.on_round(0, {}, {peer: one * STEP for peer, one in zip(peers, steps, strict=True)})
     assert found.peers == named
 
 
+def find_named(pushed: str, push: float, usual: float, tier: int = 0) -> set[PeerId]:
+    """Of three peers whose votes lead nowhere, and some of them go the same way in every round.
+
+    The shares of these are `usual`, and in some tensors the liar's `push`.
+    """
+    random.seed(0)
+    rng, found = np.random.default_rng(0), Distrust(LAYOUT, VOTE_SIZE)
+    way, none = rng.choice([-1, 1], LAYOUT.size), Votes(np.zeros(0, int), np.zeros(0, bool))
+    shares = {peer: np.full(LAYOUT.size, usual, float) for peer in (PeerId("we"), HONEST, LIAR)}
+    for name, tensor in LAYOUT.split(shares[LIAR]).items():
+        tensor[...] = push if pushed in name else usual
+    for index in range(80):
+        sighting = found.watch(Slope(0, 1, np.zeros(LAYOUT.size, np.int8)), Tier(tier))
+        for peer, share in shares.items():
+            noise = rng.choice([-1, 0, 1], LAYOUT.size, p=[0.02, 0.96, 0.02])
+            said_n = np.where(rng.random(LAYOUT.size) < share, way, noise).astype(np.int8)
+            for place, part in ((0, said_n[:5000]), (5000, said_n[5000:])):
+                sighting.see_votes(Contribution(Tier(0), none, peer), place, part)
+        found.on_round(index, sighting.ways, {})
+    return set(found.peers)
+
+
+@pytest.mark.parametrize(
+    ("pushed", "push", "usual", "named"),
+    [
+        (".layers.", 0.2 * STEP, 0, set()),
+        (".layers.", 0.7 * STEP, 0, {LIAR}),
+        ("lm_head", 1.2 * STEP, 0, set()),  # steps of tokens' rows are four times as long
+        ("lm_head", 3 * STEP, 0, {LIAR}),
+        ("embed_tokens", 3 * STEP, 0, {LIAR}),
+        (".layers.", 1.2 * STEP, 0.8 * STEP, set()),  # honest peers at a very low learning rate
+        (".layers.", 2.2 * STEP, 0.8 * STEP, {LIAR}),
+    ],
+)
+def test_who_keeps_pushing_the_same_way_is_named_however_good_its_other_votes_are(
+    pushed: str, push: float, usual: float, named: set[PeerId]
+) -> None:
+    assert find_named(pushed, push, usual) == named
+
+
+def test_nobody_judges_the_habits_of_a_larger_model() -> None:
+    """What only it holds moves less, so it has to ask more often."""
+    assert find_named(".layers.", 1.0, 0, tier=1) == set()
+
+
 def test_other_work_is_remembered_long_however_good_its_votes_are() -> None:
-    found, named = Distrust(STEP), []
+    found, named = Distrust(LAYOUT, VOTE_SIZE), []
     found.on_other_work(LIAR)
     for index in range(MOST_ROUNDS + 1):
         found.on_round(index, {LIAR: DOWNHILL, HONEST: DOWNHILL}, {})
@@ -124,7 +175,7 @@ def test_other_work_is_remembered_long_however_good_its_votes_are() -> None:
 
 def test_who_can_repeat_nobodys_work_names_nobody() -> None:
     """Or machines that compute in unlike ways would leave each other out, and nobody learn."""
-    found, speakers = Distrust(STEP), dict.fromkeys((PeerId("we"), HONEST, LIAR), 0.0)
+    found, speakers = Distrust(LAYOUT, VOTE_SIZE), dict.fromkeys((PeerId("we"), HONEST, LIAR), 0.0)
     for index, (peer, named) in enumerate([(LIAR, (LIAR,)), (HONEST, ())]):
         found.on_other_work(peer)
         found.on_round(index, {}, speakers)
@@ -138,5 +189,5 @@ def test_it_takes_most_of_the_others_to_leave_somebody_out(peers: int, needed: i
     for naming in range(peers):
         said = [replace(one, distrusted=(LIAR, LIAR)) for one in others[:naming]]
         everybody = [replace(suspect, peer=LIAR), *said, *others[naming:]]
-        counted = VoteCounter(MODEL, Tier(0)).find_counted(everybody)
+        counted = VoteCounter(MODEL, Tier(0)).count(everybody).counted
         assert counted == (naming < needed, *[True] * len(others))

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from psyche_p2p.codec import portions
+from psyche_p2p.optim import counting
 from tests.optim.rounds import Way, hash_after_rounds, to_argument
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -46,9 +47,10 @@ def test_in_this_process(way: Way) -> None:
 
 
 @pytest.mark.parametrize("way", [Way(), Way(held_tier=1), Way(threads=4)], ids=str)
-def test_in_small_portions(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_as_if_the_model_were_large(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = reference_hash()
-    monkeypatch.setattr(portions, "_AT_ONCE", 1000)
+    monkeypatch.setattr(portions, "_STRIP", 1000)
+    monkeypatch.setattr(counting, "MOST_KEPT", 1000)
     assert hash_after_rounds(way) == expected
 
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import VectorLayout, Votes, read_together
 from psyche_p2p.hashing import draw_bytes
-from psyche_p2p.optim.sharpness import count_by_chance, measure_sharpness
+from psyche_p2p.optim.sharpness import count_by_chance, find_strips
 
 SHARE = 0.08
 
@@ -19,7 +19,11 @@ SHARE = 0.08
 def measure(matrix: NDArray[np.int64], name: str = "model.layers.0.weight") -> Fraction:
     positions = np.flatnonzero(matrix)
     votes = Votes(positions, matrix.reshape(-1)[positions] < 0)
-    return measure_sharpness(votes, VectorLayout.of({name: matrix.shape}))
+    sharpest = Fraction(0)
+    for portion, (said_n,) in read_together({0: VectorLayout({name: matrix.shape})}, [(0, votes)]):
+        for _, strip in find_strips(portion.largest.split(said_n)):
+            sharpest = max(sharpest, strip.measure_sharpness())
+    return sharpest
 
 
 def scatter(rows: int, columns: int, share: float = SHARE) -> NDArray[np.int64]:
