@@ -4,21 +4,24 @@
     tools/bench codec --config configs/nano.toml --repeats 3
 
 `codec.step` is a round's private optimizer step and the choice of its votes, `codec.write` and
-`codec.read` are their bytes, and `codec.apply` is one round of all peers with the public rules. The
-gradients are noise, after enough rounds that votes are as many as in training.
+`codec.read` are their bytes, and `codec.apply` is one round of all peers from their bytes on, with
+the public rules and a trainer's distrust. The gradients are noise, after enough rounds that votes
+are as many as in training.
 """
 
 from __future__ import annotations
 
 import statistics
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import click
 import torch
 
-from psyche_p2p.codec import Votes, compute_bound_bits, decode_votes, encode_votes
+from psyche_p2p.codec import Votes, compute_bound_bits, decode_votes, encode_votes, iterate_votes
 from psyche_p2p.config import load_run_config
-from psyche_p2p.ids import Tier
+from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.lab.bench.report import report, time_in_turns
 from psyche_p2p.lab.options import config_option
 from psyche_p2p.model.transformer import initial_state
@@ -28,6 +31,17 @@ from psyche_p2p.optim.optimizer import Optimizer
 _RATE = 1e-3
 _EARLIER_ROUNDS = 12
 _SHARED = 0.5  # of every peer's gradient, so that peers agree about as often as in training
+
+
+@dataclass(frozen=True, slots=True)
+class _Written:
+    """Votes as a trainer finds them in a blob."""
+
+    sections: dict[str, bytes]
+    size: int
+
+    def segments(self) -> Iterator[Votes]:
+        return iterate_votes(self.sections, self.size)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench codec --config nano --repeats 3")
@@ -45,8 +59,8 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
         return {n: torch.randn(value.shape, generator=generator) for n, value in state.items()}
 
     shared = draw()
-    contributions = []
-    for _ in range(peers):
+    contributions, size = [], sum(value.numel() for value in state.values())
+    for peer in range(peers):
         optimizer = Optimizer(
             config.optimizer, config.model, {n: v.clone() for n, v in state.items()}
         )
@@ -55,9 +69,8 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
             gradients = {name: own[name].lerp_(shared[name], _SHARED) for name in own}
             votes = _run_round(optimizer, index, gradients)
             optimizer.forget_before(index + 1)
-        contributions.append(Contribution(Tier(0), votes))
-    size = sum(value.numel() for value in state.values())
-    sections = encode_votes(votes, size)
+        sections = encode_votes(votes, size)
+        contributions.append(Contribution(Tier(0), _Written(sections, size), PeerId(str(peer))))
     seconds = time_in_turns(
         {
             "step": lambda: _run_round(optimizer, _EARLIER_ROUNDS, gradients),

@@ -29,7 +29,7 @@ from psyche_p2p.lab.wan.links import parse_profile
 from psyche_p2p.lab.wan.network import Wan
 
 _PEERS = 3
-_ROUND_S, _AUDITS_S = 1.045, 0.075
+_ROUND_S, _AUDITS_S = 1.05, 0.11
 """What a round of ours takes, in gradients: how many fit into the time has to be known before."""
 _NOTE_EVERY_S = 20.0
 _VOTES = "votes"
