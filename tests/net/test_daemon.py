@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import shutil
 import signal
 import socket
 import stat
@@ -121,8 +122,7 @@ def test_it_dies_with_us() -> None:
         parent.kill()
         parent.wait()
     _wait_until_dead(int(pid))
-    (Path(folder) / "control.sock").unlink(missing_ok=True)
-    Path(folder).rmdir()
+    shutil.rmtree(folder, ignore_errors=True)  # the next daemon of any test may have been faster
 
 
 async def test_a_taken_port_and_a_foreign_address_are_one_line() -> None:
