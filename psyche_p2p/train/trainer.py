@@ -21,7 +21,6 @@ from psyche_p2p.blobs import (
     SealedBlob,
     open_update,
     read_layout,
-    read_update,
     seal_update,
 )
 from psyche_p2p.codec import VectorLayout, Votes, VoteSource
@@ -74,8 +73,6 @@ from psyche_p2p.train.state import TrainingState, load_parameters, seal_paramete
 from psyche_p2p.wire import SignedCommitment, decode
 
 _EVALUATED_AT_ONCE = 8
-_DECODED_AT_ONCE = 32 << 20
-"""Bytes of a round's updates, which take ten times as much memory; more are decoded twice."""
 _PIECES_EACH = 2
 """Of a portion of samples, for each device that shares the model: more keep them busier."""
 
@@ -355,10 +352,8 @@ class Trainer:
 
 
 def open_contributions(store: BlobStore, blobs: Iterable[str]) -> list[Contribution[VoteSource]]:
-    """A round's updates. If they are large, their votes stay on the disk until they are counted."""
-    found = [store.read(BlobHash(bytes.fromhex(one))) for one in blobs]
-    is_large = sum(map(len, found)) > _DECODED_AT_ONCE
-    updates = ((open_update if is_large else read_update)(read_layout(one)) for one in found)
+    """A round's updates, whose votes stay on the disk until they are counted."""
+    updates = (open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in blobs)
     return [
         Contribution(one.header.tier, one.votes, one.header.producer, one.header.distrusted)
         for one in updates

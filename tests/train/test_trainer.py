@@ -27,7 +27,6 @@ from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.model import param_root
 from psyche_p2p.model.gradients import accumulate_gradients
 from psyche_p2p.train import gradients as gradient_maker
-from psyche_p2p.train import trainer as trainer_module
 from psyche_p2p.train.messages import Apply, Load, Snapshot, Train, Trained, Warned
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -218,8 +217,7 @@ def test_a_snapshot_for_a_smaller_tier_begins_without_a_copy(tmp_path: Path) -> 
 def test_the_updates_of_many_peers_are_not_in_memory_at_once(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trainer_module, "_DECODED_AT_ONCE", 0)
-    monkeypatch.setattr(portions, "_AT_ONCE", 4 * BLOCK)
+    monkeypatch.setattr(portions, "_STRIP", 4 * BLOCK)
     monkeypatch.setattr(votes, "_SEGMENT", 4 * BLOCK)
     size = sum(one.numel() for one in trainer._state.optimizer.masters.values())
     said = make_votes(size, np.random.default_rng(0))
