@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
-from psyche_p2p.lab.simulate_training import Setting
+from psyche_p2p.lab.simulate_training import Setting, simulate_training
 from psyche_p2p.lab.simulate_training import simulate as simulate_run
 from tests.lab.programs import run_program
 
@@ -31,8 +32,8 @@ simulate = partial(run_program, "simulate_training")
 )
 def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
     """The tool itself fails if the peers' masters differ by a bit at the end."""
-    result = simulate(*arguments, "--json")
-    assert result.returncode == 0, result.stderr
+    result = CliRunner().invoke(simulate_training, [*arguments, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
     outcome = json.loads(result.stdout)
     assert all(loss < 5.5 for loss in outcome["heldout"].values())  # ln 256 is 5.545
 
@@ -49,9 +50,15 @@ def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
     ids=" ".join,
 )
 def test_nonsense_is_refused_in_one_line(arguments: list[str]) -> None:
-    result = simulate(*arguments)
+    result = CliRunner().invoke(simulate_training, arguments)
+    assert result.exit_code == 2
+    assert "Invalid value for --" in result.output
+
+
+def test_it_is_a_program() -> None:
+    result = simulate("--tiers", "3")
     assert result.returncode == 2
-    assert "--" in result.stderr
+    assert "--tiers" in result.stderr
     assert "Traceback" not in result.stderr
 
 
@@ -104,8 +111,16 @@ def test_a_liar_that_passes_every_rule_and_keeps_to_one_direction_is_left_out() 
     assert liar >= 35
 
 
+def test_a_liar_that_pushes_no_harder_than_a_step_but_always_is_left_out() -> None:
+    *honest, liar = train_small(0, lie="covered-faint")["uncounted_rounds"]
+    assert honest == [0, 0]
+    assert liar >= 30
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("lie", ["disguised-down", "norms", "covered-pair", "covered-squares"])
+@pytest.mark.parametrize(
+    "lie", ["disguised-down", "norms", "covered-pair", "covered-squares", "covered-fainter"]
+)
 def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
     without, beside = (
         json.loads(simulate(*words, "--json").stdout)["heldout"]["tier0"]
