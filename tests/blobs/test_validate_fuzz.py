@@ -97,8 +97,9 @@ def test_whatever_update_is_accepted_can_be_applied(data: st.DataObject) -> None
     if not validate_blob(blob, replace(expect(sealed), payload_hash=None)):
         lie = Contribution(Tier(0), read_update(read_layout(blob)).votes)
         contributions = [lie, *[Contribution(Tier(0), votes)] * 2]
-        vector = torch.zeros(size)
-        counter.apply(vector, counter.count(contributions), 1.0)
+        vector, tally = torch.zeros(size), counter.count(contributions)
+        assert len(tally.counted) == 3
+        counter.apply(vector, tally, 1.0)
         assert vector.abs().max() <= 1, "one vote, whatever it says"
 
 

@@ -79,7 +79,7 @@ def test_a_covered_push_passes_every_rule_that_only_counts_votes(
     honest, *others = make_contributions([0, 0, 0], seed=1)
     lie = LIES[name](honest.votes, [one.votes for one in others], make_layout(0))
     unheard = np.setdiff1d(lie.positions, np.concatenate([one.votes.positions for one in others]))
-    assert len(unheard) > len(lie) / 5
+    assert len(unheard) > len(lie) / (5 if name == "covered-fainter" else 4)
     contributions = [counting.Contribution(Tier(0), lie), *others]
     counter = counting.VoteCounter(MODEL, Tier(0))
     assert counter.count(contributions).counted[0] is (name != "covered-pair")
