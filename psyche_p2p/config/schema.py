@@ -128,8 +128,10 @@ class MembersConfig(Section):
     """How long to wait for more members once there are enough."""
     max_missed_rounds: Annotated[int, Field(ge=1, le=1000)] = 2
     """A member that misses this many of its rounds in a row is dropped."""
+    open: bool = False
+    """Admit any key, on probation. Otherwise a key needs an invitation or a place in `allow`."""
     allow: PeerIds = ()
-    """If not empty, only these peers may join; they vote from their first epoch on."""
+    """These peers are members without an invitation; they vote from their first epoch on."""
     block: PeerIds = ()
     """These peers may not join."""
 

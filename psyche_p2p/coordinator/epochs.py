@@ -249,7 +249,7 @@ def _count_places(state: State, proven: int) -> int:
     round to its last.
     """
     rules = state.rules
-    if rules.allow:
+    if not rules.is_open:
         return rules.max_members
     batch_size = compute_batch_size(rules, state.data_index)
     return max(rules.init_min_members, batch_size, proven + proven // 2)
@@ -306,12 +306,13 @@ def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerI
     returning = entering.intersection(one.peer for one in state.members if one.has_vote)
     before = returning.union(member.peer for member in state.voters)
     newcomers = entering - before
-    if state.rules.allow or state.rules.authorities:
+    if state.rules.authorities:
         return before | newcomers
+    invited = frozenset(filter(state.is_invited, newcomers))
     earned = list_earned(state)
-    able = [peer for peer in newcomers if peer in earned]
+    able = [peer for peer in newcomers - invited if peer in earned]
     able.sort(key=lambda peer: (-earned[peer], score(state.seed, "vote", peer)))
-    return before.union(able[: max(1, (len(before) - 1) // 2)])
+    return before.union(invited, able[: max(1, (len(before) - 1) // 2)])
 
 
 def _is_enough(state: State, members: tuple[Member, ...]) -> bool:

@@ -44,6 +44,7 @@ class Rules:
     max_members: int
     waiting_extra_ms: int
     max_missed_rounds: int
+    is_open: bool
     allow: frozenset[PeerId]
     block: frozenset[PeerId]
     pipeline_depth: int
@@ -71,6 +72,10 @@ class Rules:
     def max_tier(self) -> Tier:
         return Tier(len(self.active_parameters) - 1)
 
+    def names(self, peer: PeerId) -> bool:
+        """Return True if the configuration lists this peer: allowlisted, authority or teacher."""
+        return peer in self.allow or peer in self.authorities or peer in self.teachers
+
 
 def rules_of(config: RunConfig) -> Rules:
     """The rules that a configuration stands for."""
@@ -87,6 +92,7 @@ def rules_of(config: RunConfig) -> Rules:
         max_members=members.max_members,
         waiting_extra_ms=_milliseconds(members.waiting_for_members_extra_s),
         max_missed_rounds=members.max_missed_rounds,
+        is_open=members.open,
         allow=frozenset(map(PeerId, members.allow)),
         block=frozenset(map(PeerId, members.block)),
         pipeline_depth=rounds.pipeline_depth,
@@ -178,7 +184,7 @@ def find_bar(rules: Rules, peer: PeerId) -> str | None:
     """By which rule the configuration keeps this peer out; None if it does not."""
     if peer in rules.block:
         return f"{short_id(peer)} is blocked (members.block)"
-    if rules.allow and peer not in rules.allow:
+    if not rules.is_open and not rules.names(peer):
         return f"{short_id(peer)} is not invited (members.allow)"
     return None
 

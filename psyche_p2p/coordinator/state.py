@@ -168,6 +168,16 @@ class State(StateRecord):
     def find_account(self, peer: PeerId) -> Account | None:
         return self.accounts.find(peer)
 
+    def is_invited(self, peer: PeerId) -> bool:
+        """Return True if the configuration names this peer or an invitation admitted it."""
+        account = self.find_account(peer)
+        return self.rules.names(peer) or (account is not None and account.is_invited)
+
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Return True if this peer is invited or has voting rights. Other keys may be Sybils."""
+        member = self.find_member(peer)
+        return (member is not None and member.has_vote) or self.is_invited(peer)
+
     def is_stranger(self, peer: PeerId) -> bool:
         """Whether a peer is no member, no work of it was ever accepted, and it is not to teach."""
         is_known = peer in self.rules.teachers or self.find_member(peer) is not None

@@ -297,7 +297,7 @@ def make_config(schedule: Schedule) -> RunConfig:
     batch = max(4, _SAMPLES_PER_PEER * schedule.peers)
     values = {
         "run": {"name": "simulated", "total_rounds": schedule.rounds},
-        "members": {"waiting_for_members_extra_s": 0.1},
+        "members": {"waiting_for_members_extra_s": 0.1, "open": True},
         "rounds": {
             "epoch_s": schedule.epoch_s,
             "warmup_s": 2.5,

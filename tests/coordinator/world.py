@@ -77,7 +77,7 @@ def identity(index: int) -> Identity:
 
 
 def make_config(**sections: dict[str, Any]) -> RunConfig:
-    """A small run; keyword arguments override keys of its sections."""
+    """A small run, open unless it has an allowlist; keywords override keys of its sections."""
     values: dict[str, dict[str, Any]] = {
         "run": {"name": "test", "total_rounds": 20},
         "members": {"waiting_for_members_extra_s": 1.0},
@@ -104,6 +104,7 @@ def make_config(**sections: dict[str, Any]) -> RunConfig:
     }
     for name, section in sections.items():
         values[name] = values.get(name, {}) | section
+    values["members"].setdefault("open", not values["members"].get("allow"))
     return check_run_config(values, "test")
 
 

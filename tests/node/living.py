@@ -26,7 +26,7 @@ EventT = TypeVar("EventT", bound=events.Event)
 def make_config(**sections: dict[str, Any]) -> RunConfig:
     """The nano run with short waits; keyword arguments override keys of its sections."""
     values = load_run_config(NANO).model_dump()
-    values["members"]["waiting_for_members_extra_s"] = 0.5
+    values["members"] |= {"waiting_for_members_extra_s": 0.5, "open": True}
     values["rounds"] |= {"cooldown_s": 0.5, "max_round_train_s": 120.0, "epoch_s": 3600.0}
     for name, section in sections.items():
         values[name] |= section

@@ -81,6 +81,7 @@ def make_run_config(
     elif plan.witnesses:  # they vote only where the configuration names them
         peers = (identity_of(plan.seed, number).peer_id for number in range(plan.peers))
         values["members"]["allow"] = tuple(peers)
+    values["members"]["open"] = not values["members"]["allow"]  # it listens on this machine only
     for change in changes:
         apply_change(values, change)
     return check_run_config(values, "this network's configuration")
