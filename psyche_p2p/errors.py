@@ -3,6 +3,7 @@
     PsycheError                what went wrong (`cause`) and what to do about it (`cure`)
     |-- LocalError             this machine: our bug, our operator, our disk
     |   |-- ConfigError        a run configuration that means nothing
+    |   |   `-- VersionError   a run of another protocol version
     |   |-- IdentityError      a key file that cannot be used
     |   |-- StorageError       the disk is full, read-only, or holds damaged data
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
@@ -64,6 +65,10 @@ class ConfigError(LocalError):
     """A run configuration that cannot be read or contradicts itself."""
 
     exit_code = ExitCode.CONFIG
+
+
+class VersionError(ConfigError):
+    """A run file, invite code, log or run of another protocol version than this software's."""
 
 
 class IdentityError(LocalError):

@@ -27,6 +27,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import (
     BlobHeader,
     BlobKind,
@@ -43,7 +44,6 @@ from psyche_p2p.wire import (
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
-BLOB_VERSION = 1
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10  # without the tensors of a model; targets have a few of their own
 _ENTRY_BYTES = 64  # of a tensor and its section in a header, beside their names
@@ -172,7 +172,7 @@ def draft_header(
 ) -> BlobHeader:
     """A header without sections, for `seal_blob` to complete."""
     return BlobHeader(
-        version=BLOB_VERSION,
+        version=PROTOCOL_VERSION,
         kind=kind,
         run_id=origin.run_id,
         epoch=origin.epoch,
@@ -235,8 +235,8 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
         header = decode(BlobHeader, bytes(view[begin:end]))
     except WireError as error:
         raise BlobError(f"the header: {error}") from error
-    if header.version != BLOB_VERSION:
-        raise BlobError(f"blob version {header.version}, this software reads {BLOB_VERSION}")
+    if header.version != PROTOCOL_VERSION:
+        raise BlobError(f"blob version {header.version}, this software reads {PROTOCOL_VERSION}")
     declared = sum(section.size_bytes for section in header.sections)
     if declared != len(view) - end:
         raise BlobError(f"sections of {declared} bytes declared, {len(view) - end} are there")

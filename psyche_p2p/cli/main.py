@@ -14,6 +14,7 @@ from psyche_p2p import __version__
 from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.errors import ExitCode, PsycheError
 from psyche_p2p.log import configure_logging, get_logger, is_json
+from psyche_p2p.version import PROTOCOL_VERSION
 
 _COMMANDS = {
     "start": LazyCommand("psyche_p2p.cli.start:start", "Train in a run."),
@@ -85,7 +86,9 @@ _COMMANDS = {
     lazy=_COMMANDS,
     epilog="Example: psyche-peer keys new --out peer.key",
 )
-@click.version_option(__version__, prog_name="psyche-peer")
+@click.version_option(
+    f"{__version__} (protocol version {PROTOCOL_VERSION})", prog_name="psyche-peer"
+)
 @click.option("--log-json", is_flag=True, help="Write log lines as JSON.")
 @click.option(
     "--log-level",

@@ -1,9 +1,10 @@
 """The canonical bytes of a configuration: one meaning, one byte string, one run id.
 
 The form is JSON without spaces and with keys sorted by code point, every key present (defaults
-included), preceded by one line that names the format. Integers are decimal; a float is the object
-{"f64": "..."} with its sixteen hexadecimal IEEE-754 digits, most significant first, so that no two
-spellings of a number differ and no language has to agree on how to print one. There is one zero.
+included), preceded by one line with the protocol version. Integers are decimal; a float is the
+object {"f64": "..."} with its sixteen hexadecimal IEEE-754 digits, most significant first, so that
+no two spellings of a number differ and no language has to agree on how to print one. There is one
+zero.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ from psyche_p2p.config.rules import InvalidConfigError, Problem
 from psyche_p2p.config.schema import RunConfig
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import RunId
+from psyche_p2p.version import VERSION_PATTERN, require_protocol_version
 
-_HEADER = b"psyche-p2p run config 1\n"
+_TITLE = "psyche-p2p run config"
+_HEADER = re.compile(rf"{_TITLE} ({VERSION_PATTERN})\n".encode())
 _FLOAT_KEY = "f64"
 _FLOAT_DIGITS = re.compile(r"[0-9a-f]{16}")
 
@@ -29,7 +32,7 @@ def canonical_bytes(config: RunConfig) -> bytes:
     """The bytes every peer hashes."""
     values = _to_canonical(config.model_dump())
     text = json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    return _HEADER + text.encode()
+    return f"{_TITLE} {config.run.protocol_version}\n{text}".encode()
 
 
 def run_id(config: RunConfig) -> RunId:
@@ -39,10 +42,13 @@ def run_id(config: RunConfig) -> RunId:
 
 def decode_run_config(data: bytes, source: str) -> RunConfig:
     """The configuration in canonical bytes from anywhere; any other spelling of it is refused."""
-    if len(data) > MAX_CONFIG_BYTES or not data.startswith(_HEADER):
+    header = _HEADER.match(data)
+    if header is not None:
+        require_protocol_version(int(header[1]), source)
+    if header is None or len(data) > MAX_CONFIG_BYTES:
         raise _refused(source, "is not a canonical run configuration")
     try:
-        values = _from_canonical(json.loads(data[len(_HEADER) :].decode()))
+        values = _from_canonical(json.loads(data[header.end() :].decode()))
     except (ValueError, RecursionError) as error:
         raise _refused(source, "is not a canonical run configuration") from error
     if not isinstance(values, dict):

@@ -15,6 +15,7 @@ from pydantic_core import ErrorDetails
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
 from psyche_p2p.config.schema import ModelConfig, RunConfig, Section
 from psyche_p2p.errors import ConfigError
+from psyche_p2p.version import MAX_PROTOCOL_VERSION, require_protocol_version
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -66,6 +67,7 @@ def parse_run_config(data: bytes, source: str, known: ModelConfig | None = None)
 
 def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
     """A RunConfig from plain values, or an InvalidConfigError with everything that is wrong."""
+    _require_stated_version(values, source)
     config = _validate(RunConfig, values, source)
     contradictions = find_contradictions(config)
     if contradictions:
@@ -122,6 +124,14 @@ def _parse(data: bytes, source: str) -> Any:
         raise InvalidConfigError(source, [problem]) from error
     except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
         raise InvalidConfigError(source, [Problem("", None, f"is not TOML: {error}")]) from error
+
+
+def _require_stated_version(values: Mapping[str, Any], source: str) -> None:
+    """Check run.protocol_version before the schema: another version may have other keys."""
+    section = values.get("run")
+    stated = section.get("protocol_version") if isinstance(section, Mapping) else None
+    if type(stated) is int and 1 <= stated <= MAX_PROTOCOL_VERSION:  # else the schema reports it
+        require_protocol_version(stated, source)
 
 
 def _validate(kind: type[SomeSection], values: Mapping[str, Any], source: str) -> SomeSection:

@@ -15,6 +15,7 @@ from pydantic_core import PydanticCustomError
 
 from psyche_p2p.ids import MAX_TIER, PeerId, public_key_from_peer_id
 from psyche_p2p.text import is_printable
+from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
 MAX_BLOB_BYTES = 1 << 40
@@ -89,6 +90,12 @@ class Section(BaseModel):
 class RunSection(Section):
     """What the run is called, who owns it, and how long it lasts."""
 
+    # A factory, so that a written run file does not mark the key as a default that can be left out.
+    protocol_version: Annotated[int, Field(ge=1, le=MAX_PROTOCOL_VERSION)] = Field(
+        default_factory=lambda: PROTOCOL_VERSION
+    )
+    """The protocol version that every peer must speak. Without this key a file is a template: it
+    takes the version of the software that reads it, and so has another run id in each version."""
     name: Name
     """What people call the run: lower-case letters, digits, dots, dashes and underscores."""
     description: Annotated[str, Field(max_length=500), AfterValidator(_require_printable)] = ""

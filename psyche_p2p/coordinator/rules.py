@@ -8,6 +8,7 @@ from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
 from psyche_p2p.coordinator.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, RunId, SchemaHash, Tier, short_id
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.commands import Admit
 from psyche_p2p.wire.messages import Join
 
@@ -148,6 +149,7 @@ def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
 
 def require_admissible(rules: Rules, schema_hash: SchemaHash, admit: Admit, verify: Verify) -> None:
     """Rejected, with the reason, unless a peer that is invited may take part as it says."""
+    _require_same_version(admit)
     _require_meaningful(rules, admit.join)
     if admit.join.schema_hash != schema_hash:
         raise Rejected(
@@ -156,6 +158,18 @@ def require_admissible(rules: Rules, schema_hash: SchemaHash, admit: Admit, veri
             "start it with the run's own configuration and model code",
         )
     require_signed(verify, rules.run_id, admit.peer, admit.join, admit.signature)
+
+
+def _require_same_version(admit: Admit) -> None:
+    """Reject a join of another protocol version. A run that loads has this software's version."""
+    stated = admit.join.protocol_version
+    if stated != PROTOCOL_VERSION:
+        raise Rejected(
+            f"{short_id(admit.peer)} speaks protocol version {stated}, this run {PROTOCOL_VERSION}",
+            "that peer must update psyche-p2p"
+            if stated < PROTOCOL_VERSION
+            else "the run's owner must update psyche-p2p and create the run anew",
+        )
 
 
 def require_timely(nonce: int, time_ms: int) -> None:

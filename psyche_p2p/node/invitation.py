@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from psyche_p2p.errors import ConfigError, Unavailable, WireError
+from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr, parse_multiaddr
 from psyche_p2p.net.neighbours import ask_neighbours
 from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
 from psyche_p2p.wire.messages import Door, Invitation
 
 SCHEME = "psyche:"
+_PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
+"""The start of an invite code in every protocol version; the rest may change with the version."""
 _CHECK_BYTES = 4
 _MOST_CHARACTERS = 1500  # of a message of 1 KiB
 _MOST_ADDRESSES = 3
@@ -46,14 +50,18 @@ def invite(
         return None
     height, block_hash = (known.height, known.block_hash) if known else (None, None)
     body = encode(Invitation(run_id, tuple(doors), height, block_hash))
-    return SCHEME + base58_encode(_check(body) + body)
+    return f"{SCHEME}{PROTOCOL_VERSION}:{base58_encode(_check(body) + body)}"
 
 
 def parse_invitation(text: str) -> Invitation:
     """What `invite` made; a ConfigError for anything else, which says how it differs."""
     if not text.startswith(SCHEME):
         raise ConfigError(f"{text[:40]!r} is no invitation: it does not begin with psyche:", _CURE)
-    code = text.removeprefix(SCHEME)
+    prefix = _PREFIX.match(text)
+    if prefix is None:
+        raise ConfigError("this invitation is damaged: it states no protocol version", _CURE)
+    require_protocol_version(int(prefix[1]), "the invite code")
+    code = text[prefix.end() :]
     try:
         raw = base58_decode(code) if len(code) <= _MOST_CHARACTERS else b""
     except ValueError as error:
@@ -65,8 +73,7 @@ def parse_invitation(text: str) -> Invitation:
         invitation = decode(Invitation, body)
         addresses_of(invitation)
     except (WireError, ValueError) as error:
-        cause = f"this invitation was made by another version of this program: {error}"
-        raise ConfigError(cause, "install the version that the run's peers have") from error
+        raise ConfigError(f"this invitation is malformed: {error}", _CURE) from error
     return invitation
 
 
@@ -76,15 +83,21 @@ def choose_run(texts: Iterable[str]) -> Invitation:
     It names no block: any neighbour could name a wrong one, and so keep us from the run.
     """
     found: dict[RunId, Invitation] = {}
+    mismatch: VersionError | None = None
     for text in texts:
         try:
             invitation = parse_invitation(text)
+        except VersionError as error:
+            mismatch = error
+            continue
         except ConfigError as error:
             _log.debug("a neighbour tells nonsense", cause=error.cause)
             continue
         earlier = found.get(invitation.run_id)
         doors = (*(earlier.doors if earlier else ()), *invitation.doors)
         found[invitation.run_id] = Invitation(invitation.run_id, doors, None, None)
+    if not found and mismatch is not None:
+        raise VersionError(f"a run was found, but {mismatch.cause}", mismatch.cure)
     if not found:
         cause = "nobody on this local network tells of a run"
         cure = "ask somebody who is in it for the line that its peers print, once they print it"

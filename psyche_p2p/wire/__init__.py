@@ -3,7 +3,6 @@
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.envelope import (
     MAX_ENVELOPE_BYTES,
-    WIRE_VERSION,
     Envelope,
     Kind,
     open_envelope,
@@ -52,7 +51,6 @@ __all__ = [
     "max_encoded_bytes",
     "Envelope",
     "Kind",
-    "WIRE_VERSION",
     "MAX_ENVELOPE_BYTES",
     "seal",
     "open_envelope",

@@ -24,11 +24,11 @@ from psyche_p2p.ids import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import messages
 from psyche_p2p.wire.codec import cached_by_identity, decode, encode, max_encoded_bytes
 from psyche_p2p.wire.generated import envelope_pb2
 
-WIRE_VERSION = 1
 MAX_ENVELOPE_BYTES = 64 * 1024
 ENVELOPE_CONTEXT = "envelope"
 
@@ -109,7 +109,7 @@ def seal(
     kind, body = _KINDS[type(message)], encode(message)
     founding = None if kind is Kind.JOIN else genesis
     proto = envelope_pb2.SignedEnvelope(
-        version=WIRE_VERSION,
+        version=PROTOCOL_VERSION,
         run_id=run_id,
         kind=kind,
         body=body,
@@ -167,9 +167,10 @@ def _parse(data: bytes) -> envelope_pb2.SignedEnvelope:
         proto = envelope_pb2.SignedEnvelope.FromString(data)
     except DecodeError as error:
         raise WireError(WireCode.MALFORMED, "not an envelope") from error
-    if proto.version != WIRE_VERSION:
-        cause = f"version {proto.version}, this peer speaks {WIRE_VERSION}"
-        raise WireError(WireCode.UNKNOWN_VERSION, cause, "update the older of the two peers")
+    if proto.version != PROTOCOL_VERSION:
+        cause = f"protocol version {proto.version}, this peer speaks {PROTOCOL_VERSION}"
+        older = "the sender" if proto.version < PROTOCOL_VERSION else "this peer"
+        raise WireError(WireCode.UNKNOWN_VERSION, cause, f"{older} must update psyche-p2p")
     return proto
 
 
@@ -202,5 +203,5 @@ def _require_canonical(proto: envelope_pb2.SignedEnvelope, data: bytes) -> None:
 
 
 def _signed_part(scope: bytes, kind: int, sender: PublicKey, body: bytes) -> bytes:
-    header = WIRE_VERSION.to_bytes(4, "little") + int(kind).to_bytes(4, "little")
+    header = PROTOCOL_VERSION.to_bytes(4, "little") + int(kind).to_bytes(4, "little")
     return scope + header + sender + body

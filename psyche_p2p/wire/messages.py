@@ -26,6 +26,7 @@ from psyche_p2p.ids import (
     Tier,
     View,
 )
+from psyche_p2p.version import PROTOCOL_VERSION
 
 
 class Role(IntEnum):
@@ -174,6 +175,8 @@ class Join:
     nonce: int
     name: str = ""
     """What people call the peer; anybody may take any name."""
+    protocol_version: int = PROTOCOL_VERSION
+    """The version of the peer's software, never copied from the run's configuration."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,12 @@ from psyche_p2p.node.invitation import (
     parse_invitation,
 )
 from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.messages import Invitation
 from tests.coordinator.world import identity
 
+PREFIX = f"psyche:{PROTOCOL_VERSION}:"
 RUN = RunId(b"r" * 32)
 ME, OTHER = identity(1).peer_id, identity(2).peer_id
 PUBLIC, HOME, DOCKER, LOCAL = (
@@ -67,7 +69,7 @@ def test_through_whom_a_peer_came_others_come_too() -> None:
 
 def test_one_wrong_or_missing_character_is_noticed() -> None:
     text = invited(HOME)
-    for place in range(len("psyche:"), len(text)):
+    for place in range(len(PREFIX), len(text)):
         other = "2" if text[place] != "2" else "3"
         for damaged in (text[:place] + other + text[place + 1 :], text[:place]):
             with pytest.raises(ConfigError, match=r"is damaged: .*; copy the whole line"):
@@ -81,8 +83,10 @@ def test_one_wrong_or_missing_character_is_noticed() -> None:
         ("psyche", "does not begin with psyche:"),
         (f"{PUBLIC}/p2p/{ME}", "does not begin with psyche:"),
         ("psyche:", "is damaged"),
-        ("psyche:0OIl", "'0' is not a base58 character"),
-        ("psyche:" + "z" * 1_000_000, "is damaged"),
+        (PREFIX, "is damaged"),
+        (PREFIX + "0OIl", "'0' is not a base58 character"),
+        ("psyche:" + "9" * 1_000_000 + ":z", "states no protocol version"),
+        (PREFIX + "z" * 1_000_000, "is damaged"),
     ],
 )
 def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) -> None:
@@ -92,12 +96,12 @@ def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) ->
     assert len(str(refused.value)) < 200
 
 
-def test_an_invitation_of_a_later_version_says_so() -> None:
+def test_malformed_body_with_valid_checksum_is_refused() -> None:
     from psyche_p2p.node import invitation
 
     for body in (b"\x0a\x00", encode(Invitation(RUN, (), None, None))):
-        text = "psyche:" + base58_encode(invitation._check(body) + body)
-        with pytest.raises(ConfigError, match="another version of this program"):
+        text = PREFIX + base58_encode(invitation._check(body) + body)
+        with pytest.raises(ConfigError, match="is malformed"):
             parse_invitation(text)
 
 

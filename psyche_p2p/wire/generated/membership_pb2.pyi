@@ -57,7 +57,7 @@ class Capabilities(_message.Message):
     def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name")
+    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name", "protocol_version")
     ROLES_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,7 @@ class Join(_message.Message):
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     roles: _containers.RepeatedScalarFieldContainer[Role]
     tier: int
     capabilities: Capabilities
@@ -74,7 +75,8 @@ class Join(_message.Message):
     schema_hash: bytes
     nonce: int
     name: str
-    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
+    protocol_version: int
+    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ..., protocol_version: _Optional[int] = ...) -> None: ...
 
 class Withdraw(_message.Message):
     __slots__ = ("epoch", "reason", "nonce")
