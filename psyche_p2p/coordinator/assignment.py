@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from psyche_p2p.coordinator.committee import rank, select_committee
+from psyche_p2p.coordinator.quorum import tolerated_liars
 from psyche_p2p.coordinator.rules import Rules
 from psyche_p2p.coordinator.schedule import (
     compute_batch_size,
@@ -104,13 +105,15 @@ def _open_round(state: State, learning_rate_bits: int, stretch: int) -> State:
     members, round_index = state.active_members, state.next_round
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
     end = state.data_index + stretch * compute_batch_size(state.rules, state.data_index)
+    slots = assign_slots(state.rules, members, seed, range(state.data_index, end))
     opened = OpenRound(
         round=round_index,
         seed=seed,
         learning_rate_bits=learning_rate_bits,
         stretch=stretch,
-        slots=assign_slots(state.rules, members, seed, range(state.data_index, end)),
+        slots=slots,
         committee=select_committee(state.rules, state.voters, seed),
+        fault_bound=compute_fault_bound(state, slots),
     )
     return replace(
         state,
@@ -118,6 +121,18 @@ def _open_round(state: State, learning_rate_bits: int, stretch: int) -> State:
         next_round=RoundIndex(round_index + 1),
         data_index=end,
     )
+
+
+def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
+    """Return f, the number of Byzantine trainers that a round's timing and aggregation tolerate.
+
+    The run assumes that fewer than a third of its voters are Byzantine, and all of those may be
+    trainers while honest voters only witness. A trainer that does not vote yet counts as a voter.
+    No rule can tell the honest from the Byzantine half of a round, so f stays below half its slots.
+    """
+    trainers = {slot.trainer for slot in slots}
+    assumed = tolerated_liars(len(trainers.union(voter.peer for voter in state.voters)))
+    return min(assumed, max(0, len(trainers) - 1) // 2)
 
 
 def _require_near(given: Sequence[int], expected: Sequence[int]) -> None:

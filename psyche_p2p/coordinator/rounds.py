@@ -30,7 +30,7 @@ from psyche_p2p.coordinator.membership import (
     eject,
     with_members,
 )
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.quorum import compute_quorum
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
 from psyche_p2p.coordinator.require import (
     is_last_voter,
@@ -367,9 +367,9 @@ def _find_median(measured: Iterable[int]) -> int | None:
     return None if median == math.inf else int(median)
 
 
-def count_awaited(slots: int) -> int:
-    """How many updates of a round come whatever liars do: all but as many as may lie."""
-    return slots - tolerated_liars(slots)
+def count_awaited(opened: OpenRound) -> int:
+    """Return how many updates of a round arrive even if f trainers withhold theirs."""
+    return len(opened.slots) - opened.fault_bound
 
 
 # What follows from it
@@ -475,7 +475,14 @@ def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
         tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
         for by_slot in (result.accepted, result.copies)
     )
-    return ClosedRound(opened.round, opened.learning_rate_bits, opened.stretch, accepted, copies)
+    return ClosedRound(
+        opened.round,
+        opened.learning_rate_bits,
+        opened.stretch,
+        accepted,
+        copies,
+        opened.fault_bound,
+    )
 
 
 def _usual(state: State, result: RoundResult) -> int:

@@ -36,6 +36,7 @@ from psyche_p2p.config import (
     ScheduleConfig,
     load_run_config,
 )
+from psyche_p2p.coordinator.quorum import tolerated_liars
 from psyche_p2p.coordinator.schedule import (
     compute_distillation_beta,
     compute_learning_rate,
@@ -329,8 +330,9 @@ def _layout(setting: Setting, tier: Tier) -> VectorLayout:
 @torch.no_grad()
 def _apply_oldest(simulation: Simulation) -> None:
     index, contributions, rate = simulation.pending.popleft()
+    fault_bound = tolerated_liars(len(simulation.peers))
     for peer in simulation.peers:
-        counted = peer.optimizer.apply(index, list(contributions.values()), rate)
+        counted = peer.optimizer.apply(index, list(contributions.values()), rate, 1, fault_bound)
         peer.uncounted += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
         for name, mean in peer.average.items():
             mean.lerp_(peer.optimizer.masters[name], 1 - simulation.setting.teaching.average)

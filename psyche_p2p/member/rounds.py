@@ -99,7 +99,7 @@ class _Pace:
 
     def measure_ms(self, found: _Round) -> int:
         """What an attestation says of the round; 0 while it is not known."""
-        awaited = count_awaited(len(found.slots))
+        awaited = count_awaited(found.opened)
         if len(found.needed_ms) < awaited:
             return 0
         needed_ms = sorted(found.needed_ms)[awaited - 1]
@@ -123,7 +123,7 @@ class _Line:
 
     def on_closed(self, found: _Round) -> None:
         """Learn from a round, unless it was closed without what can be awaited."""
-        awaited = count_awaited(len(found.slots))
+        awaited = count_awaited(found.opened)
         if not 0 < awaited <= len(found.came_s):
             return
         fetched_s, trained_s = (sorted(one)[awaited - 1] for one in zip(*found.came_s, strict=True))

@@ -46,10 +46,7 @@ def list_work(history: RoundHistory, peer: PeerId, first: RoundIndex, most: int)
             continue
         work = Work(
             epoch=epoch,
-            round=index,
-            learning_rate_bits=closed.learning_rate_bits,
-            stretch=closed.stretch,
-            accepted=settled.blobs,
+            settled=settled,
             batch_start=own.batch.start,
             batch_end=own.batch.end,
             said=own.blob_hash.hex(),

@@ -365,6 +365,7 @@ def make_apply(closed: ClosedRound) -> Apply:
         tuple(one.blob_hash.hex() for one in closed.accepted),
         closed.learning_rate_bits,
         closed.stretch,
+        closed.fault_bound,
     )
 
 

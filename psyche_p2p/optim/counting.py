@@ -127,16 +127,23 @@ class VoteCounter:
         return self._layouts[self._tier]
 
     def count(
-        self, contributions: Sequence[Contribution[VoteSource]], onlooker: Onlooker | None = None
+        self,
+        contributions: Sequence[Contribution[VoteSource]],
+        onlooker: Onlooker | None = None,
+        *,
+        fault_bound: int = 0,
     ) -> Tally:
-        """Find whose votes count. If all do, and their sums can be kept, they are read once."""
+        """Find whose votes count. If all do, and their sums can be kept, they are read once.
+
+        `fault_bound` is the round's f: that many contributors can exclude no update by themselves.
+        """
         evidence = _Evidence(contributions, self._layouts, self._tier, onlooker)
         has_room, kept = self.layout.size <= MOST_KEPT, []
         for portion, said_pn in self._read(contributions):
             evidence.see(portion, said_pn)
             if has_room:
                 kept.append((portion, self._add_up(portion, said_pn)))
-        counted = evidence.find_counted()
+        counted = evidence.find_counted(fault_bound)
         chosen = list(compress(contributions, counted))
         again = ((portion, self._add_up(portion, said)) for portion, said in self._read(chosen))
         tiers = tuple(one.tier for one in chosen)
@@ -210,19 +217,25 @@ class _Evidence:
             self._common[peer, peer + 1 :] += count_common(packed_p2w[peer], packed_p2w[peer + 1 :])
             self._see_one(peer, portion, said_n)
 
-    def find_counted(self) -> tuple[bool, ...]:
-        """Whose votes count: not theirs to whom more than half of the others object.
-
-        Nor do theirs count whom more than half of the others distrust.
-        """
+    def find_counted(self, fault_bound: int) -> tuple[bool, ...]:
+        """Return, for each update, whether it is aggregated."""
         peers = range(len(self._contributions))
         if len(peers) < MIN_JUDGED:
             return (True,) * len(peers)
-        return tuple(
-            2 * sum(self._objects(other, peer) for other in peers if other != peer) < len(peers)
-            and not _is_distrusted(self._contributions[peer].peer, self._contributions)
-            for peer in peers
-        )
+        return tuple(not self._is_excluded(peer, fault_bound) for peer in peers)
+
+    def _is_excluded(self, peer: int, fault_bound: int) -> bool:
+        """Check an update against the objections and the reports of the other contributors.
+
+        Either takes a majority of them, and more than f. Honest trainers report each other by
+        mistake now and then, so reports take f + 2 wherever that many contributors could report.
+        """
+        judges = [judge for judge in range(len(self._contributions)) if judge != peer]
+        suspect = self._contributions[peer].peer
+        objections = sum(self._objects(judge, peer) for judge in judges)
+        reports = sum(suspect in self._contributions[judge].distrusted for judge in judges)
+        needed = max(len(judges) // 2, fault_bound) + 1
+        return objections >= needed or reports >= max(needed, min(fault_bound + 2, len(judges)))
 
     def _see_one(self, peer: int, portion: Portion, said_n: NDArray[np.int8]) -> None:
         whose, onlooker = self._contributions[peer], self._onlooker
@@ -253,11 +266,6 @@ class _Evidence:
         is_loud = own > MAX_NUMBER * others + FREE_NUMBER * size
         is_sharp = sharpness[peer] > MAX_SHARPNESS * sharpness[other] + FREE_SHARPNESS
         return bool(is_loud or opposes or avoids or is_sharp)
-
-
-def _is_distrusted(peer: PeerId | None, contributions: Sequence[Contribution[VoteSource]]) -> bool:
-    named = sum(peer in one.distrusted for one in contributions if one.peer != peer)
-    return 2 * named >= len(contributions)
 
 
 def compute_step(unit: float, tier: Tier, counted: Sequence[Tier]) -> float:

@@ -1,7 +1,7 @@
 """Whom this peer distrusts, for what it has seen itself. Nobody has to agree on anything here.
 
 The public rules compare the votes of one round, and a liar that has seen the others' can pass them
-all. So each trainer names in its updates whom it distrusts, and who is named by most does not count
+all. So each trainer names in its updates whom it distrusts, and enough reports exclude an update
 (`counting.py`). It has four reasons:
 
 - Votes lead uphill by a gradient that it has not published (as the server has one in C. Xie et al.,

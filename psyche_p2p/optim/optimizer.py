@@ -211,9 +211,10 @@ class Optimizer:
         contributions: Sequence[Contribution[VoteSource]],
         learning_rate: float,
         stretch: int = 1,
+        fault_bound: int = 0,
     ) -> tuple[bool, ...]:
         """Move the masters by a round's accepted contributions; says whose votes counted."""
-        tally = self._count(round_index, contributions)
+        tally = self._count(round_index, contributions, fault_bound)
         decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
         if decay:
             self._masters.mul_(float(np.float32(1) - decay))
@@ -223,10 +224,14 @@ class Optimizer:
 
     @torch.no_grad()
     def undo(
-        self, contributions: Sequence[Contribution[VoteSource]], learning_rate: float, stretch: int
+        self,
+        contributions: Sequence[Contribution[VoteSource]],
+        learning_rate: float,
+        stretch: int,
+        fault_bound: int,
     ) -> None:
         """Move the masters to where they were before a round, but for rounding."""
-        tally = self._counter.count(contributions)
+        tally = self._counter.count(contributions, fault_bound=fault_bound)
         self._counter.apply(self._masters, tally, -self._compute_unit(learning_rate, stretch))
         self._masters.div_(1 - learning_rate * self._config.weight_decay)
 
@@ -258,13 +263,15 @@ class Optimizer:
         for index in [one for one in tuple(self._sent) if one < round_index]:
             del self._sent[index]
 
-    def _count(self, round_index: int, contributions: Sequence[Contribution[VoteSource]]) -> Tally:
+    def _count(
+        self, round_index: int, contributions: Sequence[Contribution[VoteSource]], fault_bound: int
+    ) -> Tally:
         """Count the votes; if we trained in this round, too, note where they lead."""
         sent = self._sent.get(round_index)
         if sent is None or sent.slope is None:
-            return self._counter.count(contributions)
+            return self._counter.count(contributions, fault_bound=fault_bound)
         sighting = self.distrust.watch(sent.slope, self._tier)
-        tally = self._counter.count(contributions, sighting)
+        tally = self._counter.count(contributions, sighting, fault_bound=fault_bound)
         self.distrust.on_round(round_index, sighting.ways, sighting.drifts)
         return tally
 

@@ -126,8 +126,8 @@ class Auditor:
             self._apply(settled)
         if before is not None:
             rate = learning_rate_from_bits(before.learning_rate_bits)
-            contributions = open_contributions(self._state.store, before.blobs)
-            optimizer.undo(contributions, rate, before.stretch)
+            contributions = open_contributions(self._state.store, before)
+            optimizer.undo(contributions, rate, before.stretch, before.fault_bound)
             self._unapplied.append(before)
             if beginning.said and self._is_of_our_tier(beginning.said):
                 optimizer.begin_round(_EARLIER_EPOCH, before.round, rate, before.stretch)
@@ -150,7 +150,7 @@ class Auditor:
         if update.header.is_fresh:
             self._state.optimizer.forget()
             self._half = None
-        self._unapplied.append(_settled(work))
+        self._unapplied.append(work.settled)
         return self._compare(work, update)
 
     def _compare(self, work: Work, update: Update) -> Repeated:
@@ -187,10 +187,10 @@ class Auditor:
             round=work.round,
             batch_start=work.batch_start,
             batch_end=work.batch_end,
-            learning_rate_bits=work.learning_rate_bits,
+            learning_rate_bits=work.settled.learning_rate_bits,
             teacher=teacher,
             targets=targets,
-            stretch=work.stretch,
+            stretch=work.settled.stretch,
         )
         state.optimizer.dtype = precision.dtype
         tokens_bt, taught = load_lesson(state, command, data_bt)
@@ -208,8 +208,10 @@ class Auditor:
 
     def _apply(self, settled: Apply) -> None:
         rate = learning_rate_from_bits(settled.learning_rate_bits)
-        contributions = open_contributions(self._state.store, settled.blobs)
-        self._state.optimizer.apply(settled.round, contributions, rate, settled.stretch)
+        contributions = open_contributions(self._state.store, settled)
+        self._state.optimizer.apply(
+            settled.round, contributions, rate, settled.stretch, settled.fault_bound
+        )
 
     def _is_of_our_tier(self, blob: str) -> bool:
         return read_layout(self._state.store.read(_hash(blob))).header.tier == self._state.tier
@@ -248,10 +250,6 @@ def _find_verdict(differing: float, distance: float | None) -> bool | None:
     if distance is None:
         return False
     return None if HONEST_DISTANCE < distance <= LYING_DISTANCE else distance <= HONEST_DISTANCE
-
-
-def _settled(work: Work) -> Apply:
-    return Apply(work.round, work.accepted, work.learning_rate_bits, work.stretch)
 
 
 def _hash(blob: str) -> BlobHash:

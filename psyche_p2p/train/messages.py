@@ -110,6 +110,8 @@ class Apply:
     blobs: tuple[str, ...]
     learning_rate_bits: int
     stretch: int = 1
+    fault_bound: int = 0
+    """How many of the updates may be Byzantine, as the log recorded it for the round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,17 +119,18 @@ class Work:
     """A settled round, and what a trainer did in it."""
 
     epoch: int
-    round: int
-    learning_rate_bits: int
-    stretch: int
-    accepted: tuple[str, ...]
-    """Everybody's updates, which are in the store."""
+    settled: Apply
+    """The round as every trainer applied it."""
     batch_start: int
     batch_end: int
     said: str
     """The trainer's own."""
     missed: tuple[Apply, ...] = ()
     """The rounds of this window just before it, in which the log has no work of this trainer."""
+
+    @property
+    def round(self) -> int:
+        return self.settled.round
 
 
 @dataclass(frozen=True, slots=True)

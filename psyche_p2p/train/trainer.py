@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import torch
@@ -236,9 +236,11 @@ class Trainer:
     def apply(self, command: Apply) -> Applied:
         """Move the parameters by a round's accepted contributions."""
         began = time.monotonic()
-        contributions = open_contributions(self._state.store, command.blobs)
+        contributions = open_contributions(self._state.store, command)
         rate = learning_rate_from_bits(command.learning_rate_bits)
-        counted = self._state.optimizer.apply(command.round, contributions, rate, command.stretch)
+        counted = self._state.optimizer.apply(
+            command.round, contributions, rate, command.stretch, command.fault_bound
+        )
         self._tree.update(self._state.optimizer.masters)
         self._param_round = command.round + 1
         return Applied(
@@ -351,9 +353,11 @@ class Trainer:
         return torch.as_tensor(samples).to(self._state.device)
 
 
-def open_contributions(store: BlobStore, blobs: Iterable[str]) -> list[Contribution[VoteSource]]:
+def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[VoteSource]]:
     """A round's updates, whose votes stay on the disk until they are counted."""
-    updates = (open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in blobs)
+    updates = (
+        open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in settled.blobs
+    )
     return [
         Contribution(one.header.tier, one.votes, one.header.producer, one.header.distrusted)
         for one in updates

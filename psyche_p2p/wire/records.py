@@ -95,6 +95,8 @@ class OpenRound:
     """How many times the usual samples and local steps it has."""
     slots: tuple[Slot, ...]
     committee: tuple[PeerId, ...]
+    fault_bound: int
+    """How many of the round's trainers may be Byzantine (`assignment.compute_fault_bound`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +109,8 @@ class ClosedRound:
     accepted: tuple[AttestedBlob, ...]
     copies: tuple[AttestedBlob, ...] = ()
     """Left out only for being equal to one of these, and perhaps the original."""
+    fault_bound: int = 0
+    """As recorded when the round opened: every replay aggregates with the same bound."""
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:

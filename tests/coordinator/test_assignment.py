@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,10 +19,11 @@ from psyche_p2p.coordinator.rules import rules_of
 from psyche_p2p.coordinator.state import new_member
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId
-from psyche_p2p.wire import Role
+from psyche_p2p.node.trainer import make_apply
+from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member
 from tests.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic
-from tests.coordinator.world import identity, make_config, make_join
+from tests.coordinator.world import World, identity, make_config, make_join
 
 EQUAL = rules_of(make_config())
 BY_SPEED = rules_of(make_config(rounds={"equal_batches": False}))
@@ -150,3 +152,18 @@ def test_no_trainer_is_favoured_over_many_seeds() -> None:
     assert chi_squared_statistic(first, everyone) < chi_squared_bound(11)
     assert chi_squared_statistic(chosen, everyone) < chi_squared_bound(11)
     assert chi_squared_statistic(teaching, full) < chi_squared_bound(5)
+
+
+@pytest.mark.parametrize(
+    ("witnesses", "trainers", "bound"),
+    [(0, 3, 0), (0, 4, 1), (1, 3, 1), (2, 2, 0), (1, 6, 2), (7, 3, 1), (0, 10, 3)],
+)
+def test_fault_bound_follows_the_voters_and_reaches_the_trainer(
+    witnesses: int, trainers: int, bound: int
+) -> None:
+    roles = [Role.WITNESS] * witnesses + [Role.TRAINER] * trainers
+    joins = {index: make_join((role,)) for index, role in enumerate(roles, 1)}
+    world = World.start(make_config(), joins)
+    world.run_until(Phase.TRAIN, rounds=1)
+    assert world.state.open_rounds[0].fault_bound == bound
+    assert make_apply(world.state.closed_rounds[-1]).fault_bound == bound

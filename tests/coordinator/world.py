@@ -340,7 +340,7 @@ class World:
 
     def _measure_pace(self, opened: OpenRound, held: int) -> int:
         """What witnesses measure of a round, agreement taking no time."""
-        if held < count_awaited(len(opened.slots)):
+        if held < count_awaited(opened):
             return 0
         since_ms = self.most_held_ms.setdefault(opened.round, self.clock_ms)
         return max(1, since_ms - self.state.head_since_ms)

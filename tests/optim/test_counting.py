@@ -60,8 +60,8 @@ def apply(contributions: list[Contribution], tier: int = 0, unit: float = UNIT) 
     return parameters - before
 
 
-def count(contributions: list[Contribution]) -> tuple[bool, ...]:
-    return VoteCounter(MODEL, Tier(2)).count(contributions).counted
+def count(contributions: list[Contribution], fault_bound: int = 0) -> tuple[bool, ...]:
+    return VoteCounter(MODEL, Tier(2)).count(contributions, fault_bound=fault_bound).counted
 
 
 def reverse(contribution: Contribution) -> Contribution:
@@ -125,6 +125,18 @@ def test_honest_peers_count_at_any_mix_of_tiers() -> None:
 def test_who_votes_against_the_others_does_not_count(peers: int) -> None:
     liar, *others = make_contributions([0] * peers, seed=2, share=0.5)
     assert count([reverse(liar), *others]) == (False, *[True] * (peers - 1))
+
+
+def test_two_byzantine_peers_of_seven_are_excluded() -> None:
+    first, second, *honest = make_contributions([0] * 7, seed=2, share=0.5)
+    assert count([reverse(first), reverse(second), *honest], 2) == (False, False, *[True] * 5)
+
+
+def test_f_objections_exclude_no_update_of_a_round_with_few_contributors() -> None:
+    first, second, honest = make_contributions([0] * 3, seed=2, share=0.5)
+    contributions = [reverse(first), reverse(second), honest]
+    assert not count(contributions, fault_bound=1)[-1]
+    assert count(contributions, fault_bound=2)[-1]
 
 
 def test_who_keeps_away_from_where_others_vote_does_not_count() -> None:

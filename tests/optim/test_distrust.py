@@ -182,12 +182,17 @@ def test_who_can_repeat_nobodys_work_names_nobody() -> None:
         assert found.peers == named
 
 
-@pytest.mark.parametrize(("peers", "needed"), [(2, 2), (3, 2), (4, 2), (7, 4)])
-def test_it_takes_most_of_the_others_to_leave_somebody_out(peers: int, needed: int) -> None:
-    """To name a peer twice is to name it once; of two, neither judges."""
+@pytest.mark.parametrize(
+    ("peers", "fault_bound", "needed"),
+    [(2, 0, 2), (3, 0, 2), (3, 1, 2), (4, 1, 3), (5, 1, 3), (5, 2, 4), (7, 2, 4), (3, 2, 3)],
+)
+def test_exclusion_takes_a_majority_of_reports_and_two_more_than_f(
+    peers: int, fault_bound: int, needed: int
+) -> None:
+    """Of four, a Byzantine reporter and one honest mistake are not enough. Repeats count once."""
     suspect, *others = make_contributions([0] * peers, seed=3)
     for naming in range(peers):
         said = [replace(one, distrusted=(LIAR, LIAR)) for one in others[:naming]]
         everybody = [replace(suspect, peer=LIAR), *said, *others[naming:]]
-        counted = VoteCounter(MODEL, Tier(0)).count(everybody).counted
+        counted = VoteCounter(MODEL, Tier(0)).count(everybody, fault_bound=fault_bound).counted
         assert counted == (naming < needed, *[True] * len(others))

@@ -161,7 +161,7 @@ class Run:
         accepted = tuple(blob for _, blob in (made[:1] if index == self.lost else made))
         stretch = STRETCH[index // WINDOW]
         return [
-            Work(0, index, BITS, stretch, accepted, batch.start, batch.end, blob)
+            Work(0, Apply(index, accepted, BITS, stretch), batch.start, batch.end, blob)
             for batch, blob in made
         ]
 
@@ -178,7 +178,7 @@ class Run:
         self.snapshots[index + 1] = made.blob
 
     def settled(self, index: int) -> Apply:
-        return Apply(index, self.works[index][0].accepted, BITS, STRETCH[index // WINDOW])
+        return self.works[index][0].settled
 
     def _restart(self, peer: int, index: int) -> None:
         """A new process with the parameters of the moment, and less room for the model."""
@@ -195,12 +195,12 @@ class Run:
             self.snapshots[snapshot],
             settled,
             self.settled(WINDOW - 1),
-            before.said if before.said in before.accepted else "",
+            before.said if before.said in before.settled.blobs else "",
         )
         found, missed = [], list[Apply]()
         for works in self.works[WINDOW : 2 * WINDOW]:
             work = replace(works[peer], missed=tuple(missed))
-            if work.said not in work.accepted:
+            if work.said not in work.settled.blobs:
                 missed.append(self.settled(work.round))
                 continue
             missed.clear()

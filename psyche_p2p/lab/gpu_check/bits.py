@@ -105,7 +105,7 @@ class _Run:
             for trainer, batch in zip(self._trainers, batches, strict=True)
         )
         self._works[index] = [
-            Work(0, index, RATE_BITS, 1, blobs, *batch, blob)
+            Work(0, Apply(index, blobs, RATE_BITS), *batch, blob)
             for batch, blob in zip(batches, blobs, strict=True)
         ]
         applied = [trainer.apply(Apply(index, blobs, RATE_BITS)) for trainer in self._trainers]
