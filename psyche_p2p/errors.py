@@ -8,6 +8,7 @@
     |   |-- StorageError       the disk is full, read-only, or holds damaged data
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
     |   |-- DataError          training data that is missing or not what the manifest says
+    |   |-- DivergenceError    this machine keeps computing other parameters than the run
     |   `-- ResourceError      too little memory, no such device, a taken port
     |-- RemoteError            a peer sent something unacceptable; carries a code
     |   `-- WireError          bytes that are not a message of this protocol
@@ -40,6 +41,7 @@ class ExitCode(IntEnum):
     DATA = 9
     RESOURCES = 10
     INVALID = 11
+    DIVERGED = 12
     INTERRUPTED = 130
 
 
@@ -93,6 +95,12 @@ class DataError(LocalError):
     """Training data that is missing, damaged, or not what the manifest says."""
 
     exit_code = ExitCode.DATA
+
+
+class DivergenceError(LocalError):
+    """This peer's parameters differed from the log's several times in a row."""
+
+    exit_code = ExitCode.DIVERGED
 
 
 class ResourceError(LocalError):

@@ -262,7 +262,8 @@ def start(**given: Any) -> int:
     Exit code 0: finished, or left in order. 3: an option or configuration that means nothing.
     4: the key. 5: the disk. 6: the network, or no such run. 7: the run will never have this peer,
     which is blocked, not invited or ejected. 8: another model. 9: other training data. 10: memory,
-    device, port, clock, or a home or identity already in use. 130: second Ctrl-C.
+    device, port, clock, or a home or identity already in use. 12: its parameters diverged from the
+    run's three times in a row. 130: second Ctrl-C.
     """
     options = _options(given, _parse_place(given))
     if options.run_file is not None:

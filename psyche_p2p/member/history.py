@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.committee import get_present
+from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
@@ -24,6 +26,8 @@ class AgreedRoots:
     roots: Roots
     first_sample: int
     """The first sample of the data that these parameters have not been trained on."""
+    certified: int
+    """How many of the roots, from the smallest tier's on, more than f voters signed."""
 
 
 class RoundHistory:
@@ -35,6 +39,7 @@ class RoundHistory:
         self._first_samples: dict[RoundIndex, int] = {}
         self._epochs: dict[RoundIndex, EpochIndex] = {}
         self._memory_rounds = 1
+        self._previous: State | None = None
         self.closed_count = RoundIndex(0)
         """How many rounds are settled."""
         self.beginning = RoundIndex(0)
@@ -61,12 +66,19 @@ class RoundHistory:
                 state.epoch,
                 state.param_roots,
                 self._first_samples[state.param_round],
+                _count_certified(self._previous or state),
             )
             _keep_last(self._agreed)
+        self._previous = state
 
     def agreement(self, param_round: RoundIndex) -> AgreedRoots | None:
         """Where the log agrees on the parameters after so many rounds; None if it does not."""
         return self._agreed.get(param_round)
+
+    def is_certified(self, param_round: RoundIndex, place: int) -> bool:
+        """Return True if an honest voter signed this place of the roots after so many rounds."""
+        agreed = self._agreed.get(param_round)
+        return agreed is not None and place < agreed.certified
 
     @property
     def agreed_through(self) -> RoundIndex:
@@ -152,6 +164,20 @@ class RememberedWork:
             return not self._unsettled[index]
         closed = self._history.round(index)
         return closed is None or all(one.trainer != trainer for one in closed.work)
+
+
+def _count_certified(before: State) -> int:
+    """Count the tiers whose root needs more than f signatures in the block after this state.
+
+    A quorum of a tier's holders on the committee settles its root, and they may be very few.
+    """
+    head = before.head_round
+    committee = get_present(before, before.closing_committee if head is None else head.committee)
+    signers = committee.intersection(member.peer for member in before.vouchers)
+    return sum(
+        bool(holders) and compute_quorum(len(holders)) > tolerated_liars(len(committee))
+        for holders in before.holders_among(signers)
+    )
 
 
 def _keep_last(table: dict[RoundIndex, Any]) -> None:

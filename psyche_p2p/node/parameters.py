@@ -32,6 +32,7 @@ from psyche_p2p.ids import (
     Tier,
 )
 from psyche_p2p.log import get_logger
+from psyche_p2p.member.divergence import DivergenceStreak
 from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
@@ -123,6 +124,7 @@ class Parameters:
         self._trainer = trainer
         self._member = member
         self._history = member.history
+        self._divergences = DivergenceStreak(member.history)
         self._remembered = RememberedWork(member.history)
         self._contributions = contributions
         self._snapshots = snapshots
@@ -408,15 +410,22 @@ class Parameters:
             tell("waiting for the parameters", cause=str(error))
 
     async def _restore(self) -> None:
-        """Parameters that the log vouches for, and everything settled since; never gives up."""
+        """Load parameters that the log vouches for, and apply every round settled since.
+
+        Retries until a source is available; raises DivergenceError if reloading does not help.
+        """
         attempts = [self._begin_with_own, self._begin_with_others]
-        if self._is_misled:
+        has_diverged = self._is_misled
+        if has_diverged:
+            self._divergences.on_diverged(self._roots)
             attempts.reverse()
         while not self._is_sound:
             for attempt in attempts:
                 self._restarts = self._trainer.restarts
                 try:
                     if await attempt():
+                        if has_diverged:
+                            self._divergences.on_reloaded(self._applied)
                         await self._apply_settled()
                         self._is_sound, self._is_misled, self._told_trouble = True, False, ""
                         break

@@ -20,6 +20,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State, require_invited, require_welcome, rules_of
 from psyche_p2p.coordinator.log_format import begin_log
+from psyche_p2p.errors import DivergenceError
 from psyche_p2p.files import allow_open_files
 from psyche_p2p.ids import PeerId, RunId, View
 from psyche_p2p.log import get_logger
@@ -279,7 +280,12 @@ class Peer:
         ended = asyncio.Event()
         tree.start("run", self._take_part(tree, ended))
         tree.start("stop", forward(stop, ended))
-        await tree.wait(ended)
+        try:
+            await tree.wait(ended)
+        except DivergenceError:
+            assert self._member is not None
+            await self._leave(self._member.state, "diverged")  # so that no round waits for us
+            raise
         await self._end(tree, stop)
 
     async def _take_part(self, tree: TaskTree, ended: asyncio.Event) -> None:
@@ -520,7 +526,7 @@ class Peer:
             return
         if not member.is_finished:
             _log.info("leaving")
-            await self._leave(member.state)
+            await self._leave(member.state, "told to stop")
             return
         clock = asyncio.get_running_loop().time
         until_s = clock() + LINGER_S
@@ -546,9 +552,9 @@ class Peer:
         tree.start("stop of the last work", forward(stop, over))
         await tree.wait(over)
 
-    async def _leave(self, state: State) -> None:
+    async def _leave(self, state: State, reason: str) -> None:
         """Say that we go, and give the others a moment to note it."""
-        self._tell(LeaveRequested("told to stop"))
+        self._tell(LeaveRequested(reason))
         if any(one.peer == self._me for one in state.active_members):
             self._released.clear()
             try:

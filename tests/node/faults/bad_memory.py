@@ -1,7 +1,8 @@
 """A trainer whose memory fails once: `python -m tests.node.faults.bad_memory ORDER IN OUT`.
 
 When the file ORDER stands there, one bit of one agreed parameter changes after the next round has
-been applied, and nothing else: the round after that is the first whose root differs.
+been applied, and nothing else: the round after that is the first whose root differs. If the file
+is not empty, that happens after every round.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class FailingTrainer(Trainer):
     def apply(self, command: Apply) -> Applied:
         applied = super().apply(command)
         if self.order.exists():
-            self.order.unlink()
+            if not self.order.read_bytes():
+                self.order.unlink()
             name = min(self._state.optimizer.masters)
             self._state.optimizer.masters[name].view(torch.int32).view(-1)[0] ^= 1 << 20
         return applied

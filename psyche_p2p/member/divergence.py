@@ -1,0 +1,61 @@
+"""Detects a peer that cannot reproduce the run's parameters, however often it reloads them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from psyche_p2p.errors import DivergenceError
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import Roots
+
+MAX_CONSECUTIVE = 3
+RECOVERY_ROUNDS = 8
+"""A peer that applies this many rounds correctly after a reload has recovered."""
+
+
+class DivergenceStreak:
+    """Counts divergences in a row: those with fewer than RECOVERY_ROUNDS correct rounds between.
+
+    Rounds are counted from the reloaded snapshot on, because its root matches the log whatever this
+    machine computes, and a slow download is no evidence of health.
+
+    A divergence counts only if an honest voter signed both the snapshot's root and the root that
+    contradicts ours. Otherwise the sole holder of a tier could stop honest peers with false roots.
+    """
+
+    def __init__(self, history: RoundHistory) -> None:
+        self._history = history
+        self._count = 0
+        self._reloaded_round = history.beginning
+
+    def on_diverged(self, own: Mapping[RoundIndex, Roots]) -> None:
+        """Count the parameters that are about to be discarded; call once before each reload.
+
+        Args:
+            own: Their roots by round. If the log contradicts none, the request was stale.
+
+        Raises:
+            DivergenceError: This is the third divergence in a row.
+        """
+        history = self._history
+        difference = history.find_difference(own)
+        if difference is None:
+            return
+        param_round, root, _ = difference
+        place = own[param_round].index(root)
+        confirmed = [index for index in own if index < param_round and history.agreement(index)]
+        has_recovered = max(confirmed, default=0) - self._reloaded_round >= RECOVERY_ROUNDS
+        if has_recovered or not history.is_certified(self._reloaded_round, place):
+            self._count = 0
+        self._count = self._count + 1 if history.is_certified(param_round, place) else 0
+        if self._count >= MAX_CONSECUTIVE:
+            raise DivergenceError(
+                f"this peer's parameters diverged from the run's {self._count} times in a row, "
+                f"last after {param_round} rounds: it computes other results from the same updates",
+                "install the other peers' release, and test this machine's memory and disk",
+            )
+
+    def on_reloaded(self, param_round: RoundIndex) -> None:
+        """Record the round of the snapshot that replaced the diverged parameters."""
+        self._reloaded_round = param_round
