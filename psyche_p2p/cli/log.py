@@ -86,6 +86,7 @@ def verify(path: Path, as_json: bool) -> int:
     """Replay a log: check every certificate, signature and state root from the first block on.
 
     Exit code 0: every block follows. 11: one does not; the line says which and why.
+    3: the log is of another protocol version.
     """
     try:
         with _read_frames(path) as frames:

@@ -17,7 +17,7 @@ from psyche_p2p.cli.run_folder import make_run_folder, write_run_file
 from psyche_p2p.config import MembersConfig, RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.adapter_folder import read_base_name
 from psyche_p2p.model.checkpoint import Checkpoint, open_checkpoint
@@ -93,7 +93,13 @@ def continue_run(
 
 
 def _require_origin(checkpoint: Checkpoint) -> CheckpointOrigin:
-    origin = None if checkpoint.manifest is None else checkpoint.manifest.origin
+    manifest = checkpoint.manifest
+    if manifest is not None and manifest.version_mismatch:
+        raise VersionError(
+            f"{str(checkpoint.folder)!r}: {manifest.version_mismatch}",
+            "begin a new run from its weights: psyche-peer run create --from CHECKPOINT",
+        )
+    origin = None if manifest is None else manifest.origin
     if origin is None:
         raise ModelError(
             f"{str(checkpoint.folder)!r} does not say which run it was taken of",

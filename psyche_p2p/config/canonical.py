@@ -40,11 +40,17 @@ def run_id(config: RunConfig) -> RunId:
     return RunId(hash_bytes(canonical_bytes(config)))
 
 
-def decode_run_config(data: bytes, source: str) -> RunConfig:
-    """The configuration in canonical bytes from anywhere; any other spelling of it is refused."""
+def require_config_version(data: bytes, source: str) -> None:
+    """Raise VersionError if the first line of a canonical configuration states another version."""
     header = _HEADER.match(data)
     if header is not None:
         require_protocol_version(int(header[1]), source)
+
+
+def decode_run_config(data: bytes, source: str) -> RunConfig:
+    """The configuration in canonical bytes from anywhere; any other spelling of it is refused."""
+    require_config_version(data, source)
+    header = _HEADER.match(data)
     if header is None or len(data) > MAX_CONFIG_BYTES:
         raise _refused(source, "is not a canonical run configuration")
     try:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
 from psyche_p2p.coordinator.signed import Verify
 from psyche_p2p.coordinator.state import State, genesis_state
-from psyche_p2p.errors import ConfigError, Rejected, RemoteError, WireError
+from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireError
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.commands import Genesis
@@ -57,7 +57,10 @@ def encode_log_entry(decided: DecidedBlock) -> bytes:
 
 
 def decode_log_head(frames: Iterator[bytes]) -> LogHead:
-    """What the first frames say; BrokenLog if they are not the beginning of a log."""
+    """What the first frames say; BrokenLog if they are not the beginning of a log.
+
+    Raises VersionError for the log of another protocol version.
+    """
     try:
         if next(frames, b"") != LOG_MAGIC:
             raise BrokenLog(0, "this is not the log of a run")
@@ -65,6 +68,8 @@ def decode_log_head(frames: Iterator[bytes]) -> LogHead:
         genesis = decode(Genesis, next(frames, b""))
         founding = next(frames, b"")
         return LogHead(config, genesis, decode(Certificate, founding) if founding else None)
+    except VersionError:
+        raise  # the log is not broken
     except (WireError, ConfigError) as error:
         raise BrokenLog(0, error.cause) from error
 

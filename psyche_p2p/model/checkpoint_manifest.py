@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
 
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, run_id
-from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import (
@@ -91,6 +91,8 @@ class CheckpointManifest:
     suffix_roots: tuple[bytes, ...]
     files: Mapping[str, FileDigest]
     origin: CheckpointOrigin | None = None
+    version_mismatch: str = ""
+    """Set instead of `origin` if the run had another protocol version; the weights stay usable."""
 
     def to_json(self) -> bytes:
         values: dict[str, Any] = {
@@ -131,13 +133,16 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
         written = str(values.get("format"))[:20]
         raise ModelError(f"{str(path)!r} has format {written}, not {_FORMAT}", _CURE)
     try:
-        return CheckpointManifest(
+        manifest = CheckpointManifest(
             SchemaHash(_digest(values["schema_hash"])),
             ParamRoot(_digest(values["param_root"])),
             tuple(_digest(root) for root in values["suffix_roots"]),
             {name: _file_digest(name, entry) for name, entry in values["files"].items()},
-            _origin(values["origin"]) if "origin" in values else None,
         )
+        origin = _origin(values["origin"]) if "origin" in values else None
+        return replace(manifest, origin=origin)
+    except VersionError as error:
+        return replace(manifest, version_mismatch=error.cause)
     except (KeyError, TypeError, ValueError, AttributeError, ConfigError) as error:
         raise ModelError(f"{str(path)!r} is not a checkpoint's manifest: {error}", _CURE) from error
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, Unavailable
+from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, Unavailable, VersionError
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import PeerId, RunId, Tier, short_id
 from psyche_p2p.log import get_logger
@@ -79,6 +79,8 @@ async def describe(
     hangs need not hold up who asks. Whoever counts answers (`most_described`) waits for all.
 
     `refused` is given everyone's reason, and keeps it from being logged again and again.
+
+    Raises VersionError as soon as one answer proves that the run has another protocol version.
     """
     known = {} if refused is None else refused
     answers = await _answers(
@@ -92,6 +94,8 @@ async def describe(
     for contact, answer in zip(contacts, answers, strict=True):
         if isinstance(answer, asyncio.CancelledError):
             _log.debug("no description in time", peer=short_id(contact.peer))
+        elif isinstance(answer, VersionError):
+            raise answer
         elif isinstance(answer, RemoteError | ConfigError):
             if known.get(contact.peer) != answer.cause:
                 known[contact.peer] = answer.cause
@@ -117,7 +121,7 @@ async def _answers(
             done, silent = await asyncio.wait(
                 silent, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
             )
-            if not done:
+            if not done or any(map(_proves_mismatch, done)):
                 break
     finally:
         for one in silent:
@@ -128,6 +132,10 @@ async def _answers(
 
 def _has_succeeded(one: asyncio.Task[FoundT]) -> bool:
     return one.done() and not one.cancelled() and one.exception() is None
+
+
+def _proves_mismatch(task: asyncio.Task[FoundT]) -> bool:
+    return not task.cancelled() and isinstance(task.exception(), VersionError)
 
 
 async def _patiently(

@@ -6,7 +6,6 @@ import asyncio
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 
 from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.hashing import hash_parts
@@ -116,11 +115,21 @@ async def meet_neighbours(run_id: RunId, meet: Callable[[Iterable[Multiaddr]], N
     """
     while True:
         for text in await ask_neighbours():
-            with suppress(ConfigError):  # another version's, or a liar's
-                invitation = parse_invitation(text)
-                if invitation.run_id == run_id:
-                    meet(addresses_of(invitation))
+            invitation = _read_announcement(text)
+            if invitation is not None and invitation.run_id == run_id:
+                meet(addresses_of(invitation))
         await asyncio.sleep(_ASK_AGAIN_S)
+
+
+def _read_announcement(text: str) -> Invitation | None:
+    """Parse a LAN peer's invite code; warn of another version, which no founder should wait for."""
+    try:
+        return parse_invitation(text)
+    except VersionError as error:
+        _log.warning("a LAN peer of another version is ignored", cause=str(error))
+    except ConfigError as error:
+        _log.debug("a LAN peer's invite code is invalid", cause=error.cause)
+    return None
 
 
 def addresses_of(invitation: Invitation) -> tuple[Multiaddr, ...]:

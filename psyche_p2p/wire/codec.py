@@ -144,6 +144,14 @@ def decode(message_type: type[MessageT], data: bytes) -> MessageT:
     return message
 
 
+def peek_described_config(data: bytes) -> bytes:
+    """Return the configuration in a RunDescription of any protocol version; b"" if it has none."""
+    try:
+        return bulk_pb2.DescribedConfig.FromString(data).config
+    except DecodeError:
+        return b""
+
+
 def max_encoded_bytes(message_type: type[Any]) -> int:
     """The size that a message of this type may have."""
     return SPECS[message_type].max_bytes

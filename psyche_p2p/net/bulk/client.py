@@ -14,7 +14,9 @@ import grpc
 from typing_extensions import Self
 
 from psyche_p2p.certificate import TlsCertificate
+from psyche_p2p.config.canonical import require_config_version
 from psyche_p2p.errors import WireError
+from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
 from psyche_p2p.net.bulk.auth import PinnedCertificate, open_channel
 from psyche_p2p.net.bulk.protocol import (
@@ -35,6 +37,7 @@ from psyche_p2p.net.relay.address import is_relay_address
 from psyche_p2p.net.relay.client import RelayPaths
 from psyche_p2p.net.tasks import Watchdog, spawn
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, decode, encode
+from psyche_p2p.wire.codec import peek_described_config
 from psyche_p2p.wire.requests import (
     BlobRequest,
     ChunkRange,
@@ -128,10 +131,14 @@ class BulkClient:
     ) -> RunDescription:
         """The run as the peer describes it, which the caller must check; UnknownRun if it cannot.
 
-        With a tier, the peer learns that its parameters are wanted.
+        With a tier, the peer learns that its parameters are wanted. Raises VersionError if the run
+        has another protocol version. The run id commits to that, so no peer can fake a mismatch.
         """
         most = MAX_DESCRIPTION_PIECES
         told = await self._ask_about(contact, "Describe", DescribeRequest(run_id, tier), most)
+        config = peek_described_config(told)
+        if hash_bytes(config) == run_id:
+            require_config_version(config, f"run {short_id(run_id)}")
         return _decode(contact, RunDescription, told)
 
     async def data_files(self, contact: Contact, run_id: RunId) -> bytes:

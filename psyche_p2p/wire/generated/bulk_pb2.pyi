@@ -151,3 +151,9 @@ class RunDescription(_message.Message):
     offers: _containers.RepeatedCompositeFieldContainer[ParameterOffer]
     losses: _containers.RepeatedCompositeFieldContainer[LossReport]
     def __init__(self, config: _Optional[bytes] = ..., genesis: _Optional[bytes] = ..., founding: _Optional[bytes] = ..., height: _Optional[int] = ..., offers: _Optional[_Iterable[_Union[ParameterOffer, _Mapping]]] = ..., losses: _Optional[_Iterable[_Union[LossReport, _Mapping]]] = ...) -> None: ...
+
+class DescribedConfig(_message.Message):
+    __slots__ = ("config",)
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    config: bytes
+    def __init__(self, config: _Optional[bytes] = ...) -> None: ...

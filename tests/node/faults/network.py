@@ -47,6 +47,7 @@ class Network:
         data_dir: Path | None = None,
         words: Mapping[int, Sequence[str]] | None = None,
         wan: Wan | None = None,
+        expected_ends: Iterable[int] = (),
     ) -> None:
         plan = Plan(
             tiers=tuple(tiers),
@@ -64,7 +65,7 @@ class Network:
         self._cast = LocalNetwork(plan, config, folder, wan, programs, words)
         self.peers: list[Peer] = []
         self._honest = range(len(tiers)) if is_honest is None else is_honest
-        self._expected_ends: set[int] = set()
+        self._expected_ends = set(expected_ends)
 
     def __enter__(self) -> Self:
         os.environ["PYTHONPATH"] = str(ROOT)  # of the peers: this tree, and the liars in it
