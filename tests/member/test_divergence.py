@@ -107,3 +107,12 @@ def test_snapshot_without_an_honest_signer_starts_no_streak(
     streak = DivergenceStreak(equal_voters)
     for loaded in range(1, 10, 2):
         diverge(streak, loaded, loaded + 1)
+
+
+def test_root_without_an_honest_signer_completes_no_streak(
+    equal_voters: RoundHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(equal_voters, "is_certified", lambda param_round, _: param_round != 4)
+    streak = DivergenceStreak(equal_voters)
+    for loaded in (1, 2, 3):
+        diverge(streak, loaded, loaded + 1)
