@@ -25,7 +25,7 @@ from psyche_p2p.node import bulk_endpoint, genesis
 from psyche_p2p.node.peer_directory import MAX_STRANGERS
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
 SOURCES = [
     path
     for folder, ending in (("psyche_p2p", "py"), ("tests", "py"), ("proto", "proto"))
