@@ -24,6 +24,7 @@ from psyche_p2p.net.sync.run_description import (
     most_described,
     typical_losses,
 )
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import Certificate, Vote, VoteSignature, VoteStep, encode
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 from tests.coordinator.recorded import Recorded
@@ -123,7 +124,7 @@ async def test_a_config_with_another_hash_is_refused_with_both(tmp_path: Path) -
 async def test_a_config_that_hashes_right_and_means_nothing_is_a_config_error(
     tmp_path: Path,
 ) -> None:
-    junk = b"psyche-p2p run config 2\n{}"
+    junk = b"psyche-p2p run config %d\n{}" % PROTOCOL_VERSION
     wanted = RunId(hash_bytes(junk))
     with pytest.raises(InvalidConfigError, match=short_id(SERVER.peer)):
         await ask(tmp_path, Told(wanted, replace(TOLD, config=junk)), wanted)
