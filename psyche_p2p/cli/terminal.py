@@ -6,9 +6,13 @@ standard error: a bar on a terminal, else a line now and then.
 
 from __future__ import annotations
 
+import asyncio
+import os
+import sys
+import termios
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TextIO
 
@@ -29,6 +33,7 @@ from rich.table import Table
 _LINE_EVERY_S = 10.0
 _MB = 1_000_000
 _NAMED_FILES = 5
+_ANSWER_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,48 @@ def show_progress(label: str, total_bytes: int) -> Iterator[OnDone]:
     with Progress(*columns, console=console, transient=True) as display:
         task = display.add_task(label, total=total_bytes)
         yield lambda done: display.update(task, completed=done)
+
+
+def has_terminal() -> bool:
+    """Return True if `confirm` can ask: standard input is a terminal, and this job may read it."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # not the controlling terminal, so job control does not apply
+        return True
+
+
+async def confirm(question: str) -> bool:
+    """Ask a yes/no question at the terminal, without blocking the event loop.
+
+    Only `y` or `yes`, typed after the question appeared, is consent. Without a terminal the answer
+    is no. The call can be cancelled; callers must not ask two questions at once.
+    """
+    if not has_terminal():
+        return False
+    loop, terminal, is_readable = asyncio.get_running_loop(), sys.stdin.fileno(), asyncio.Event()
+    termios.tcflush(terminal, termios.TCIFLUSH)
+    _write_to_terminal(f"{question} [y/N] ")
+    loop.add_reader(terminal, is_readable.set)
+    answer = b""
+    try:
+        await is_readable.wait()
+        with suppress(OSError):  # the terminal was closed
+            answer = os.read(terminal, _ANSWER_BYTES)
+    finally:
+        loop.remove_reader(terminal)
+        if not answer.endswith(b"\n"):
+            _write_to_terminal("\n")
+    return answer.strip().lower() in (b"y", b"yes")
+
+
+def _write_to_terminal(text: str) -> None:
+    """Write where the answer is typed, because standard error may be redirected to a log."""
+    try:
+        os.write(sys.stdin.fileno(), text.encode())
+    except OSError:  # opened read-only
+        click.echo(text, err=True, nl=False)
 
 
 def tell_left_out(names: Sequence[str]) -> None:
