@@ -3,6 +3,8 @@
 #     docker build -t psyche-p2p .
 #     docker run -it --network host -v psyche:/home/peer psyche-p2p join psyche:...
 #
+# Without a terminal (-it), add --yes to accept the run's downloads.
+#
 # For an NVIDIA GPU build with --build-arg TORCH=https://download.pytorch.org/whl/cu130 and run with
 # --gpus all.
 FROM python:3.12-slim

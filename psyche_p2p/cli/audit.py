@@ -14,7 +14,7 @@ import click
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.cli.network import home_option
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.options import PATH, allow_host_option
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.errors import ExitCode, ModelError, StorageError
@@ -42,11 +42,12 @@ class _Audits:
         folder: RunFolder,
         data_dir: Path | None,
         base: str,
+        allowed_hosts: tuple[str, ...],
         threads: int,
         within: int | None,
     ) -> None:
         self._folder, self._data_dir, self._threads = folder, data_dir, threads
-        self._base = base
+        self._base, self._allowed_hosts = base, allowed_hosts
         self._history = RoundHistory()
         with copied_log(folder.log) as log:
             self._config: RunConfig = log.head.config
@@ -129,7 +130,10 @@ class _Audits:
             tier=tier,
             threads=self._threads,
             data_dir=str(self._data_dir or ""),
+            download_dir=str(self._folder.data),
+            allowed_hosts=self._allowed_hosts,
             base=self._base,
+            base_dir=str(self._folder.base),
             base_precision=precision.value,
         )
         return open_training_state(setup)
@@ -147,6 +151,7 @@ class _Audits:
     metavar="MODEL",
     help="Where the model is whose adapters the run trains, as for psyche-peer start.",
 )
+@allow_host_option
 @click.option(
     "--round",
     "within",
@@ -160,6 +165,7 @@ def audit(
     home: Path,
     data_dir: Path | None,
     base: str,
+    allowed_hosts: tuple[str, ...],
     within: int | None,
     threads: int,
     as_json: bool,
@@ -179,7 +185,7 @@ def audit(
             f"no peer has a run's log in {str(home)!r}", "give its folder with --home"
         )
     latest = max(runs, key=lambda one: one.log.stat().st_mtime)
-    audits = _Audits(latest, data_dir, base, threads, within)
+    audits = _Audits(latest, data_dir, base, allowed_hosts, threads, within)
     chosen = [PeerId(one) for one in peers] or audits.list_trainers()
     results = {peer: audits.repeat(peer) for peer in chosen}
     if as_json:

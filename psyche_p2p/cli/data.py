@@ -10,13 +10,13 @@ from typing import Any
 
 import click
 
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.options import PATH, allow_host_option
 from psyche_p2p.cli.terminal import show_progress, show_reading, tell_left_out
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.conversations import open_conversations
 from psyche_p2p.data.documents import TEXT_FIELD
 from psyche_p2p.data.encoders import ByteEncoder, Encoder, load_encoder
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
 from psyche_p2p.data.megatron import write_megatron
 from psyche_p2p.data.parquet import describe_parquet
@@ -40,7 +40,8 @@ def data() -> None:
 
 @data.command(epilog="Example: psyche-peer data manifest run.toml --data-dir d --out mine.txt")
 @click.argument("config_path", metavar="FILE", type=PATH)
-@click.option("--data-dir", type=PATH, help="Where the data is, or is kept.")
+@click.option("--data-dir", type=PATH, help="Where the data is.")
+@allow_host_option
 @click.option("--out", type=PATH, help="Write the manifest there.")
 @click.option("--json", "as_json", is_flag=True, help="Print the manifest, a line of JSON a file.")
 @click.option(
@@ -49,6 +50,7 @@ def data() -> None:
 def manifest(
     config_path: Path,
     data_dir: Path | None,
+    allowed_hosts: tuple[str, ...],
     out: Path | None,
     as_json: bool,
     other_path: Path | None,
@@ -62,10 +64,10 @@ def manifest(
     """
     config = load_run_config(config_path)
     if other_path is not None or out is not None:  # to compare is to ask what the run's hash means
-        unpinned = config.data.model_copy(update={"manifest": ""})
-        config = config.model_copy(update={"data": unpinned})
+        config = unpin_data(config)
+    downloads = Downloads(allowed_hosts=allowed_hosts)
     with show_reading() as on_progress:
-        found = load_samples(config, data_dir, on_progress).manifest
+        found = load_samples(config, data_dir, on_progress, downloads).manifest
     if out is not None:
         write_atomically(out, encode_manifest(found))
     if other_path is not None:

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.cli.options import PATH, with_options
+from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.encoders import ChatTemplate, load_tokenizer
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import make_manifest
 from psyche_p2p.data.samples import Samples, SampleSource, TokenSamples, load_builtin_samples
 from psyche_p2p.errors import DataError
@@ -76,6 +76,7 @@ _checkpoint_options = with_options(
     type=PATH,
     help="Where a run's data is.  [default: what `run create` put beside its file]",
 )
+@allow_host_option
 @click.option(
     "--samples",
     "most",
@@ -91,6 +92,7 @@ def evaluate_checkpoint(
     strategy: str,
     source: str,
     data_dir: Path | None,
+    allowed_hosts: tuple[str, ...],
     most: int,
     as_json: bool,
 ) -> None:
@@ -102,7 +104,7 @@ def evaluate_checkpoint(
     if data_dir is None and source.endswith(".toml"):
         beside = Path(source).with_name(TOKENS_FOLDER)
         data_dir = beside if beside.is_dir() else None
-    samples = _load_samples(source, data_dir, model, folder)
+    samples = _load_samples(source, data_dir, Downloads(allowed_hosts=allowed_hosts), model, folder)
     count = min(most, samples.count)
     steps = -(-count // _SAMPLES_AT_ONCE)
     with click.progressbar(length=steps, label="evaluating", file=sys.stderr) as bar:
@@ -295,13 +297,15 @@ class _Samples:
     fetch: Callable[[int, int], Samples]
 
 
-def _load_samples(source: str, data_dir: Path | None, model: Transformer, folder: Path) -> _Samples:
+def _load_samples(
+    source: str, data_dir: Path | None, downloads: Downloads, model: Transformer, folder: Path
+) -> _Samples:
     path, length = Path(source), model.config.max_seq_len
     if path.suffix == ".toml":
         config = load_run_config(path)
         if config.data.provider == "builtin":
             _require_byte_tokens(model, folder)
-        return _heldout(load_samples(config, data_dir))
+        return _heldout(load_samples(config, data_dir, downloads=downloads))
     _require_byte_tokens(model, folder)
     if source == _BUILTIN:
         return _heldout(load_builtin_samples(DataConfig(sequence_length=length)))

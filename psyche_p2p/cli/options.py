@@ -11,6 +11,15 @@ import click
 PATH = click.Path(path_type=Path)
 Option: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 """A decorator of a command."""
+allow_host_option = click.option(
+    "--allow-host",
+    "allowed_hosts",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    callback=lambda _ctx, _param, hosts: tuple(host.lower() for host in hosts),
+    help="Let downloads reach this host although its address is private, or although only a "
+    "redirect names it; may be given several times.",
+)
 
 
 def with_options(*options: Option) -> Option:

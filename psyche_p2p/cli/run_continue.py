@@ -83,6 +83,8 @@ def continue_run(
         click.echo(line)
     words = f" --base {read_base_name(folder)}" if config.model.adapter.rank else ""
     words += " --data-dir TOKENS" if config.data.provider == "tokens" else ""
+    if config.data.from_peers:
+        words += " --share-data" + " --share-base" * bool(config.model.adapter.rank)
     click.echo(
         f"begin it with: psyche-peer start --run-file {path} --checkpoint {folder}{words} --tier 0"
     )

@@ -22,7 +22,7 @@ from psyche_p2p.cli.adapter_run import (
     is_adaptable,
     suit_adapters,
 )
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.options import PATH, allow_host_option
 from psyche_p2p.cli.proposal import (
     Offer,
     choose_chat_length,
@@ -33,6 +33,7 @@ from psyche_p2p.cli.proposal import (
 )
 from psyche_p2p.cli.run_folder import (
     RUN_FILE,
+    link_base,
     make_run_folder,
     pin_beginning,
     require_free_name,
@@ -42,7 +43,7 @@ from psyche_p2p.cli.terminal import show_progress, show_reading, tell_left_out
 from psyche_p2p.config import ModelConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.data.documents import find_sources
 from psyche_p2p.data.encoders import find_answer_end, find_first_token, load_encoder
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare import NOTE, Plan, plan_preparation, prepare
 from psyche_p2p.data.samples import SampleSource, without_prediction
@@ -121,6 +122,7 @@ _LONGEST_DESCRIPTION = 500
     "and with --adapter of MODEL.",
 )
 @click.option("--data-dir", type=PATH, help="Where the data of FILE is.")
+@allow_host_option
 @click.option(
     "--adapter",
     "rank",
@@ -138,6 +140,7 @@ def create(
     trainers: int | None,
     private_data: bool,
     data_dir: Path | None,
+    allowed_hosts: tuple[str, ...],
     rank: int | None,
     no_checkpoint: bool,
     as_json: bool,
@@ -155,7 +158,7 @@ def create(
     the tokenizer of data that was prepared with one, it cannot: whoever begins the run needs that
     checkpoint, and others get it from there. --data also makes tokens/ and owner.key, with which
     you pause the run and say who may take part. With --adapter there is no checkpoint, because
-    adapters begin as nothing.
+    adapters begin as nothing; base is a link to MODEL.
     """
     if rank is not None and source is None:
         raise click.UsageError("--adapter: say with --from for which model")
@@ -179,11 +182,13 @@ def create(
         if trainers is not None:
             members = config.members.model_copy(update={"init_min_members": trainers})
             config = config.model_copy(update={"members": members})
-        draft = _draft(config, data_dir, known, rank, has_state=not no_checkpoint)
+        draft = _draft(config, data_dir, allowed_hosts, known, rank, has_state=not no_checkpoint)
         make_run_folder(out)
     write_atomically(out / _MANIFEST, encode_manifest(draft.samples.manifest))
     root, config = _write_first(out, draft)
     run_file = write_run_file(out, config)
+    if known is not None and rank is not None:
+        link_base(out, known.folder)
     values = {
         "run_id": run_id(config).hex(),
         "name": config.run.name,
@@ -199,7 +204,7 @@ def create(
     click.echo(f"first parameters {root.hex()}")
     for line in (describe_line(config), describe_disk(config), *draft.remarks):
         click.echo(line)
-    _tell_how_to_begin(run_file, config, data_dir, source)
+    _tell_how_to_begin(run_file, config, data_dir)
 
 
 def _require_places(place: str | None, out: Path) -> None:
@@ -278,6 +283,7 @@ def _propose(known: Checkpoint, place: str, out: Path, offer: Offer, rank: int |
 def _draft(
     config: RunConfig,
     data_dir: Path | None,
+    allowed_hosts: tuple[str, ...],
     known: Checkpoint | None,
     rank: int | None,
     *,
@@ -286,7 +292,7 @@ def _draft(
     """The run of a file."""
     if rank is None:
         require_possible_size(config.model)
-    config, samples = _pin_data(config, data_dir)
+    config, samples = _pin_data(config, data_dir, allowed_hosts)
     if known is not None and rank is not None:
         config = _adapt(config, known, samples, rank)
         remarks = (f"a trainer needs {describe_memory(config)}",)
@@ -332,14 +338,12 @@ def _with_companions(config: RunConfig, companions: Companions) -> RunConfig:
     return config.model_copy(update={"model": model})
 
 
-def _tell_how_to_begin(
-    run_file: Path, config: RunConfig, data_dir: Path | None, source: str | None
-) -> None:
+def _tell_how_to_begin(run_file: Path, config: RunConfig, data_dir: Path | None) -> None:
     words = "" if data_dir is None else f" --data-dir {data_dir}"
-    if config.model.adapter.rank and not config.model.imported.name:
-        if not config.data.from_peers:
-            click.echo("every trainer needs the same model, and says where it is with --base")
-        words += f" --base {source}"
+    if words and config.data.from_peers:
+        words += " --share-data"
+    if config.model.adapter.rank and not (config.model.imported.name or config.data.from_peers):
+        click.echo("every other trainer needs the same model, and says where it is with --base")
     click.echo(f"begin it with: psyche-peer start --run-file {run_file}{words}")
     click.echo(
         "others on the same network: psyche-peer join; elsewhere with the line it then prints"
@@ -402,12 +406,15 @@ def _prepare_tokens(plan: Plan, folder: Path) -> About:
     return read_about(folder)
 
 
-def _pin_data(config: RunConfig, data_dir: Path | None) -> tuple[RunConfig, SampleSource]:
+def _pin_data(
+    config: RunConfig, data_dir: Path | None, allowed_hosts: tuple[str, ...] = ()
+) -> tuple[RunConfig, SampleSource]:
     """The run's samples, and its configuration with their hash."""
     with show_reading() as on_progress:
-        samples = load_samples(config, data_dir, on_progress)
-    pinned = config.data.model_copy(update={"manifest": samples.manifest.digest.hex()})
-    return config.model_copy(update={"data": pinned}), samples
+        samples = load_samples(
+            config, data_dir, on_progress, Downloads(allowed_hosts=allowed_hosts)
+        )
+    return pin_data(config, samples), samples
 
 
 def _find_tokenizer(config: RunConfig, data_dir: Path | None) -> Companions:

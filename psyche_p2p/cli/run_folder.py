@@ -8,6 +8,7 @@ from psyche_p2p.config import RunConfig, toml_lines
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.model.checkpoint import Checkpoint
+from psyche_p2p.node.options import BASE_FOLDER
 
 RUN_FILE = "run.toml"
 
@@ -33,6 +34,14 @@ def write_run_file(folder: Path, config: RunConfig) -> Path:
     path = folder / RUN_FILE
     write_atomically(path, ("\n".join(toml_lines(config)).lstrip() + "\n").encode())
     return path
+
+
+def link_base(folder: Path, model: Path) -> None:
+    """Link the LoRA base model beside the run file, where `start` finds and shares it."""
+    try:
+        (folder / BASE_FOLDER).symlink_to(model.resolve())
+    except OSError as error:
+        raise storage_error("cannot create", folder / BASE_FOLDER, error) from error
 
 
 def pin_beginning(config: RunConfig, first: Checkpoint) -> RunConfig:

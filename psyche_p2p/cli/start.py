@@ -7,7 +7,7 @@ import math
 import os
 import shlex
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,9 +22,11 @@ from psyche_p2p.cli.network import (
     run_option,
     until_stopped_twice,
 )
-from psyche_p2p.cli.options import PATH, with_options
+from psyche_p2p.cli.options import PATH, allow_host_option, with_options
+from psyche_p2p.cli.terminal import confirm, has_terminal
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import load_run_config
+from psyche_p2p.data.hosts import host_of
 from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.ids import MAX_TIER
@@ -33,6 +35,7 @@ from psyche_p2p.model.adapters import BasePrecision
 from psyche_p2p.node.home import EVENTS, Home
 from psyche_p2p.node.invitation import addresses_of, known_block_of, parse_invitation
 from psyche_p2p.node.options import (
+    BASE_FOLDER,
     CHECKPOINT_FOLDER,
     TOKENS_FOLDER,
     PeerOptions,
@@ -75,6 +78,13 @@ _PLACE = (
 """Which run, and where it is."""
 _SHARED = (
     home_option("Where the key, the log, blobs and checkpoints are kept. One peer a folder."),
+    click.option(
+        "--yes",
+        "assume_yes",
+        is_flag=True,
+        help="Accept the run's hosts, downloads and disk use without asking: for scripts and "
+        "services.",
+    ),
     click.option(
         "--name",
         default="",
@@ -178,8 +188,16 @@ _TRAINER = (
         "--data-dir",
         type=PATH,
         metavar="DIR",
-        help="Where the run's data is on this machine, or is kept when it is fetched.",
+        help="Where the run's data is on this machine. It is never written to: downloads go into "
+        "the run's directory in HOME.",
     ),
+    click.option(
+        "--share-data",
+        is_flag=True,
+        help="Serve the run's files in --data-dir to any machine that asks, if the run has "
+        "data.from_peers.",
+    ),
+    allow_host_option,
     click.option(
         "--upload",
         metavar="REPO",
@@ -191,10 +209,10 @@ _TRAINER = (
         "--base",
         default="",
         metavar="MODEL",
-        help="Where adapters are trained: the model that they are for, as its folder or its name "
-        "on the Hugging Face hub.  [default: the name in the run's configuration, or else what the "
-        "run's peers have]",
+        help="The base model of a LoRA run: its directory, or its name in the local Hugging Face "
+        "cache.  [default: download it from the hub, or else from the run's peers]",
     ),
+    click.option("--share-base", is_flag=True, help="Like --share-data, for the model in --base."),
     click.option(
         "--base-precision",
         type=click.Choice(["auto", *(one.value for one in BasePrecision)]),
@@ -236,6 +254,7 @@ _TRAINER = (
 _AS_GIVEN = (
     "tier", "device", "threads", "micro_batch", "data_dir", "checkpoint", "upload", "compile",
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
+    "share_data", "share_base", "assume_yes",
 )  # fmt: skip
 
 
@@ -267,9 +286,7 @@ def start(**given: Any) -> int:
     """
     options = _options(given, _parse_place(given))
     if options.run_file is not None:
-        beside = _find_beside(options.run_file)
-        unnamed: dict[str, Any] = {k: one for k, one in beside.items() if given[k] is None}
-        options = replace(options, **unnamed)
+        options = _add_files_beside(options, options.run_file)
     return _run(options, given["page"], given["track"])
 
 
@@ -288,7 +305,9 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
     log and parameters come from the run's peers, and are checked. The same command later goes on
     where this peer was.
 
-    Exit codes as for `psyche-peer start`; 3 also: the line is damaged.
+    Before the first download it shows the run's owner, model, hosts and resource use, and asks.
+
+    Exit codes as for `psyche-peer start`; 3 also: the line is damaged, or consent was not given.
     """
     invited = find_near_run(given["home"]) if invitation is None else parse_invitation(invitation)
     place = {
@@ -316,18 +335,22 @@ def witness(**given: Any) -> int:
     return _run(options, given["page"], given["track"])
 
 
-def _find_beside(run_file: Path) -> dict[str, Path]:
-    """The model and the data that `run create` put beside the run's file.
+def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
+    """Default to the files that `run create` put beside the run file, and offer to share those.
 
-    The first parameters of a new model are not looked for: everybody can compute them.
+    The initial weights of a new model are not looked for: every peer computes them.
     """
     config = load_run_config(run_file)
-    wanted = {
-        "checkpoint": CHECKPOINT_FOLDER if config.beginning.param_root else "",
-        "data_dir": TOKENS_FOLDER if config.data.provider == "tokens" else "",
-    }
-    folders = {key: run_file.with_name(name) for key, name in wanted.items() if name}
-    return {key: folder for key, folder in folders.items() if folder.is_dir()}
+    checkpoint, tokens, base = map(
+        run_file.with_name, (CHECKPOINT_FOLDER, TOKENS_FOLDER, BASE_FOLDER)
+    )
+    if config.beginning.param_root and options.checkpoint is None and checkpoint.is_dir():
+        options = replace(options, checkpoint=checkpoint)
+    if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():
+        options = replace(options, data_dir=tokens, share_data=True)
+    if config.model.adapter.rank and not options.base and base.is_dir():
+        options = replace(options, base=str(base), share_base=True)
+    return options
 
 
 def _parse_place(given: dict[str, Any]) -> dict[str, Any]:
@@ -373,9 +396,23 @@ def _options(given: dict[str, Any], place: dict[str, Any]) -> PeerOptions:
         tells_neighbours=given["lan"] and not listen.is_loopback,
         parameters_bytes_per_s=(given["newcomers_mbit"] or math.inf) * 1e6 / 8,
         reach=reach,
+        **_find_hosts(given.get("allowed_hosts", ())),
         **place,
         **{name: given[name] for name in _AS_GIVEN if name in given},
     )
+
+
+def _find_hosts(allowed: tuple[str, ...]) -> dict[str, Any]:
+    """Return the hub and the allowed hosts. HF_ENDPOINT is the operator's choice."""
+    if os.environ.get("HF_HUB_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE"):
+        return {"hub": "", "allowed_hosts": allowed}
+    endpoint = os.environ.get("HF_ENDPOINT", "").rstrip("/")
+    if not endpoint:
+        return {"hub": "https://huggingface.co", "allowed_hosts": allowed}
+    if endpoint.startswith(("http://", "https://")):
+        with suppress(ValueError):
+            return {"hub": endpoint, "allowed_hosts": (*allowed, host_of(endpoint))}
+    raise ConfigError(f"HF_ENDPOINT={endpoint!r} is not an HTTP URL", "correct or unset it")
 
 
 def _require_login(repo: str) -> None:
@@ -431,4 +468,4 @@ async def _live(options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     from psyche_p2p.node.peer import Peer  # a second's worth: --help and mistakes do not wait
 
-    await Peer(options, SystemClock(), emit).run(stop)
+    await Peer(options, SystemClock(), emit, confirm if has_terminal() else None).run(stop)

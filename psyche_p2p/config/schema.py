@@ -253,7 +253,9 @@ class DataPlace(Section):
     mirrors: Annotated[tuple[MirrorAddress, ...], Field(strict=False, max_length=64)] = ()
     """For `http`: addresses of folders that psyche-peer data prepare made, all with one content."""
     manifest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """The BLAKE3 of the data manifest all peers must reproduce; empty: the first member's."""
+    """The BLAKE3 of the data manifest all peers must reproduce. Required for all files."""
+    size_bytes: Count = 0
+    """The total size of the manifest's files, which bounds a download. `run create` sets both."""
     token_bytes: Literal[2, 4] = 2
     """For `tokens` and `http`: the width of a token id on disk, little-endian."""
 
@@ -262,7 +264,7 @@ class DataPartConfig(DataPlace):
     """One corpus of a mixture."""
 
     name: Name
-    """What the corpus is called in the manifest, and its folder below --data-dir for `http`."""
+    """What the corpus is called in the manifest, and its download directory for `http`."""
     weight: Annotated[int, Field(ge=1, le=1000)]
     """So many of every sum-of-all-weights samples come from here."""
     provider: Literal["builtin", "tokens", "parquet", "http"]
@@ -286,8 +288,8 @@ class DataConfig(DataPlace):
     shuffle_seed: Count = 0
     """The seed of the permutation of samples."""
     from_peers: bool = False
-    """For `tokens`: whoever has no files gets them from the run's peers, and the model beside
-    adapters, too. Then anybody can."""
+    """For `tokens`: a peer without the files, or without the LoRA base model, downloads them
+    from peers that share them, and serves them in turn to any machine that asks."""
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
     """The share of samples kept for evaluation, never trained on."""
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import shutil
+import tempfile
 import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
+from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.parquet import RowSamples, open_parquet_files
 from psyche_p2p.data.remote import open_remote_tokens
@@ -29,19 +33,58 @@ _ALL_BYTES = 1 << 30
 _COMPARE = "compare with another peer's: psyche-peer data manifest --compare FILE"
 
 
+@dataclass(frozen=True, slots=True)
+class Downloads:
+    """This machine's settings for data that is downloaded."""
+
+    directory: Path | None = None
+    """Receives every download; None for a temporary directory. Never the operator's --data-dir."""
+    allowed_hosts: tuple[str, ...] = ()
+    """The operator's --allow-host."""
+    peers: tuple[str, ...] = ()
+    """URLs of the peer's own loopback mirror, if token files come from the run's peers."""
+
+
 def load_samples(
     config: RunConfig,
     data_dir: Path | None = None,
     on_progress: Progress = lambda _: None,
-    mirrors: Sequence[str] = (),
+    downloads: Downloads | None = None,
 ) -> SampleSource:
-    """The samples of a run on this machine, the manifest the run's.
+    """Open the samples of a run, and check them against its pinned manifest.
 
-    All tokens are checked, except those that are fetched, which are when they come. With `mirrors`
-    the run's token files need not be here.
+    Files in `data_dir` are checked at once and never written. Downloads are checked on arrival.
     """
-    vocab_size = config.model.vocab_size
-    return _Loader(config.data, vocab_size, data_dir, on_progress, tuple(mirrors)).load()
+    downloads = downloads or Downloads()
+    return _Loader(config.data, config.model.vocab_size, data_dir, on_progress, downloads).load()
+
+
+def list_places(data: DataConfig) -> tuple[DataConfig | DataPartConfig, ...]:
+    """Return the parts of a data mixture, or the single corpus of another provider."""
+    return data.parts or (data,)
+
+
+def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:
+    """Return the run with the hash and size of these samples' manifest, and of each part's."""
+
+    def pin_of(source: SampleSource) -> dict[str, object]:
+        return {"manifest": source.manifest.digest.hex(), "size_bytes": source.manifest.size_bytes}
+
+    loaded = samples.parts if isinstance(samples, MixedSamples) else ()
+    parts = tuple(
+        part.model_copy(update=pin_of(source.samples))
+        for part, source in zip(config.data.parts, loaded, strict=True)
+    )
+    data = config.data.model_copy(update=pin_of(samples) | {"parts": parts})
+    return config.model_copy(update={"data": data})
+
+
+def unpin_data(config: RunConfig) -> RunConfig:
+    """Return the run without the pins of `pin_data`, so that other data loads too."""
+    unpinned: dict[str, object] = {"manifest": "", "size_bytes": 0}
+    parts = tuple(part.model_copy(update=unpinned) for part in config.data.parts)
+    data = config.data.model_copy(update=unpinned | {"parts": parts})
+    return config.model_copy(update={"data": data})
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +95,7 @@ class _Loader:
     vocab_size: int
     data_dir: Path | None
     on_progress: Progress
-    mirrors: tuple[str, ...]
+    downloads: Downloads
 
     def load(self) -> SampleSource:
         data = self.data
@@ -66,11 +109,10 @@ class _Loader:
 
     def _load_part(self, part: DataPartConfig) -> SampleSource:
         """Errors say which part they are about."""
-        folder = self.data_dir
-        if folder is not None and part.provider == "http":  # what is fetched stays apart
-            folder = folder / part.name
+        directory = self.downloads.directory
+        downloads = replace(self.downloads, directory=directory and directory / part.name)
         try:
-            samples = replace(self, data_dir=folder)._load_place(part)
+            samples = replace(self, downloads=downloads)._load_place(part)
             require_manifest(samples.manifest, part.manifest, _COMPARE)
         except DataError as error:
             raise DataError(f"{part.name}: {error.cause}", error.cure) from error
@@ -80,14 +122,15 @@ class _Loader:
         match place.provider:
             case "builtin":
                 return self._load_builtin(place)
-            case "tokens" if self.mirrors:
-                return self._load_remote(place, self.mirrors)
+            case "tokens" if peers := self.downloads.peers:
+                return self._load_remote(place, peers, HostPolicy.trusting(peers[0]))
             case "tokens":
                 return self._load_tokens(place)
             case "parquet":
                 return self._load_parquet(place)
             case "http":
-                return self._load_remote(place, place.mirrors)
+                policy = HostPolicy.for_urls(place.mirrors, self.downloads.allowed_hosts)
+                return self._load_remote(place, place.mirrors, policy)
             case other:
                 raise DataError(f"{other} is no place for data", "correct data.provider")
 
@@ -98,33 +141,38 @@ class _Loader:
         return load_builtin_samples(self.data.model_copy(update={"manifest": place.manifest}))
 
     def _load_tokens(self, place: DataConfig | DataPartConfig) -> SampleSource:
-        folder = self._require_folder("trains on token files", "where they are")
+        folder = self._require_folder("token")
         manifest, tokens = open_token_files(
             folder, place.files, place.token_bytes, self.vocab_size, self.on_progress
         )
         return TokenSamples(manifest, tokens, self.data)
 
     def _load_parquet(self, place: DataConfig | DataPartConfig) -> SampleSource:
-        folder = self._require_folder("trains on parquet files", "where they are")
+        folder = self._require_folder("parquet")
         manifest, tokens, starts = open_parquet_files(
             folder, place.files, self.vocab_size, self.data.sequence_length, self.on_progress
         )
         return RowSamples(manifest, tokens, starts, self.data)
 
     def _load_remote(
-        self, place: DataConfig | DataPartConfig, addresses: Sequence[str]
+        self, place: DataConfig | DataPartConfig, urls: Sequence[str], policy: HostPolicy
     ) -> SampleSource:
-        folder = self._require_folder("fetches its data", "where to keep it")
-        mirrors = Mirrors(addresses, first=os.getpid())  # peers begin with different ones
-        manifest, tokens = open_remote_tokens(
-            folder, mirrors, place.manifest, place.token_bytes, self.vocab_size
-        )
-        weakref.finalize(tokens, mirrors.close)
-        if self.mirrors and sum(one.size_bytes for one in manifest.entries) <= _ALL_BYTES:
+        with ExitStack() as cleanup:
+            folder = self.downloads.directory
+            if folder is None:
+                folder = Path(tempfile.mkdtemp(prefix="psyche-data-"))
+                cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+            mirrors = Mirrors(urls, policy, first=os.getpid())  # peers begin with different ones
+            cleanup.callback(mirrors.close)
+            manifest, tokens = open_remote_tokens(folder, mirrors, place, self.vocab_size)
+            weakref.finalize(tokens, cleanup.pop_all().close)
+        if self.downloads.peers and manifest.size_bytes <= _ALL_BYTES:
             tokens.fetch_rest()
         return TokenSamples(manifest, tokens, self.data, tokens.fetch)
 
-    def _require_folder(self, what: str, why: str) -> Path:
+    def _require_folder(self, kind: str) -> Path:
         if self.data_dir is None:
-            raise DataError(f"this run {what}", f"say {why} with --data-dir")
+            raise DataError(
+                f"this run trains on {kind} files", "say where they are with --data-dir"
+            )
         return self.data_dir

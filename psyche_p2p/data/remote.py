@@ -1,6 +1,6 @@
 """`data.provider = "http"`: tokens that stay on web servers until a sample needs them.
 
-The folder given as --data-dir looks like the one that `data prepare` made: files of the right
+The run's download directory looks like the one that `data prepare` made: files of the right
 sizes, holes where nothing was fetched yet. No list of what is there is kept, because the hashes say
 it: a block is read from the folder, and fetched if it is not the right one. So a folder survives
 anything, can be shared by processes, and can be filled by copying.
@@ -19,6 +19,7 @@ from pathlib import Path, PurePosixPath
 
 import numpy as np
 
+from psyche_p2p.config.schema import MAX_INTEGER, DataPlace
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
     BLOCKS_SUFFIX,
@@ -26,6 +27,7 @@ from psyche_p2p.data.manifest import (
     ManifestEntry,
     count_blocks,
     decode_manifest,
+    encode_manifest,
     is_block,
     require_manifest,
 )
@@ -48,6 +50,8 @@ from psyche_p2p.hashing import DIGEST_BYTES
 
 _AT_ONCE = 8
 _LATER_S = 30.0
+_FREE_PATHS, _BYTES_PER_PATH = 4096, 1 << 20
+"""A download may create this many files and directories, and one more per MiB of its size."""
 
 
 class RemoteFile:
@@ -172,19 +176,29 @@ class RemoteTokens:
 
 
 def open_remote_tokens(
-    folder: Path, mirrors: Mirrors, pinned: str, token_bytes: int, vocab_size: int
+    folder: Path, mirrors: Mirrors, place: DataPlace, vocab_size: int
 ) -> tuple[Manifest, RemoteTokens]:
-    """The manifest that `pinned` names (empty: the first mirror's) and its tokens, none fetched."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise storage_error("cannot create", folder, error) from error
-    manifest = _read_manifest(folder)
-    if manifest is None or manifest.digest.hex() != pinned:
-        manifest = _fetch_manifest(folder, mirrors, pinned, manifest)
-    _require_token_files(manifest, token_bytes)
+    """Return the pinned manifest and its tokens, which are downloaded into `folder` when read.
+
+    Nothing is written until the manifest has passed every check. Without a pin, as in `run create`,
+    the first mirror's manifest is taken.
+    """
+    manifest = stored = _read_manifest(folder)
+    if manifest is None or manifest.digest.hex() != place.manifest:
+        manifest = _fetch_manifest(mirrors, place.manifest)
+    if stored not in (None, manifest):
+        raise DataError(f"{str(folder)!r} holds other data than the run's", "move it away")
+    _require_token_files(manifest, place.token_bytes)
+    _require_within_bounds(manifest, place.size_bytes or manifest.size_bytes)
+    _require_no_links(manifest, folder)
+    if stored is None:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise storage_error("cannot create", folder, error) from error
+        write_atomically(folder / MANIFEST, encode_manifest(manifest))
     files = [
-        RemoteFile(folder / entry.name, entry, mirrors, token_bytes, vocab_size)
+        RemoteFile(folder / entry.name, entry, mirrors, place.token_bytes, vocab_size)
         for entry in manifest.entries
     ]
     return manifest, RemoteTokens(files)
@@ -197,11 +211,7 @@ def _read_manifest(folder: Path) -> Manifest | None:
         return None
 
 
-def _fetch_manifest(
-    folder: Path, mirrors: Mirrors, pinned: str, stored: Manifest | None
-) -> Manifest:
-    """The mirrors'; what is `stored` there is somebody's own if it is another one."""
-
+def _fetch_manifest(mirrors: Mirrors, pinned: str) -> Manifest:
     def check(data: bytes) -> str:
         try:
             require_manifest(decode_manifest(data, MANIFEST), pinned, "")
@@ -209,13 +219,29 @@ def _fetch_manifest(
             return error.cause
         return ""
 
-    data = mirrors.get_file(MANIFEST, MAX_MANIFEST_BYTES, check)
-    manifest = decode_manifest(data, MANIFEST)
-    if stored is not None and stored.digest != manifest.digest:
-        cause = f"{str(folder)!r} holds other data than the run's"
-        raise DataError(cause, "name another --data-dir, or none")
-    write_atomically(folder / MANIFEST, data)
-    return manifest
+    return decode_manifest(mirrors.get_file(MANIFEST, MAX_MANIFEST_BYTES, check), MANIFEST)
+
+
+def _require_within_bounds(manifest: Manifest, size_bytes: int) -> None:
+    """Refuse a manifest that would take more disk than the operator was shown."""
+    cure = "ask the run's founder to create the run again"
+    if manifest.size_bytes != size_bytes:
+        cause = f"the manifest lists {manifest.size_bytes} bytes, the run declares {size_bytes}"
+        raise DataError(cause, cure)
+    if size_bytes > MAX_INTEGER:
+        raise DataError("the manifest lists more bytes than any disk holds", cure)
+    path_count = sum(entry.name.count("/") + 1 for entry in manifest.entries)
+    if path_count > _FREE_PATHS + size_bytes // _BYTES_PER_PATH:
+        cause = f"the manifest lists {path_count} files and directories for {size_bytes} bytes"
+        raise DataError(cause, f"{cure}, with larger shards")
+
+
+def _require_no_links(manifest: Manifest, folder: Path) -> None:
+    """Refuse to write through a symbolic link, which could lead to the operator's own files."""
+    root = os.path.realpath(folder)
+    for entry in manifest.entries:
+        if os.path.realpath(folder / entry.name) != f"{root}/{entry.name}":
+            raise DataError(f"{str(folder / entry.name)!r} is behind a link", "remove the link")
 
 
 def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
@@ -226,9 +252,12 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
         raise DataError(cause, "correct data.token_bytes")
     if not manifest.entries:
         raise DataError("the mirrors' manifest names no files", "prepare the data again")
+    if len({entry.name for entry in manifest.entries}) < len(manifest.entries):
+        raise DataError("the mirrors' manifest names a file twice", "prepare the data again")
     for entry in manifest.entries:
         path = PurePosixPath(entry.name)
-        if path.is_absolute() or ".." in path.parts or path.suffix != ".bin":
+        is_plain = str(path) == entry.name and not path.is_absolute() and ".." not in path.parts
+        if not is_plain or path.suffix != ".bin":
             cause = f"the mirrors' manifest names {entry.name!r}, which is no .bin file of theirs"
             raise DataError(cause, "ask whoever made the run for the right manifest")
         if entry.size_bytes == 0 or entry.size_bytes % token_bytes:
@@ -253,5 +282,5 @@ def _map(path: Path, entry: ManifestEntry) -> memoryview:
         raise storage_error("cannot keep fetched data in", path, error) from error
     if size_bytes != entry.size_bytes:
         cause = f"{str(path)!r} has {size_bytes} bytes, the manifest says {entry.size_bytes}"
-        raise DataError(cause, "move it away, or choose another --data-dir")
+        raise DataError(cause, "move it away")
     return memoryview(mapped)

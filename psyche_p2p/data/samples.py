@@ -191,7 +191,7 @@ class MixedSamples:
     """Samples of several corpora; held-out ones come in the same shares."""
 
     def __init__(self, parts: Sequence[Part], shuffle_seed: int) -> None:
-        self._parts = parts
+        self.parts = parts
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
         self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
         counts = [part.samples.heldout_count for part in parts]
@@ -217,11 +217,11 @@ class MixedSamples:
     def _gather(self, indices: range, *, is_heldout: bool) -> Samples:
         places = [self._mixing.place(index) for index in indices]
         rows: dict[int, np.ndarray] = {}
-        for number, part in enumerate(self._parts):
+        for number, part in enumerate(self.parts):
             wanted = [(row, within) for row, (one, within) in enumerate(places) if one == number]
             rows |= _read(part.samples, wanted, is_heldout=is_heldout)
         if not rows:
-            return self._parts[0].samples.heldout_samples(0, 0)
+            return self.parts[0].samples.heldout_samples(0, 0)
         return np.stack([rows[row] for row in range(len(places))])
 
 

@@ -1,8 +1,7 @@
-"""A run's token files as a peer has them, for newcomers that have none.
+"""The files that a peer serves to joining peers: token files, and the LoRA base model.
 
-Whatever is given away was checked before: of files that are themselves being fetched only some
-blocks are here, and the rest are zeros. The model beside adapters is given as well, and was checked
-when the trainer read it.
+Every response is checked against the hashes that the run pins, right before it is sent. So a file
+that was replaced, redirected by a link or only partly downloaded gives nothing else away.
 """
 
 from __future__ import annotations
@@ -11,6 +10,8 @@ import os
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+
+from blake3 import blake3
 
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
@@ -24,20 +25,63 @@ from psyche_p2p.data.manifest import (
 from psyche_p2p.data.tokens import MANIFEST, are_hashes_of, open_regular
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error
+from psyche_p2p.hashing import hash_bytes
 
 PIECE_BYTES = 1 << 20
 """What is given at a time of a file that is no list of tokens."""
 _READ_BYTES = 16 << 20
 
 
+class BaseShelf:
+    """Serves the pinned files of a base model; safe to use from threads."""
+
+    def __init__(self, folder: Path, file_lines: Sequence[str]) -> None:
+        """`file_lines` holds name, size and BLAKE3 of each file, as in `model.adapter.files`."""
+        self._folder = folder
+        self._pinned = {
+            name: (int(size), bytes.fromhex(digest))
+            for name, size, digest in map(str.split, file_lines)
+        }
+        self._piece_hashes: dict[str, list[bytes]] = {}
+        self._lock = threading.Lock()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._pinned
+
+    def read(self, name: str, start: int) -> bytes:
+        """Return the bytes from `start` to the end of their piece.
+
+        Raises:
+            DataError: The file is not the pinned one, or has no such byte.
+        """
+        with self._lock:
+            if name not in self._piece_hashes:
+                self._piece_hashes[name] = self._hash_pieces(name)
+        hashes, (index, offset) = self._piece_hashes[name], divmod(start, PIECE_BYTES)
+        if index < len(hashes):
+            piece = _read_part(self._folder / name, index * PIECE_BYTES, PIECE_BYTES)
+            if hash_bytes(piece) == hashes[index] and offset < len(piece):
+                return piece[offset:]
+        raise DataError(f"{name} has no verified piece at byte {start} here")
+
+    def _hash_pieces(self, name: str) -> list[bytes]:
+        """Return the hash of every piece, or no hashes unless the file has its pinned digest."""
+        (size, digest), hasher, hashes = self._pinned[name], blake3(), []
+        for start in range(0, size, PIECE_BYTES):
+            piece = _read_part(self._folder / name, start, PIECE_BYTES)
+            if not piece:
+                return []
+            hasher.update(piece)
+            hashes.append(hash_bytes(piece))
+        return hashes if hasher.digest() == digest else []
+
+
 class DataShelf:
     """Files below a folder, as their manifest names them; safe to use from threads."""
 
-    def __init__(self, folder: Path, manifest: Manifest, model: Sequence[Path] = ()) -> None:
-        """With the files of a model, whose names are never those of tokens."""
+    def __init__(self, folder: Path, manifest: Manifest) -> None:
         self._folder = folder
         self._manifest = manifest
-        self._model = {path.name: path for path in model}
         self._entries = {entry.name: entry for entry in manifest.entries}
         self._hashes: dict[str, bytes] = {}
         self._lock = threading.Lock()
@@ -45,16 +89,12 @@ class DataShelf:
     def read(self, name: str, start: int) -> bytes:
         """The manifest, the hashes of a file's blocks (NAME.blocks), or the block from there on.
 
-        Or the next MiB of a model's file.
-
         A DataError if it is not here, or not what the manifest says.
         """
         if name == MANIFEST:
             return encode_manifest(self._manifest)
         if name.endswith(BLOCKS_SUFFIX):
             return self._require_hashes(self._find(name.removesuffix(BLOCKS_SUFFIX)))
-        if name in self._model:
-            return _read_part(self._model[name], start, PIECE_BYTES)
         entry = self._find(name)
         hashes, number = self._require_hashes(entry), start // BLOCK_BYTES
         data = _read_part(self._folder / entry.name, start, BLOCK_BYTES)

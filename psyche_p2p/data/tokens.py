@@ -277,6 +277,8 @@ def _matches(
     """Links may lead anywhere inside the folder and nowhere else."""
     try:
         paths = [path for path in folder.glob(pattern) if not path.is_dir()]
+    except (ValueError, IndexError, AttributeError) as error:  # pathlib's, by Python's version
+        raise DataError(f"{pattern!r} is not a file pattern", "correct data.files") from error
     except OSError as error:
         raise storage_error(f"cannot look for {pattern!r} in", folder, error) from error
     for path in paths:

@@ -24,6 +24,7 @@ from functools import cache
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
+from psyche_p2p.data.hosts import HostPolicy, HostRefused
 from psyche_p2p.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.log import get_logger
 
@@ -52,8 +53,9 @@ class MirrorFailed(Exception):
 class Mirror:
     """One folder on a web server; connections are kept and used again, from any thread."""
 
-    def __init__(self, address: str, answer_s: float = ANSWER_S) -> None:
+    def __init__(self, address: str, policy: HostPolicy, answer_s: float = ANSWER_S) -> None:
         self.address = address.rstrip("/") + "/"
+        self._policy = policy
         self._answer_s = answer_s
         self._idle: list[_Connection] = []
         self._lock = threading.Lock()
@@ -84,6 +86,8 @@ class Mirror:
                 if answer.status in (http.client.OK, http.client.PARTIAL_CONTENT):
                     return answer
                 url = _redirected(url, answer)
+        except HostRefused as error:
+            raise MirrorFailed(str(error), is_lasting=True) from error
         except TimeoutError as error:
             raise MirrorFailed(
                 f"no whole answer within {self._answer_s:g} s", is_lasting=False
@@ -124,7 +128,7 @@ class Mirror:
                 if connection.origin == origin:
                     self._idle.remove(connection)
                     return connection
-        return _Connection(url)
+        return _Connection(url, self._policy)
 
     def close(self) -> None:
         with self._lock:
@@ -161,12 +165,13 @@ class Mirrors:
     def __init__(
         self,
         addresses: Sequence[str],
+        policy: HostPolicy,
         answer_s: float = ANSWER_S,
         pause: Callable[[float], None] = time.sleep,
         first: int = 0,
     ) -> None:
         turned = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
-        self._records = [_Record(Mirror(address, answer_s)) for address in turned]
+        self._records = [_Record(Mirror(address, policy, answer_s)) for address in turned]
         self._pause = pause
         self._lock = threading.Lock()
 
@@ -264,8 +269,9 @@ class _Answer:
 class _Connection:
     """One connection, on which every byte must come before a deadline."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, policy: HostPolicy) -> None:
         self.origin = _origin(url)
+        self._policy = policy
         self.was_used = False
         self._socket: _TimedSocket | None = None
         scheme, host, port = self.origin
@@ -274,12 +280,16 @@ class _Connection:
             self._connection = http.client.HTTPSConnection(host, port, context=_trusted())
         else:
             self._connection = http.client.HTTPConnection(host, port)
+        self._connection.auto_open = False  # only the policy opens sockets
 
     def ask(self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float) -> _Answer:
         connection = self._connection
         if self._socket is None:
-            connection.timeout = max(0.001, min(CONNECT_S, deadline_s - time.monotonic()))
-            connection.connect()
+            timeout_s = max(0.001, min(CONNECT_S, deadline_s - time.monotonic()))
+            scheme, host, _ = self.origin
+            connection.sock = self._policy.connect(url, timeout_s)
+            if scheme == "https":
+                connection.sock = _trusted().wrap_socket(connection.sock, server_hostname=host)
             self._socket = _TimedSocket(connection.sock)
             connection.sock = self._socket
         else:

@@ -22,18 +22,25 @@ def describe_base(base: Checkpoint) -> tuple[str, ...]:
     return tuple(f"{name} {one.size_bytes} {one.digest.hex()}" for name, one in found.items())
 
 
-def open_base(config: ModelConfig, source: str) -> Checkpoint:
-    """The base of a run, in a folder or by its name on the hub; ModelError unless it is the run's.
+def locate_base(source: str) -> Path:
+    """Resolve the operator's --base: a directory, or a model in the local Hugging Face cache."""
+    if (folder := Path(source).expanduser()).is_dir():
+        return folder
+    from huggingface_hub import snapshot_download
 
-    Without a source it is what the run's configuration names.
-    """
-    wanted = config.adapter.files
-    if not (source or config.imported.name):
+    try:
+        return Path(snapshot_download(source, local_files_only=True, allow_patterns=CONFIG_FILE))
+    except (OSError, ValueError) as error:
         raise ModelError(
-            "this run trains adapters of a model that every trainer needs to have",
-            "give its folder with --base: the run's peers know which it is",
-        )
-    base = open_checkpoint(find_model(source or config.imported.name), verify_hashes=False)
+            f"--base {source} is neither a directory nor a model in the Hugging Face cache",
+            f"correct the path, or download the model first: hf download {source}",
+        ) from error
+
+
+def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
+    """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
+    wanted = config.adapter.files
+    base = open_checkpoint(folder, verify_hashes=False)
     found = describe_base(base)
     if found != wanted:
         differing = sorted(set(found) ^ set(wanted))[0].partition(" ")[0]
@@ -48,11 +55,20 @@ def open_base(config: ModelConfig, source: str) -> Checkpoint:
 
 def load_folded(folder: Path) -> Transformer:
     """The model that adapters are for, with these in it."""
-    base = open_checkpoint(find_model(read_base_name(folder)))
+    base = open_checkpoint(_find_base_of(folder))
     return model_from_state(base.config, fold_adapter(folder, base.read_state()))
 
 
 def find_tokenizer(folder: Path) -> Path | None:
     """The tokenizer's file of a checkpoint, or of the model that adapters are for."""
-    path = (find_model(read_base_name(folder)) if is_adapter(folder) else folder) / TOKENIZER_FILE
+    path = (_find_base_of(folder) if is_adapter(folder) else folder) / TOKENIZER_FILE
     return path if path.exists() else None
+
+
+def _find_base_of(adapters: Path) -> Path:
+    """Prefer the copy that a peer downloaded: `RUN/base`, for `RUN/checkpoints/round-N`."""
+    checkpoints = adapters.resolve().parent
+    downloaded = checkpoints.parent / "base"
+    if checkpoints.name == "checkpoints" and (downloaded / CONFIG_FILE).exists():
+        return downloaded
+    return find_model(read_base_name(adapters))

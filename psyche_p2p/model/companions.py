@@ -97,13 +97,6 @@ def travelling_files(model: ModelConfig) -> tuple[str, ...]:
     return () if model.adapter.rank else model.imported.files
 
 
-def find_model_files(model: ModelConfig, folder: Path) -> tuple[Path, ...]:
-    """What a folder has of the model beside adapters, and with the run's bytes."""
-    own = describe_companions(read_companions(folder))
-    lines = (*model.adapter.files, *(line for line in model.imported.files if line in own))
-    return tuple(folder / line.split()[0] for line in lines)
-
-
 def companion_entries(model: ModelConfig) -> tuple[TensorEntry, ...]:
     """How a blob of the run's parameters lists them."""
     named = (line.split() for line in travelling_files(model))

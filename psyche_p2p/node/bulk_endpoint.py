@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -15,7 +15,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead
-from psyche_p2p.data.shelf import DataShelf
+from psyche_p2p.data.shelf import BaseShelf, DataShelf
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.model.schema import encode_schema, model_schema
@@ -68,7 +68,9 @@ class ServedRun:
         self.manifest = b""
         """Of our training data, encoded; empty while we have none."""
         self.data: DataShelf | None = None
-        """What we give away of it; None if the run's data is not for everybody."""
+        """The token files that this peer serves, if any."""
+        self.base: BaseShelf | None = None
+        """The LoRA base model that this peer serves, if any."""
         self.model_schema = model_schema(config.model)
 
     @property
@@ -88,12 +90,11 @@ class ServedRun:
         return self.manifest
 
     def read_data(self, name: str, start: int) -> bytes:
-        if self.data is None:
-            raise NotHeld("this run's data is not given away, or not here yet")
-        try:
-            return self.data.read(name, start)
-        except (DataError, StorageError) as error:
-            raise NotHeld(error.cause) from error
+        shelf = self.base if self.base is not None and name in self.base else self.data
+        if shelf is not None:
+            with suppress(DataError, StorageError):  # their messages name local paths
+                return shelf.read(name, start)
+        raise NotHeld("this peer does not serve that part of that file")
 
     def schema(self) -> bytes:
         return encode_schema(self.model_schema)

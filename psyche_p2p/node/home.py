@@ -4,7 +4,7 @@ peer.key          the identity (made at the first start)
 certificate       the span of its TLS certificate, which with the key makes the same one again
 lock              held while a peer runs here, and says which process that is
 runs/<run id>/    log, wal (and wal.incomplete while votes may be forgotten), commitments, store/,
-                  checkpoints/
+                  checkpoints/, consent, and the downloads: data/ and base/
 events.jsonl      what happened, a line of JSON each
 page-port         where its page was served the last time
 port              where its daemon listened the last time
@@ -65,13 +65,18 @@ class RunFolder:
 
     @property
     def data(self) -> Path:
-        """What was fetched of the run's data, where the operator names no folder for it."""
+        """The only directory into which the run's data is downloaded."""
         return self.root / "data"
 
     @property
     def base(self) -> Path:
-        """The model that the run trains adapters for, if it came from the run's peers."""
+        """The only directory into which the run's LoRA base model is downloaded."""
         return self.root / "base"
+
+    @property
+    def consent(self) -> Path:
+        """The terms that the operator accepted for this run."""
+        return self.root / "consent"
 
     @property
     def checkpoints(self) -> Path:
@@ -142,9 +147,13 @@ class Home:
         begins_s = first_day * _DAY_S
         return make_certificate(identity, begins_s, begins_s + _VALID_DAYS * _DAY_S)
 
+    def locate_run(self, run_id: RunId) -> RunFolder:
+        """Return the directory of a run without creating it."""
+        return RunFolder(self._root / "runs" / run_id.hex()[:16])
+
     def run_folder(self, run_id: RunId) -> RunFolder:
         """The folder of a run, made if need be."""
-        root = self._root / "runs" / run_id.hex()[:16]
+        root = self.locate_run(run_id).root
         try:
             root.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:

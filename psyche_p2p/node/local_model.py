@@ -17,17 +17,17 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.data.manifest import decode_manifest
-from psyche_p2p.data.shelf import DataShelf
+from psyche_p2p.data.shelf import BaseShelf, DataShelf
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.member import Member
-from psyche_p2p.model.companions import find_model_files
 from psyche_p2p.node.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.checkpoints import Checkpoints
 from psyche_p2p.node.contributions import Contributions
 from psyche_p2p.node.data_mirror import DataMirror
+from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.genesis import require_checkpoint
 from psyche_p2p.node.home import RunFolder
 from psyche_p2p.node.options import PeerOptions
@@ -63,6 +63,7 @@ class LocalModel:
     ) -> None:
         self._config = config
         self._options = options
+        self._footprint = compute_footprint(config, options)
         self._folder = folder
         self._peer = peer
         self._trainer = trainer
@@ -78,8 +79,7 @@ class LocalModel:
         """Have the trainer load the model."""
         model, options = self._config.model, self._options
         require_room(model, options.tier, options.store_bytes, self._folder.store)
-        may_need_files = options.data_dir is None or bool(model.adapter.rank)
-        if self._config.data.from_peers and may_need_files:
+        if self._footprint.data_from_peers or self._footprint.base_from_peers:
             files = (line.split() for line in model.adapter.files)
             sizes = {name: int(size) for name, size, _ in files}
             mirror = DataMirror(run_id(self._config), sizes)
@@ -91,10 +91,7 @@ class LocalModel:
 
     def _make_setup(self) -> Setup:
         """The run and this machine's part in it."""
-        options, mirror = self._options, self._mirror
-        data_dir, mirrors = options.data_dir, tuple[str, ...]()
-        if mirror is not None and data_dir is None:
-            data_dir, mirrors = self._folder.data, mirror.addresses
+        options, mirror, footprint = self._options, self._mirror, self._footprint
         return Setup(
             config=canonical_bytes(self._config).decode(),
             store=str(self._folder.store),
@@ -105,12 +102,15 @@ class LocalModel:
             threads=options.threads,
             micro_batch=options.micro_batch,
             checkpoint=str(options.checkpoint or ""),
-            data_dir=str(data_dir or ""),
+            data_dir=str(options.data_dir or ""),
+            download_dir=str(self._folder.data),
+            allowed_hosts=footprint.hosts.allowed,
             compile=options.compile,
-            mirrors=mirrors,
+            mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
             base=options.base,
-            base_dir="" if mirror is None else str(self._folder.base),
-            base_peers="" if mirror is None else mirror.address,
+            base_dir=str(self._folder.base),
+            base_url=footprint.base_url,
+            base_peers=mirror.address if mirror and footprint.base_from_peers else "",
             base_precision=options.base_precision,
             offload=options.offload,
             teacher=options.teacher,
@@ -137,13 +137,23 @@ class LocalModel:
         if self._trainer is None:
             return None
         ready = await self._trainer.started()
-        self._served.manifest = ready.data_files.encode()
-        if self._config.data.from_peers:
-            manifest = decode_manifest(self._served.manifest, "the trainer's manifest")
-            model = find_model_files(self._config.model, Path(ready.base)) if ready.base else ()
-            self._served.data = DataShelf(Path(self._setup.data_dir), manifest, model)
+        self._serve_files(ready)
         require_checkpoint(self._config, ready)
         return ready
+
+    def _serve_files(self, ready: Ready) -> None:
+        """Serve the files that the footprint permits. The trainer matched them with the pins."""
+        model, footprint, served = self._config.model, self._footprint, self._served
+        served.manifest = ready.data_files.encode()
+        if footprint.serves_data:
+            manifest = decode_manifest(served.manifest, "the trainer's manifest")
+            served.data = DataShelf(self._options.data_dir or self._folder.data, manifest)
+        elif self._config.data.from_peers:
+            _log.info("joining peers cannot get the data from here: --share-data would allow it")
+        if footprint.serves_base:
+            served.base = BaseShelf(Path(ready.base), model.adapter.files + model.imported.files)
+        elif self._config.data.from_peers and model.adapter.rank:
+            _log.info("joining peers cannot get the model from here: --share-base would allow it")
 
     # Taking part
 

@@ -22,6 +22,7 @@ from psyche_p2p.net.relay.address import (
 from psyche_p2p.text import is_printable
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
+BASE_FOLDER = "base"
 """What `run create` puts beside a run's file, and whoever begins the run finds there."""
 _MEMBER_PORT_STEP, _JOINER_PORT_STEP, _RELAY_PORT_STEP = 1, 2, 3
 
@@ -114,7 +115,17 @@ class PeerOptions:
     checkpoint: Path | None = None
     """What a run begins with that goes on from another; the first peers of it need it."""
     base: str = ""
-    """Where the model is whose adapters the run trains: a folder, or a name on the hub."""
+    """Where the model is whose adapters the run trains: a folder, or a cached hub name."""
+    share_data: bool = False
+    """Serve the run's files in `data_dir` to other peers."""
+    share_base: bool = False
+    """Serve the run's files in `base` to other peers."""
+    hub: str = ""
+    """The URL of the hub from which a base model may be downloaded; empty for none."""
+    allowed_hosts: tuple[str, ...] = ()
+    """Hosts that downloads may reach at private addresses and through redirects."""
+    assume_yes: bool = False
+    """Accept the run's footprint without asking."""
     base_precision: str = "auto"
     offload: str = "auto"
     teacher: str = ""

@@ -65,6 +65,7 @@ from psyche_p2p.node.catch_up import (
     replay_own,
 )
 from psyche_p2p.node.checkpoints import is_beginning
+from psyche_p2p.node.consent import Confirm, count_pending_bytes, obtain_consent
 from psyche_p2p.node.contributions import Contributions
 from psyche_p2p.node.genesis import (
     Founder,
@@ -97,7 +98,7 @@ from psyche_p2p.node.reporting import (
     say_event,
     standing_event,
 )
-from psyche_p2p.node.snapshots import choose_store_bytes, limit_to_disk
+from psyche_p2p.node.snapshots import limit_to_disk
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.node.trainer import TRAINER, Trainer
 from psyche_p2p.node.wal import CommitmentFile, FileWal, open_wal
@@ -119,11 +120,17 @@ class Peer:
     """One peer of one run; `run` is its whole life, in a home that the caller has locked."""
 
     def __init__(
-        self, options: PeerOptions, clock: Clock, emit: Callable[[events.Event], None]
+        self,
+        options: PeerOptions,
+        clock: Clock,
+        emit: Callable[[events.Event], None],
+        confirm: Confirm | None = None,
     ) -> None:
         self._options = options
         self._clock = clock
         self._watchers = emit
+        self._confirm = confirm
+        """Asks the operator; None without a terminal."""
         self._chronicle = Chronicle()
         """What was told in this home, by earlier processes, too."""
         self._home = Home(options.home)
@@ -201,10 +208,12 @@ class Peer:
         self._signer = IdentitySigner(self._identity, self._run_id)
         owner = find_owner_key(self._options.run_file, config)
         self._owner = None if owner is None else IdentitySigner(owner, self._run_id)
+        footprint = await obtain_consent(config, self._options, self._confirm)
         self._folder: RunFolder = self._home.run_folder(self._run_id)
         if not self._options.store_bytes:
-            wanted, folder = choose_store_bytes(config.model), self._folder.store
-            store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder)
+            wanted, folder = footprint.store_bytes, self._folder.store
+            reserved = count_pending_bytes(footprint, self._folder)
+            store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder, reserved)
             self._options = replace(self._options, store_bytes=store_bytes)
         self._model = LocalModel(
             config, self._options, self._folder, self._me, self._trainer, self._tell

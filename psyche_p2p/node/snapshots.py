@@ -51,10 +51,13 @@ def choose_store_bytes(model: ModelConfig) -> int:
     return max(_USUAL_BYTES, int(count_parameters(model) * each))
 
 
-def limit_to_disk(store_bytes: int, folder: Path) -> int:
-    """As much of that as the disk has for a store in this folder; a quarter is for checkpoints."""
+def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:
+    """As much of that as the disk has for a store in this folder; a quarter is for checkpoints.
+
+    `reserved_bytes` of the free space are left for downloads.
+    """
     held = BlobStore.open(folder, store_bytes).usage().size_bytes
-    return min(store_bytes, (held + shutil.disk_usage(folder).free) * 3 // 4)
+    return min(store_bytes, max(0, held + shutil.disk_usage(folder).free - reserved_bytes) * 3 // 4)
 
 
 def require_room(model: ModelConfig, tier: Tier | None, store_bytes: int, folder: Path) -> None:

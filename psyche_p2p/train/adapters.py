@@ -15,11 +15,11 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.model.adapted import adapted_model
 from psyche_p2p.model.adapter_folder import write_adapter
 from psyche_p2p.model.adapters import BaseForm
-from psyche_p2p.model.base_model import open_base
+from psyche_p2p.model.base_model import locate_base, open_base
 from psyche_p2p.model.checkpoint import Checkpoint
 from psyche_p2p.model.companions import read_companions
 from psyche_p2p.model.transformer import Transformer, initial_state, recompute_activations
-from psyche_p2p.train.base_files import fetch_base
+from psyche_p2p.train.base_files import download_base, fetch_base
 from psyche_p2p.train.memory import choose_base_form, return_freed_memory
 from psyche_p2p.train.messages import Setup
 
@@ -47,17 +47,27 @@ def open_frozen_base(
 
 
 def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
-    """The model where the operator says, or from the hub, or else from the run's peers."""
-    if setup.base or not setup.base_peers:
-        return open_base(model, setup.base)
+    """Open the operator's copy of the base model, or else download one into the run's directory."""
+    if setup.base:
+        return open_base(model, locate_base(setup.base))
     folder = Path(setup.base_dir)
-    if model.imported.name and not folder.exists():
+    if not (setup.base_dir and (setup.base_url or setup.base_peers or folder.exists())):
+        raise ModelError(
+            "this run trains LoRA adapters, and its base model is not here",
+            "give the model's directory with --base",
+        )
+    if setup.base_url:
         try:
-            return open_base(model, "")
+            download_base(folder, model, setup.base_url, setup.allowed_hosts)
         except ModelError as error:
-            _log.warning("the model comes from the run's peers", cause=error.cause)
-    fetch_base(folder, model, setup.base_peers)
-    return open_base(model, setup.base_dir)
+            if not setup.base_peers:
+                raise
+            _log.warning("downloading the base model from the run's peers", cause=error.cause)
+        else:
+            return open_base(model, folder)
+    if setup.base_peers:
+        fetch_base(folder, model, setup.base_peers)
+    return open_base(model, folder)
 
 
 def load_adapted(

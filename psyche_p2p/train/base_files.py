@@ -1,4 +1,8 @@
-"""The model beside adapters, from the run's peers, for a machine that has none.
+"""Downloads of the LoRA base model into the run's directory, from a hub or from the run's peers.
+
+Only pinned files are requested, and only their pinned number of bytes. The hub's client library is
+not used: it would send the operator's token, follow any redirect and write outside the run's
+directory. So a gated model comes from peers, or from the operator's --base.
 
 A run's configuration has one hash for each of its files. So a file comes from one peer for as long
 as that gives it, is checked when all of it is here, and if it is wrong comes again from the next.
@@ -9,14 +13,16 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.shelf import PIECE_BYTES
 from psyche_p2p.data.web import Mirror, MirrorFailed, Mirrors
-from psyche_p2p.errors import DataError, Unavailable
+from psyche_p2p.errors import DataError, ModelError, Unavailable
 from psyche_p2p.files import storage_error
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint_manifest import FileDigest, digest_file
@@ -26,7 +32,30 @@ from psyche_p2p.model.tensor_file import SINGLE_FILE, write_index
 _AT_ONCE = 8
 _TRIED_BYTES = 64 << 10
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1.0, 30.0
+_HUB_PIECE_BYTES, _HUB_TIMEOUT_S = 32 << 20, 300.0  # hubs limit the rate of requests
 _log = get_logger(__name__)
+
+
+def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Sequence[str]) -> None:
+    """Download the base model from its directory on a hub, resuming an earlier attempt.
+
+    Raises:
+        ModelError: The hub is unreachable, or does not have the pinned files.
+    """
+    policy = HostPolicy.for_urls([url], allowed_hosts)
+    with closing(Mirrors([url], policy, _HUB_TIMEOUT_S)) as hub:
+        try:
+            for line in model.adapter.files:
+                _download_file(folder, line, hub, _HUB_PIECE_BYTES)
+        except (DataError, Unavailable) as error:
+            raise ModelError(
+                f"cannot download the base model: {error.cause}",
+                f"get it with `hf download {model.imported.name}`, and name it with --base",
+            ) from error
+        _write_shard_index(folder, model)
+        for line in model.imported.files:
+            with suppress(DataError, Unavailable):  # training works without the tokenizer
+                _download_file(folder, line, hub, _HUB_PIECE_BYTES)
 
 
 def fetch_base(
@@ -43,10 +72,7 @@ def fetch_base(
                 _log.warning("no peer gives the run's model yet: if it is here, name it as --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-    names = (line.split()[0] for line in model.adapter.files)
-    shards = [name for name in names if name != CONFIG_FILE]
-    if shards != [SINGLE_FILE]:
-        write_index(folder, shards)  # which the run does not name
+    _write_shard_index(folder, model)
     for line in model.imported.files:  # its tokenizer's: one can train without them
         files.fetch(line)
 
@@ -57,25 +83,25 @@ class _Files:
     def __init__(self, folder: Path, peers: str) -> None:
         self._folder = folder
         self._peers = peers
+        self._policy = HostPolicy.trusting(peers)
         self._turn = range(_AT_ONCE)
 
     def fetch(self, line: str) -> bool:
         """Have a file that a configuration names; False if it is the turn of others to give it."""
-        name, size, digest = line.split()
-        path, wanted = self._folder / name, FileDigest(int(size), bytes.fromhex(digest))
-        if path.exists():
+        name, size, _ = line.split()
+        if (self._folder / name).exists():
             return True
-        seconds, giver = self._find_fastest(name, wanted.size_bytes)
+        seconds, giver = self._find_fastest(name, int(size))
         if seconds == math.inf:
             self._turn = range(self._turn.stop, self._turn.stop + len(self._turn))
             return False
-        partial = path.with_name(f"{name}.partial")
-        if self._fetch_rest(partial, name, wanted.size_bytes, giver):
-            if digest_file(partial) == wanted:
-                partial.replace(path)
+        with closing(Mirrors([f"{self._peers}{giver}"], self._policy)) as peer:
+            try:
+                _download_file(self._folder, line, peer, PIECE_BYTES)
+            except (DataError, Unavailable) as error:
+                _log.debug("a peer did not provide a file of the base model", cause=error.cause)
+            else:
                 return True
-            _log.warning("a file of the model came with other bytes than the run's", file=name)
-            partial.unlink()
         self._turn = range(giver + 1, giver + 2)  # one after the other: the fastest may be a liar
         return False
 
@@ -83,8 +109,8 @@ class _Files:
         """Who gives the end of a file soonest, and in how many seconds."""
 
         def measure(number: int) -> tuple[float, int]:
-            mirror, began_s = Mirror(f"{self._peers}{number}"), time.monotonic()
-            tried = min(size, _TRIED_BYTES)
+            mirror, began_s = Mirror(f"{self._peers}{number}", self._policy), time.monotonic()
+            tried = min((size - 1) % PIECE_BYTES + 1, _TRIED_BYTES)  # within the last piece
             try:
                 mirror.get_range(name, size - tried, tried, size)
             except MirrorFailed:
@@ -96,20 +122,32 @@ class _Files:
         with ThreadPoolExecutor(_AT_ONCE) as pool:
             return min(pool.map(measure, self._turn))
 
-    def _fetch_rest(self, partial: Path, name: str, size: int, giver: int) -> bool:
-        """Go on with a file from one peer; False if that stops before all of it is here."""
-        mirrors = Mirrors([f"{self._peers}{giver}"])
-        try:
-            self._folder.mkdir(exist_ok=True)
-            with partial.open("ab") as file:
-                while (start := file.tell()) < size:
-                    length = min(PIECE_BYTES, size - start)
-                    file.write(mirrors.get_range(name, start, length, size, lambda _: ""))
-                os.fsync(file.fileno())
-        except (DataError, Unavailable):
-            return False
-        except OSError as error:
-            raise storage_error("cannot keep what was fetched in", partial, error) from error
-        finally:
-            mirrors.close()
-        return True
+
+def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -> None:
+    """Download a pinned file unless it exists. It gets its name only once its hash is verified."""
+    name, size_text, digest = line.split()
+    path, partial, size = folder / name, folder / f"{name}.partial", int(size_text)
+    if path.exists():
+        return
+    try:
+        folder.mkdir(exist_ok=True)
+        with partial.open("ab") as file:
+            while (start := file.tell()) < size:
+                length = min(piece_bytes - start % piece_bytes, size - start)
+                file.write(source.get_range(name, start, length, size, lambda _: ""))
+            os.fsync(file.fileno())
+        if digest_file(partial) != FileDigest(size, bytes.fromhex(digest)):
+            _log.warning("a file of the model came with other bytes than the run's", file=name)
+            partial.unlink()
+            raise DataError(f"{name} does not have the hash that the run pins")
+        partial.replace(path)
+    except OSError as error:
+        raise storage_error("cannot keep what was fetched in", partial, error) from error
+
+
+def _write_shard_index(folder: Path, model: ModelConfig) -> None:
+    """Write the index of a sharded model, which the run does not pin."""
+    names = (line.split()[0] for line in model.adapter.files)
+    shards = [name for name in names if name != CONFIG_FILE]
+    if shards != [SINGLE_FILE]:
+        write_index(folder, shards)

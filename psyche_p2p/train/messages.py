@@ -36,17 +36,23 @@ class Setup:
     """A checkpoint folder; empty for the run's initial parameters."""
     data_dir: str = ""
     """Where this machine keeps the run's token files; empty for built-in text."""
+    download_dir: str = ""
+    """The run's own directory for downloaded data; empty for a temporary one."""
+    allowed_hosts: tuple[str, ...] = ()
+    """The operator's --allow-host."""
     compile: bool = False
     mirrors: tuple[str, ...] = ()
     """Where to fetch the run's token files, if they are not in `data_dir`."""
     only_applies: bool = False
     """It never trains, and needs neither data nor memory for that."""
     base: str = ""
-    """Where the model is that the run trains adapters for; empty for the run's own name for it."""
+    """The operator's --base; empty if the LoRA base model is in `base_dir`, or is downloaded."""
     base_dir: str = ""
-    """Where it is kept if it comes from the run's peers."""
+    """The run's own directory for the downloaded base model."""
+    base_url: str = ""
+    """The base model's directory on a hub that the operator accepted; empty for none."""
     base_peers: str = ""
-    """An address below which each number is one of them; empty if they do not give it."""
+    """A URL below which each number is one of the run's peers; empty if they do not give it."""
     base_precision: str = "auto"
     """What to hold it in; `auto` for the most exact that fits."""
     offload: str = "auto"

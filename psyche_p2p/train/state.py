@@ -22,7 +22,7 @@ from psyche_p2p.blobs import (
     validate_blob,
 )
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
 from psyche_p2p.errors import ModelError
@@ -236,7 +236,9 @@ def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) 
         require_manifest(samples.manifest, config.data.manifest, "use the program of the run")
         return samples
     data_dir = Path(setup.data_dir) if setup.data_dir else None
-    return load_samples(config, data_dir, mirrors=setup.mirrors)
+    directory = Path(setup.download_dir) if setup.download_dir else None
+    downloads = Downloads(directory, setup.allowed_hosts, setup.mirrors)
+    return load_samples(config, data_dir, downloads=downloads)
 
 
 def _load_model(config: RunConfig, tier: Tier, checkpoint: Checkpoint | None) -> Transformer:

@@ -15,7 +15,7 @@ from torch import Tensor
 from psyche_p2p.cli import run_create
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.run import run
-from psyche_p2p.cli.start import _find_beside
+from psyche_p2p.cli.start import _add_files_beside
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import DataError, ModelError, ResourceError, StorageError
@@ -23,9 +23,11 @@ from psyche_p2p.identity import load_key
 from psyche_p2p.model import checkpoint
 from psyche_p2p.model.checkpoint import open_checkpoint
 from psyche_p2p.model.tensor_file import StoredTensor, read_tensor
+from psyche_p2p.node.footprint import compute_footprint
 from tests.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 from tests.data.tokenizers_here import TEXT
 from tests.model.known_models import store_known_model
+from tests.node.living import options_of
 from tests.node.stand_in_hub import stand_in_hub
 
 
@@ -60,9 +62,12 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
         config.beginning.param_root
     )
     assert (out / "checkpoint" / "chat_template.jinja").exists() is False
-    beside = _find_beside(out / "run.toml")
-    assert beside == {"checkpoint": out / "checkpoint", "data_dir": out / "tokens"}
-    assert load_samples(config, beside["data_dir"]).manifest.digest.hex() == config.data.manifest
+    beside = _add_files_beside(options_of(tmp_path), out / "run.toml")
+    assert (beside.checkpoint, beside.data_dir) == (out / "checkpoint", out / "tokens")
+    assert compute_footprint(config, beside).serves_data
+    elsewhere = _add_files_beside(options_of(tmp_path, data_dir=tmp_path), out / "run.toml")
+    assert not compute_footprint(config, elsewhere).serves_data
+    assert load_samples(config, beside.data_dir).manifest.digest.hex() == config.data.manifest
     again = create(model, tmp_path / "books", out)
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import load_samples, pin_data, unpin_data
 from psyche_p2p.data.samples import Mixing
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval
@@ -109,6 +109,16 @@ def test_the_manifest_names_every_file_of_every_part(folder: Path) -> None:
     assert load_samples(run_config(LOW, HIGH, manifest=right), folder).manifest == manifest
     with pytest.raises(DataError, match=f"manifest is [0-9a-f]+, the run's is {right}"):
         load_samples(run_config(HIGH, LOW, manifest=right), folder)
+
+
+def test_pinning_covers_every_part(folder: Path) -> None:
+    config = run_config(LOW, HIGH)
+    pinned = pin_data(config, load_samples(config, folder))
+    assert [part.size_bytes for part in pinned.data.parts] == [1602, 1602]
+    assert unpin_data(pinned) == config
+    (folder / "high" / "a.bin").write_bytes(bytes(1602))
+    with pytest.raises(DataError, match="high: the data's manifest is"):
+        load_samples(pinned, folder)
 
 
 def test_what_is_wrong_with_a_part_is_said_with_its_name(folder: Path) -> None:

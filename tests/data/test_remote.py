@@ -10,11 +10,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from psyche_p2p.config import DataConfig, RunConfig, load_run_config
+from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
+from psyche_p2p.config.schema import DataPlace
 from psyche_p2p.data import web
 from psyche_p2p.data.documents import find_sources
 from psyche_p2p.data.encoders import ByteEncoder
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.hosts import HostPolicy, host_of
+from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, ManifestEntry, encode_manifest
 from psyche_p2p.data.prepare import Plan, prepare
 from psyche_p2p.data.remote import RemoteTokens, open_remote_tokens
@@ -67,11 +69,12 @@ def pinned(corpus: Path) -> str:
 
 def mirrors_of(*servers: WebServer, answer_s: float = PATIENT_S) -> tuple[Mirrors, list[float]]:
     pauses: list[float] = []
-    return Mirrors([server.address for server in servers], answer_s, pauses.append), pauses
+    policy = HostPolicy((), tuple(server.host for server in servers))
+    return Mirrors([server.address for server in servers], policy, answer_s, pauses.append), pauses
 
 
 def opened(corpus: Path, cache: Path, mirrors: Mirrors) -> RemoteTokens:
-    return open_remote_tokens(cache, mirrors, pinned(corpus), 2, VOCAB)[1]
+    return open_remote_tokens(cache, mirrors, DataPlace(manifest=pinned(corpus)), VOCAB)[1]
 
 
 def test_only_what_is_read_is_fetched_and_only_once(
@@ -282,7 +285,7 @@ def test_a_mirror_that_recovers_is_used_after_a_pause(
         if len(pauses) == 2:
             server.behaviour = Request.answer_honestly
 
-    mirrors = Mirrors([server.address], PATIENT_S, recover)
+    mirrors = Mirrors([server.address], HostPolicy.trusting(server.address), PATIENT_S, recover)
     tokens = opened(corpus, tmp_path / "cache", mirrors)
     server.behaviour = be_overloaded
     assert tokens[0:9].tolist() == everything(corpus)[:9].tolist()
@@ -340,7 +343,8 @@ def test_an_honest_redirection_is_followed(corpus: Path, tmp_path: Path, serve: 
     def elsewhere(request: Request) -> None:
         request.answer(b"", 307, Location=good.address + request.name)
 
-    mirrors, _ = mirrors_of(serve(elsewhere))
+    first = serve(elsewhere)
+    mirrors = Mirrors([first.address], HostPolicy((), (first.host, good.host)))
     tokens = opened(corpus, tmp_path / "cache", mirrors)
     assert tokens[0 : len(tokens)].tolist() == everything(corpus).tolist()
     mirrors.close()
@@ -370,10 +374,15 @@ def test_another_corpus_is_refused_and_the_next_mirror_asked(
         ("../a.bin", 2, "no .bin file of theirs"),
         ("/etc/a.bin", 2, "no .bin file of theirs"),
         ("a/../../b.bin", 2, "no .bin file of theirs"),
+        ("./a.bin", 2, "no .bin file of theirs"),
+        ("a//b.bin", 2, "no .bin file of theirs"),
+        ("a/" * 5000 + "b.bin", 2, "5001 files and directories for 2 bytes"),
+        ("a.bin", 1 << 70, "more bytes than any disk holds"),
         ("manifest.txt", 2, "no .bin file of theirs"),
         ("a.bin", 3, "a.bin has 3 bytes, not a multiple of 2"),
         ("a.bin", 0, "a.bin has 0 bytes"),
     ],
+    ids=lambda value: str(value)[:20],
 )
 def test_a_manifest_cannot_lead_out_of_the_folder(
     tmp_path: Path, serve: Serve, name: str, size: int, message: str
@@ -384,14 +393,18 @@ def test_a_manifest_cannot_lead_out_of_the_folder(
     (other / "manifest.txt").write_bytes(encode_manifest(manifest))
     mirrors, _ = mirrors_of(serve(folder=other))
     with pytest.raises(DataError, match=message):
-        open_remote_tokens(tmp_path / "cache", mirrors, manifest.digest.hex(), 2, VOCAB)
-    assert sorted(path.name for path in (tmp_path / "cache").iterdir()) == ["manifest.txt"]
+        open_remote_tokens(
+            tmp_path / "cache", mirrors, DataPlace(manifest=manifest.digest.hex()), VOCAB
+        )
+    assert not (tmp_path / "cache").exists()
     mirrors.close()
 
 
 def test_a_token_beyond_the_vocabulary_is_named(corpus: Path, tmp_path: Path, serve: Serve) -> None:
     mirrors, _ = mirrors_of(serve())
-    _, tokens = open_remote_tokens(tmp_path / "cache", mirrors, pinned(corpus), 2, 50)
+    _, tokens = open_remote_tokens(
+        tmp_path / "cache", mirrors, DataPlace(manifest=pinned(corpus)), 50
+    )
     with pytest.raises(DataError, match=r"shard-00000.bin has token \d+ at position \d+, the"):
         tokens[0:9]
     mirrors.close()
@@ -415,7 +428,7 @@ def test_other_tokens_of_the_user_are_left_alone(
     plan = Plan(find_sources([tmp_path / "mine.txt"]).sources, "text", ByteEncoder())
     prepare(plan, own)
     before = {path.name: path.read_bytes() for path in own.iterdir()}
-    with pytest.raises(DataError, match="holds other data than the run's; name another --data-dir"):
+    with pytest.raises(DataError, match="holds other data than the run's; move it away"):
         opened(corpus, own, mirrors_of(serve())[0])
     assert {path.name: path.read_bytes() for path in own.iterdir()} == before
 
@@ -431,7 +444,7 @@ def test_samples_over_http_are_those_of_the_files(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
     config = run_config(serve().address, pinned(corpus))
-    remote = load_samples(config, tmp_path / "cache")
+    remote = load_samples(config, downloads=Downloads(None, (host_of(config.data.mirrors[0]),)))
     local_data = config.data.model_copy(
         update={"provider": "tokens", "files": ("shard-*.bin",), "mirrors": ()}
     )
@@ -444,6 +457,55 @@ def test_samples_over_http_are_those_of_the_files(
     assert remote.heldout_samples(0, 5).tolist() == local.heldout_samples(0, 5).tolist()
 
 
+@pytest.mark.parametrize("is_mixture", [False, True])
+@pytest.mark.parametrize("own_bytes", [b"mine" * 100, bytes(3 * BLOCK_BYTES)], ids=len)
+def test_downloads_never_touch_the_data_directory(
+    corpus: Path, tmp_path: Path, serve: Serve, own_bytes: bytes, *, is_mixture: bool
+) -> None:
+    server, own = serve(), tmp_path / "own"
+    files = [own / "shard-00000.bin", own / "web" / "shard-00000.bin"]
+    files[1].parent.mkdir(parents=True)
+    for path in files:
+        path.write_bytes(own_bytes)
+    config = run_config(server.address, pinned(corpus))
+    if is_mixture:
+        part = DataPartConfig(name="web", weight=1, provider="http", mirrors=(server.address,))
+        data = DataConfig(provider="mixture", parts=(part,), sequence_length=64)
+        config = config.model_copy(update={"data": data})
+    samples = load_samples(config, own, downloads=Downloads(tmp_path / "run", (server.host,)))
+    samples.train_samples(BatchInterval(0, 200))
+    after = {path: path.read_bytes() for path in own.rglob("*") if path.is_file()}
+    assert after == dict.fromkeys(files, own_bytes)
+    (fetched,) = (tmp_path / "run").rglob("shard-00000.bin")
+    assert fetched.read_bytes() == (corpus / "shard-00000.bin").read_bytes()
+
+
+def test_download_larger_than_declared_is_refused_before_any_write(
+    corpus: Path, tmp_path: Path, serve: Serve
+) -> None:
+    place = DataPlace(manifest=pinned(corpus), size_bytes=1000)
+    with pytest.raises(DataError, match=r"lists \d+ bytes, the run declares 1000"):
+        open_remote_tokens(tmp_path / "run", mirrors_of(serve())[0], place, VOCAB)
+    assert not (tmp_path / "run").exists()
+
+
+def test_download_does_not_write_through_a_link(corpus: Path, tmp_path: Path, serve: Serve) -> None:
+    own = tmp_path / "own.bin"
+    own.write_bytes(b"mine")
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "shard-00001.bin").symlink_to(own)
+    with pytest.raises(DataError, match="is behind a link"):
+        opened(corpus, tmp_path / "run", mirrors_of(serve())[0])
+    assert own.read_bytes() == b"mine"
+
+
+def test_private_mirror_of_a_run_is_not_contacted(corpus: Path, serve: Serve) -> None:
+    server = serve()
+    with pytest.raises(DataError, match=f"not a public address: .* --allow-host {server.host}"):
+        load_samples(run_config(server.address, pinned(corpus)))
+    assert server.asked == []
+
+
 def test_what_peers_give_is_soon_here_as_a_whole(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
@@ -452,14 +514,9 @@ def test_what_peers_give_is_soon_here_as_a_whole(
     data = run_config(address, pinned(corpus)).data
     own = data.model_copy(update={"provider": "tokens", "files": ("shard-*.bin",), "mirrors": ()})
     config = load_run_config(NANO).model_copy(update={"data": own})
-    load_samples(config, tmp_path, mirrors=[address])
+    load_samples(config, downloads=Downloads(tmp_path, peers=(address,)))
     for thread in threading.enumerate():
         if thread.name == "rest of the data":
             thread.join(PATIENT_S)
     for path in corpus.glob("shard-*.bin"):
         assert (tmp_path / path.name).read_bytes() == path.read_bytes()
-
-
-def test_the_cache_needs_a_folder() -> None:
-    with pytest.raises(DataError, match="fetches its data; say where to keep it with --data-dir"):
-        load_samples(run_config("http://127.0.0.1:9/", "ab" * 32))

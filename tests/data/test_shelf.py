@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, decode_manifest, digest_of_blocks
-from psyche_p2p.data.shelf import DataShelf
+from psyche_p2p.data.shelf import PIECE_BYTES, BaseShelf, DataShelf
 from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.errors import DataError
+from psyche_p2p.hashing import hash_bytes
 
 SIZE = 5 * BLOCK_BYTES // 2
 """Of the file: two blocks and a half."""
@@ -49,3 +50,27 @@ def test_what_is_not_here_or_damaged_is_not_given_away(folder: Path, manifest: M
     (folder / "a.bin.blocks").unlink()
     with pytest.raises(DataError, match="not whole here"):
         DataShelf(folder, manifest).read("a.bin.blocks", 0)
+
+
+def test_token_file_replaced_by_a_link_is_not_served(folder: Path, manifest: Manifest) -> None:
+    shelf = DataShelf(folder, manifest)
+    assert shelf.read("a.bin", 0)
+    (folder / "secret").write_bytes(b"s" * SIZE)
+    (folder / "a.bin").unlink()
+    (folder / "a.bin").symlink_to(folder / "secret")
+    with pytest.raises(DataError, match="no good block"):
+        shelf.read("a.bin", 0)
+
+
+def test_base_model_file_is_served_only_with_its_pinned_content(tmp_path: Path) -> None:
+    path, content = tmp_path / "model.safetensors", bytes(range(256)) * (PIECE_BYTES // 200)
+    lines = [f"{path.name} {len(content)} {hash_bytes(content).hex()}"]
+    path.write_bytes(content)
+    shelf = BaseShelf(tmp_path, lines)
+    assert shelf.read(path.name, 0) + shelf.read(path.name, PIECE_BYTES) == content
+    assert shelf.read(path.name, len(content) - 3) == content[-3:]
+    for other in (b"s" * len(content), content[:-1] + b"s", b""):
+        path.write_bytes(other)
+        for either in (shelf, BaseShelf(tmp_path, lines)):
+            with pytest.raises(DataError, match="no verified piece"):
+                either.read(path.name, PIECE_BYTES)

@@ -15,10 +15,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from psyche_p2p.data import web
+from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.web import Mirror, MirrorFailed
 from tests.data.web_server import Request, WebServer
 
 DATA = bytes(range(256)) * 8
+
+
+def open_mirror(address: str, answer_s: float = web.ANSWER_S) -> Mirror:
+    return Mirror(address, HostPolicy.trusting(address), answer_s)
 
 
 def write_certificate(path: Path) -> Path:
@@ -64,7 +69,7 @@ def server(tmp_path: Path, certificate: Path) -> Iterator[WebServer]:
 
 
 def test_a_certificate_that_nobody_vouches_for_is_refused(server: WebServer) -> None:
-    mirror = Mirror(server.address)
+    mirror = open_mirror(server.address)
     with pytest.raises(MirrorFailed, match="certificate verify failed"):
         mirror.get_range("a.bin", 0, 10, len(DATA))
     assert server.asked == []
@@ -77,7 +82,7 @@ def test_a_trusted_certificate_is_for_one_host(
 ) -> None:
     context = ssl.create_default_context(cafile=str(certificate))
     monkeypatch.setattr(web, "_trusted", lambda: context)
-    mirror = Mirror(server.address.replace("127.0.0.1", host))
+    mirror = open_mirror(server.address.replace("127.0.0.1", host))
     if host == "localhost":
         with pytest.raises(MirrorFailed, match=r"certificate verify failed|refused"):
             mirror.get_range("a.bin", 0, 10, len(DATA))
@@ -98,7 +103,7 @@ def test_a_way_back_to_http_is_not_taken(
         request.answer(b"", 301, Location="http://127.0.0.1:9/a.bin")
 
     server.behaviour = downgrade
-    mirror = Mirror(server.address)
+    mirror = open_mirror(server.address)
     with pytest.raises(MirrorFailed, match=r"it redirects to http://127\.0") as caught:
         mirror.get_range("a.bin", 0, 10, len(DATA))
     assert caught.value.is_lasting
@@ -111,7 +116,7 @@ def test_a_slow_server_meets_the_deadline_over_tls_too(
     context = ssl.create_default_context(cafile=str(certificate))
     monkeypatch.setattr(web, "_trusted", lambda: context)
     server.behaviour = lambda request: request.send_slowly(request.part)
-    mirror = Mirror(server.address, answer_s=0.5)
+    mirror = open_mirror(server.address, answer_s=0.5)
     with pytest.raises(MirrorFailed, match=r"no whole answer within 0\.5 s|timed out") as caught:
         mirror.get_range("a.bin", 0, 10, len(DATA))
     assert not caught.value.is_lasting

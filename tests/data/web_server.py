@@ -116,6 +116,11 @@ class WebServer:
     def address(self) -> str:
         return f"{self._scheme}://127.0.0.1:{self._server.server_port}/"
 
+    @property
+    def host(self) -> str:
+        """The value of --allow-host for this server."""
+        return f"127.0.0.1:{self._server.server_port}"
+
     def close(self) -> None:
         self._over.set()
         self._server.shutdown()

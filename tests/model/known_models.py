@@ -96,6 +96,6 @@ def make_known_run(folder: Path, family: str, *, adapter: int = 0) -> RunConfig:
     words += ["--adapter", adapter] if adapter else []
     result = CliRunner().invoke(run, ["create", str(folder / "run.toml"), *map(str, words)])
     assert result.exit_code == 0, result.output + repr(result.exception)
-    needed = f" --base {folder / 'known'}" if adapter else ""
-    assert f"run.toml --data-dir {folder / 'tokens'}{needed}" in result.output
+    assert f"run.toml --data-dir {folder / 'tokens'}\n" in result.output
+    assert not adapter or (folder / "run" / "base").samefile(folder / "known")
     return load_run_config(folder / "run" / "run.toml")

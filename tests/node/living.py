@@ -91,6 +91,7 @@ def options_of(home: Path, **changes: Any) -> PeerOptions:
         "threads": 1,
         "micro_batch": 4,
         "store_bytes": 1 << 30,
+        "assume_yes": True,
     }
     return PeerOptions(**values | changes)
 

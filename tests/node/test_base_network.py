@@ -14,22 +14,26 @@ from tests.node.living import living, write_run_file
 
 
 @pytest.mark.slow
-async def test_who_finds_no_model_gets_it_from_the_runs_peers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_who_finds_no_model_gets_it_from_the_runs_peers(tmp_path: Path) -> None:
     values = make_known_run(tmp_path, "llama", adapter=4).model_dump()
     values["model"]["imported"]["name"] = "nobody/nothing"
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    values["members"]["init_min_members"] = 2
+    values["members"] |= {"init_min_members": 2, "open": True}
     values["data"]["from_peers"] = True
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
     known, data = tmp_path / "known", tmp_path / "tokens"
     run_file, whole = tmp_path / "run.toml", Tier(0)
     async with living(
-        tmp_path / "a", run_file=run_file, tier=whole, data_dir=data, base=str(known)
+        tmp_path / "a",
+        run_file=run_file,
+        tier=whole,
+        data_dir=data,
+        base=str(known),
+        share_data=True,
+        share_base=True,
     ) as founder:
         address = await founder.address()
-        async with living(tmp_path / "b", tier=whole, bootstrap=(address,)) as newcomer:
+        hub = "http://127.0.0.1:9"  # refused, so the peers are asked
+        async with living(tmp_path / "b", tier=whole, bootstrap=(address,), hub=hub) as newcomer:
             await newcomer.until(Trained)
     (fetched,) = (tmp_path / "b").glob("runs/*/base")
     for name in ("model.safetensors", "config.json", "tokenizer.json", "chat_template.jinja"):

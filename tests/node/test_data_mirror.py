@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.shelf import PIECE_BYTES
 from psyche_p2p.data.web import Mirror, MirrorFailed
 from psyche_p2p.errors import Unavailable
@@ -57,7 +58,7 @@ async def mirroring(peer: Any) -> AsyncIterator[Mirror]:
 
     async with DataMirror(RunId(bytes(32)), {"model": len(DATA)}) as served:
         served.open(peer, find_doors)
-        mirror = Mirror(f"{served.address}0")
+        mirror = Mirror(f"{served.address}0", HostPolicy.trusting(served.address))
         yield mirror
         mirror.close()
 

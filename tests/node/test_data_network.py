@@ -28,10 +28,17 @@ async def test_who_has_no_data_gets_it_from_the_runs_peers(tmp_path: Path) -> No
         run={"total_rounds": 100_000},
         members={"init_min_members": 1},
         rounds={"epoch_s": 10.0, "warmup_s": 9.0, "max_round_train_s": 9.0},
-        data=data | {"sequence_length": LENGTH, "manifest": manifest.digest.hex()},
+        data=data
+        | {
+            "sequence_length": LENGTH,
+            "manifest": manifest.digest.hex(),
+            "size_bytes": manifest.size_bytes,
+        },
     )
     run_file = write_run_file(config, tmp_path / "run.toml")
-    async with living(tmp_path / "a", run_file=run_file, tier=Tier(0), data_dir=corpus) as first:
+    async with living(
+        tmp_path / "a", run_file=run_file, tier=Tier(0), data_dir=corpus, share_data=True
+    ) as first:
         address = await first.address()
         await first.until(RoundClosed)
         async with living(tmp_path / "b", bootstrap=(address,), trainer_command=FRUGAL) as second:

@@ -227,6 +227,7 @@ def test_a_store_leaves_a_quarter_of_the_disk_to_others(
     usage = SimpleNamespace(free=5_000_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert limit_to_disk(1 << 30, tmp_path) == (5_000_000 + size) * 3 // 4
+    assert limit_to_disk(1 << 30, tmp_path, 4_000_000) == (1_000_000 + size) * 3 // 4
     assert limit_to_disk(1_000_000, tmp_path) == 1_000_000
 
 

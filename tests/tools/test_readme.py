@@ -128,7 +128,7 @@ def test_plain_join_finds_the_run_of_a_neighbour(programs: Path, tmp_path: Path)
         first, second = (Machine(wan, 0, tmp_path / name, programs) for name in ("first", "second"))
         with first.doing("psyche-peer start --run-file nano") as founder:
             wait_for_line(first, founder, _INVITED)
-            with second.doing("psyche-peer join") as joiner:
+            with second.doing("psyche-peer join --yes") as joiner:
                 found = wait_for_line(second, joiner, r"run found name=nano run_id=(\w+)")
     assert found == run_id(load_run_config(Path("nano"))).hex()
 
@@ -153,7 +153,7 @@ def test_three_machines_teach_a_model_new_text(programs: Path, tmp_path: Path) -
         (books / "help.txt").write_text(help_text.read_text()[:150_000])
         first.do(f"{create} --trainers 3")
         with first.doing(start) as founder:
-            join = wait_for_line(first, founder, _INVITED)
+            join = wait_for_line(first, founder, _INVITED) + " --yes"
             with others[0].doing(join) as second, others[1].doing(join) as third:
                 for process, machine in zip(
                     (founder, second, third), (first, *others), strict=True

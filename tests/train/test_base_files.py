@@ -3,31 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 
 from psyche_p2p.config import AdapterConfig, ModelConfig
-from psyche_p2p.data.manifest import Manifest
-from psyche_p2p.data.shelf import PIECE_BYTES, DataShelf
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.data.shelf import PIECE_BYTES, BaseShelf
+from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.base_model import describe_base, open_base
 from psyche_p2p.model.checkpoint import open_checkpoint
 from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.transformer import initial_state
-from psyche_p2p.train.base_files import fetch_base
+from psyche_p2p.train.adapters import open_frozen_base
+from psyche_p2p.train.base_files import download_base, fetch_base
 from tests.data.web_server import Request, WebServer
 from tests.model.configs import tiny_config
+from tests.model.known_models import make_known_run
+from tests.train.teams import make_setup
 
 NAME = "model.safetensors"
 DATA = bytes(range(1, 251)) * (PIECE_BYTES // 100)
 """Two pieces and a half."""
+LINE = f"{NAME} {len(DATA)} {hash_bytes(DATA).hex()}"
 
 
 @pytest.fixture
 def model() -> ModelConfig:
-    line = f"{NAME} {len(DATA)} {hash_bytes(DATA).hex()}"
-    return tiny_config().model_copy(update={"adapter": AdapterConfig(rank=1, files=(line,))})
+    return tiny_config().model_copy(update={"adapter": AdapterConfig(rank=1, files=(LINE,))})
 
 
 class Peers:
@@ -35,7 +41,7 @@ class Peers:
 
     def __init__(self, folder: Path) -> None:
         (folder / NAME).write_bytes(DATA)
-        self._shelf = DataShelf(folder, Manifest("", ()), [folder / NAME])
+        self._shelf = BaseShelf(folder, [LINE])
         self.has_liar = False
         self.given: list[int] = []
         """From which byte on."""
@@ -107,4 +113,61 @@ def test_a_model_in_several_files_opens_where_it_arrives(tmp_path: Path) -> None
     finally:
         web.close()
     assert len(adapter.files) > 2
-    assert open_base(model, str(tmp_path / "base")).tensors.keys() == given.tensors.keys()
+    assert open_base(model, tmp_path / "base").tensors.keys() == given.tensors.keys()
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[WebServer]:
+    (tmp_path / "hub").mkdir()
+    server = WebServer(tmp_path / "hub")
+    yield server
+    server.close()
+
+
+def test_hub_is_asked_for_pinned_files_only(
+    tmp_path: Path, model: ModelConfig, hub: WebServer
+) -> None:
+    for name in (NAME, "model-extra.safetensors", "modeling.py"):
+        (tmp_path / "hub" / name).write_bytes(DATA)
+    download_base(tmp_path / "base", model, hub.address, [hub.host])
+    assert hub.asked == [NAME]
+    assert [path.read_bytes() for path in (tmp_path / "base").iterdir()] == [DATA]
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [(DATA * 2, "its file has 5242500 bytes"), (DATA[::-1], "does not have the hash")],
+    ids=["larger", "other"],
+)
+def test_hub_file_that_is_not_the_pinned_one_is_not_kept(
+    tmp_path: Path, model: ModelConfig, hub: WebServer, content: bytes, reason: str
+) -> None:
+    (tmp_path / "hub" / NAME).write_bytes(content)
+    with pytest.raises(ModelError, match=reason):
+        download_base(tmp_path / "base", model, hub.address, [hub.host])
+    assert not any(path.stat().st_size for path in (tmp_path / "base").iterdir())
+
+
+def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
+    tmp_path: Path, hub: WebServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the operator's --base and an accepted URL are sources of the base model."""
+    values = make_known_run(tmp_path, "llama", adapter=4).model_dump()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.address)
+    cpu = [torch.device("cpu")]
+    for name in ("known", "stranger/huge"):
+        values["model"]["imported"]["name"] = name
+        config = check_run_config(values, "a hostile run")
+        setup = replace(make_setup(tmp_path, config, tier=0), base_dir=str(tmp_path / "base"))
+        with pytest.raises(ModelError, match="its base model is not here"):
+            open_frozen_base(config, setup, cpu)
+    with pytest.raises(ModelError, match="hf download stranger/huge"):
+        open_frozen_base(config, replace(setup, base="stranger/huge"), cpu)
+    setup = replace(setup, base_url=f"{hub.address}known/")
+    with pytest.raises(ModelError, match="not a public address"):
+        open_frozen_base(config, setup, cpu)
+    assert hub.asked == []
+    (tmp_path / "known").rename(tmp_path / "hub" / "known")
+    base = open_frozen_base(config, replace(setup, allowed_hosts=(hub.host,)), cpu)
+    assert base.checkpoint.folder == tmp_path / "base"

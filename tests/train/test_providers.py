@@ -90,6 +90,7 @@ def test_a_run_of_every_provider_trains_a_step(
     config = run_config(make(folder, server.address))
     said: list[object] = []
     setup = make_setup(tmp_path, config, tier=2, micro_batch=4, data_dir=str(folder))
+    setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
     trainer = Trainer(open_training_state(setup), said.append)
     manifest = trainer.ready(0.0).data_manifest
     pinned = config.data.model_copy(update={"manifest": manifest})

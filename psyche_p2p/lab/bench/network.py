@@ -56,7 +56,7 @@ class Scenario:
         )
 
     def config(self) -> RunConfig:
-        changes = (
+        changes: tuple[str, ...] = (
             "rounds.equal_batches=true",  # stand-ins take as long for any batch
             f"rounds.global_batch_size_start={2 * self.peers}",
             f"rounds.global_batch_size_end={2 * self.peers}",
@@ -66,7 +66,10 @@ class Scenario:
             "members.waiting_for_members_extra_s=2",
             *self.changes,
         )
-        return make_run_config(load_run_config(self.path), self.plan(), self.rounds, changes)
+        base = load_run_config(self.path)
+        if base.data.files:  # peers require a pin, and stand-ins read no data
+            changes += (f'data.manifest="{bytes(32).hex()}"',)
+        return make_run_config(base, self.plan(), self.rounds, changes)
 
 
 @dataclass(frozen=True, slots=True)

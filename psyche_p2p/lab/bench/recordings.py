@@ -22,6 +22,7 @@ from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_i
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import encode_state, genesis_state
 from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.data.load import unpin_data
 from psyche_p2p.ids import BlobHash, ParamRoot, SchemaHash, Tier
 from psyche_p2p.lab.bench.transfer_peer import STORE_BYTES, identity_of, make_certificates
 from psyche_p2p.train.messages import Ready, Setup, Snapshot, Train
@@ -37,6 +38,7 @@ _ROUNDS = 12
 
 def record_updates(config: RunConfig, folder: Path, tiers: list[str]) -> None:
     """One update of each tier, with what its trainer says, for stand-ins (`stand_in.py`)."""
+    config = unpin_data(config)  # the tokens are made up here
     with tempfile.TemporaryDirectory() as work:
         _write_tokens(config, Path(work))
         for tier in tiers:

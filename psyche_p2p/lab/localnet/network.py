@@ -15,7 +15,7 @@ from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.lab.localnet.display import Display, Lines, laggards
 from psyche_p2p.lab.localnet.outcome import Outcome, judge
 from psyche_p2p.lab.localnet.peer import Peer, Tally, end_all
-from psyche_p2p.lab.localnet.plan import Plan, identity_of, write_run_file
+from psyche_p2p.lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
 from psyche_p2p.lab.wan.network import Wan
 
 KEY_FILE = "peer.key"
@@ -89,7 +89,7 @@ class LocalNetwork:
     def _command(self, peer: Peer) -> list[str]:
         host = self._wan.addresses[peer.number] if self._wan is not None else _LOOPBACK
         words = ["--home", str(peer.home), "--listen", f"{host}:0"]
-        words += ["--events", str(peer.events_path), "--page", "off"]
+        words += ["--events", str(peer.events_path), "--page", "off", "--yes"]
         others = [other for other in self.peers if other is not peer and other.is_up]
         known = [address for other in others for address in other.tally.addresses]
         if peer.number > 0:
@@ -105,6 +105,8 @@ class LocalNetwork:
         words += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
         if self.plan.data_dir is not None:
             words += ["--data-dir", str(self.plan.data_dir)]
+        for host in list_mirror_hosts(self.config):
+            words += ["--allow-host", host]
         if self.plan.checkpoint is not None:
             words += ["--checkpoint", str(self.plan.checkpoint)]
         if self.plan.base:

@@ -14,6 +14,8 @@ from typing import Any
 
 from psyche_p2p.config import RunConfig, toml_lines
 from psyche_p2p.config.load import check_run_config
+from psyche_p2p.data.hosts import host_of
+from psyche_p2p.data.load import Downloads, list_places, load_samples, pin_data
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
@@ -84,7 +86,18 @@ def make_run_config(
     values["members"]["open"] = not values["members"]["allow"]  # it listens on this machine only
     for change in changes:
         apply_change(values, change)
-    return check_run_config(values, "this network's configuration")
+    config = check_run_config(values, "this network's configuration")
+    places = list_places(config.data)
+    needs_files = any(place.files for place in places)
+    if not (plan.data_dir if needs_files else list_mirror_hosts(config)):
+        return config  # there is nothing to pin
+    downloads = Downloads(allowed_hosts=list_mirror_hosts(config))
+    return pin_data(config, load_samples(config, plan.data_dir, downloads=downloads))
+
+
+def list_mirror_hosts(config: RunConfig) -> tuple[str, ...]:
+    """Return the hosts of the run's mirrors, which the operator of a local network chose."""
+    return tuple(host_of(url) for place in list_places(config.data) for url in place.mirrors)
 
 
 def require_tiers(tiers: Sequence[int], config: RunConfig) -> None:

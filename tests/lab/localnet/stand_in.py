@@ -42,7 +42,8 @@ _BYTES_A_ROUND = 1000
 
 def main() -> int:
     role: Literal["trainer", "witness"] = "witness" if sys.argv[1] == "witness" else "trainer"
-    options = dict(zip(sys.argv[2::2], sys.argv[3::2], strict=True))
+    words = [word for word in sys.argv[2:] if word != "--yes"]
+    options = dict(zip(words[::2], words[1::2], strict=True))
     home = Path(options["--home"])
     number = home.name.removeprefix("peer")
     misfortunes: dict[str, Any] = json.loads(os.environ.get("STAND_IN", "{}")).get(number, {})

@@ -67,6 +67,7 @@ def launches(home: Path) -> list[dict[str, Any]]:
 
 
 def options(words: list[str]) -> dict[str, str]:
+    words = [word for word in words if word != "--yes"]
     return dict(zip(words[1::2], words[2::2], strict=True))
 
 

@@ -19,7 +19,7 @@ def begin(
 ) -> subprocess.Popen[str]:
     listen = [] if "--listen" in words else ["--listen", "127.0.0.1:0"]
     return subprocess.Popen(
-        [*program, command, "--home", str(home), *listen, *words],
+        [*program, command, "--home", str(home), "--yes", *listen, *words],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

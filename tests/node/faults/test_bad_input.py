@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
 from psyche_p2p.node.genesis import NOT_TOLD
@@ -200,8 +201,8 @@ def test_data_that_differs(host: Host, tmp_path: Path) -> None:
     words = host.coming("--run", host.name, "--data-dir", str(other), "--threads", "1")
     code, line = refuse(tmp_path / "home", "start", *words)
     assert code == ExitCode.DATA, line
-    assert "is not the run's" in line
-    assert TOKENS in line  # which file
+    pinned = load_run_config(host.folder / "network" / "run.toml").data.manifest
+    assert f"the run's is {pinned}; compare" in line
 
 
 def test_too_little_memory(tmp_path: Path) -> None:

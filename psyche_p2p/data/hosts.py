@@ -1,0 +1,108 @@
+"""The hosts that a download may connect to: the defence against server-side request forgery.
+
+A run's configuration and a server's redirects are untrusted input. A download connects only to the
+hosts of the URLs that it started from, which the operator was shown, and only to their globally
+routable addresses. The operator lifts both limits for one host with `--allow-host`.
+
+Names are resolved here and the socket connects to the address that was checked, so neither DNS
+rebinding nor an unusual spelling of an address gets past the check. Proxies from the environment
+are ignored, because a proxy would resolve the name again.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
+from urllib.parse import urlsplit
+
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_CDN_DOMAINS = {"huggingface.co": ("huggingface.co", "hf.co")}
+"""Hosts that redirect downloads to changing subdomains of these domains."""
+_GLOBAL_UNICAST = IPv6Network("2000::/3")
+_NAT64 = IPv6Network("64:ff9b::/96")
+
+
+class HostRefused(Exception):
+    """The policy forbids a connection. The message names the option that would allow it."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostPolicy:
+    """The hosts of a download, each written `name`, or `name:port` for a non-default port."""
+
+    public: tuple[str, ...]
+    """Named by the run: reachable at global addresses only."""
+    allowed: tuple[str, ...]
+    """Named by the operator: reachable at any address."""
+
+    @classmethod
+    def for_urls(cls, urls: Iterable[str], allowed: Iterable[str] = ()) -> HostPolicy:
+        """Return the policy for downloads that start from these URLs."""
+        return cls(tuple(sorted({host_of(url) for url in urls})), tuple(allowed))
+
+    @classmethod
+    def trusting(cls, url: str) -> HostPolicy:
+        """Return the policy for a server that the run did not choose, like the peer's own."""
+        return cls((), (host_of(url),))
+
+    @property
+    def cdn_domains(self) -> tuple[str, ...]:
+        """The domains to whose subdomains a public host may redirect, over HTTPS."""
+        return tuple(domain for host in self.public for domain in _CDN_DOMAINS.get(host, ()))
+
+    def permits(self, url: str) -> bool:
+        """Return True if the URL's host is listed. Its addresses are checked by `connect`."""
+        host = host_of(url)
+        is_cdn = any(host.endswith(f".{domain}") for domain in self.cdn_domains)
+        return host in self.public + self.allowed or (is_cdn and urlsplit(url).scheme == "https")
+
+    def connect(self, url: str, timeout_s: float) -> socket.socket:
+        """Open a TCP connection to the URL's host.
+
+        Raises:
+            HostRefused: The host is not listed, or resolves to an address that is not global.
+            OSError: The name does not resolve, or no address accepts the connection.
+        """
+        parts, host = urlsplit(url), host_of(url)
+        remedy = f"if you trust it, add --allow-host {host}"
+        if not self.permits(url):
+            raise HostRefused(f"it redirects to a host that the run does not name: {remedy}")
+        port = parts.port or _DEFAULT_PORTS[parts.scheme]
+        resolved = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
+        addresses = [str(sockaddr[0]) for *_, sockaddr in resolved]
+        for address in addresses:
+            if host not in self.allowed and not is_global(address):
+                raise HostRefused(f"{address} is not a public address: {remedy}")
+        for address in addresses[:-1]:
+            with suppress(OSError):
+                return socket.create_connection((address, port), timeout_s)
+        return socket.create_connection((addresses[-1], port), timeout_s)
+
+
+def host_of(url: str) -> str:
+    """Return the host of a URL as a policy lists it. Raises ValueError for a malformed one."""
+    parts = urlsplit(url)
+    name = parts.hostname or ""
+    if not (name and name.isascii() and name.isprintable()):
+        raise ValueError("the URL has no valid host")
+    host = f"[{name}]" if ":" in name else name
+    is_default = parts.port in (None, _DEFAULT_PORTS.get(parts.scheme))
+    return host if is_default else f"{host}:{parts.port}"
+
+
+def is_global(address: str) -> bool:
+    """Return True for a globally routable unicast address.
+
+    An IPv6 address that embeds an IPv4 address (mapped, 6to4, NAT64) is judged by the embedded one.
+    """
+    ip = ip_address(address)
+    if isinstance(ip, IPv6Address):
+        translated = IPv4Address(ip.packed[-4:]) if ip in _NAT64 else None
+        embedded = ip.ipv4_mapped or ip.sixtofour or translated
+        if embedded is None:
+            return ip in _GLOBAL_UNICAST and ip.is_global
+        ip = embedded
+    return ip.is_global and not ip.is_multicast

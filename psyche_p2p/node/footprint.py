@@ -1,0 +1,135 @@
+"""The footprint of a run on this machine: what it reads, downloads, serves and needs.
+
+`compute_footprint` is pure, and the one place where a run's configuration meets the operator's
+options. The consent prompt shows its result, and the peer sets up its trainer and its file server
+from the same result, so a run cannot do more than was shown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.data.hosts import HostPolicy
+from psyche_p2p.data.load import list_places
+from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.model.adapters import BasePrecision, estimate_base_bytes, without_adapter
+from psyche_p2p.model.schema import count_parameters, parameter_shapes
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.snapshots import choose_store_bytes
+
+_FLOAT_BYTES = 4
+_TRAINING_BYTES = 20  # per parameter: master and working weights, gradient, momentum, residual
+_RUNTIME_BYTES = 300 << 20
+_LOCAL_PROVIDERS = ("tokens", "parquet")
+
+
+@dataclass(frozen=True, slots=True)
+class Footprint:
+    """The effects of taking part in a run. The defaults describe a witness."""
+
+    store_bytes: int
+    """The most disk that updates and weights may take."""
+    hosts: HostPolicy
+    """Every web server that may be contacted. Peers are not listed."""
+    local_patterns: tuple[str, ...] = ()
+    """The files below --data-dir that are trained on."""
+    data_bytes: int = 0
+    """The training data to download."""
+    data_from_peers: bool = False
+    base_bytes: int = 0
+    """The LoRA base model to download."""
+    base_url: str = ""
+    """The directory of the base model on the hub; empty if the hub is not contacted."""
+    base_from_peers: bool = False
+    weights_bytes: int = 0
+    """The trained weights, which a joining peer downloads from other peers."""
+    checkpoint_bytes: int = 0
+    memory_bytes: int = 0
+    """A lower bound: activations are not included."""
+    serves_data: bool = False
+    serves_base: bool = False
+
+    @property
+    def download_bytes(self) -> int:
+        return self.data_bytes + self.base_bytes + self.weights_bytes
+
+    @property
+    def disk_bytes(self) -> int:
+        return self.data_bytes + self.base_bytes + self.store_bytes + self.checkpoint_bytes
+
+
+def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
+    """Compute the footprint of a run on a peer with these options.
+
+    Raises:
+        ConfigError: The run does not pin its data.
+        ModelError: The run needs a base model, and there is no source for it.
+    """
+    model, data = config.model, config.data
+    store_bytes = options.store_bytes or choose_store_bytes(model)
+    if options.tier is None:
+        return Footprint(store_bytes, HostPolicy((), ()))
+    _require_pinned(config)
+    places = list_places(data)
+    data_from_peers = data.from_peers and options.data_dir is None
+    downloaded = [place for place in places if place.provider == "http" or data_from_peers]
+    local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
+    needs_base = bool(model.adapter.rank) and not options.base
+    name = model.imported.name.rstrip("/")
+    base_url = f"{options.hub}/{name}/resolve/main/" if needs_base and name and options.hub else ""
+    if needs_base and not (base_url or data.from_peers):
+        raise ModelError(
+            "this run trains LoRA adapters, and neither its peers nor a hub provide the base model",
+            "give the model's directory with --base",
+        )
+    urls = [url for place in places for url in place.mirrors] + [base_url] * bool(base_url)
+    weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
+    return Footprint(
+        store_bytes=store_bytes,
+        hosts=HostPolicy.for_urls(urls, options.allowed_hosts),
+        local_patterns=tuple(pattern for place in local for pattern in place.files),
+        data_bytes=sum(place.size_bytes for place in downloaded),
+        data_from_peers=data_from_peers,
+        base_bytes=_sum_sizes(model.adapter.files + model.imported.files) if needs_base else 0,
+        base_url=base_url,
+        base_from_peers=needs_base and data.from_peers,
+        weights_bytes=weights_bytes,
+        checkpoint_bytes=config.checkpoint.keep * weights_bytes,
+        memory_bytes=_estimate_memory(config, options, weights_bytes // _FLOAT_BYTES),
+        serves_data=data.from_peers and (data_from_peers or options.share_data),
+        serves_base=data.from_peers
+        and bool(model.adapter.rank)
+        and (needs_base or options.share_base),
+    )
+
+
+def _require_pinned(config: RunConfig) -> None:
+    """Refuse a run that could match any of the operator's files, or download without a bound."""
+    for place in list_places(config.data):
+        is_downloadable = place.provider == "http" or config.data.from_peers
+        if (is_downloadable or place.provider in _LOCAL_PROVIDERS) and not place.manifest:
+            missing = "manifest"
+        elif is_downloadable and not place.size_bytes:
+            missing = "size_bytes"
+        else:
+            continue
+        raise ConfigError(
+            f"run {config.run.name} does not pin its {place.provider} data: {missing} is not set",
+            "its founder must create it with psyche-peer run create, which pins the data",
+        )
+
+
+def _sum_sizes(file_lines: Iterable[str]) -> int:
+    return sum(int(line.split()[1]) for line in file_lines)
+
+
+def _estimate_memory(config: RunConfig, options: PeerOptions, parameter_count: int) -> int:
+    memory_bytes = _RUNTIME_BYTES + _TRAINING_BYTES * parameter_count
+    if not config.model.adapter.rank:
+        return memory_bytes
+    is_auto = options.base_precision == "auto"
+    precision = BasePrecision.NF4 if is_auto else BasePrecision(options.base_precision)
+    shapes = parameter_shapes(without_adapter(config.model))
+    return memory_bytes + estimate_base_bytes(shapes, precision)
