@@ -70,6 +70,7 @@ from psyche_p2p.model.known_model import (
     take_first_layers,
 )
 from psyche_p2p.model.schema import count_parameters
+from psyche_p2p.model.tokenizer_settings import sanitize_settings
 from psyche_p2p.model.transformer import initial_state, model_from_state
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
 from psyche_p2p.node.snapshots import choose_store_bytes
@@ -266,9 +267,9 @@ def _propose(known: Checkpoint, place: str, out: Path, offer: Offer, rank: int |
             config, state = suit_adapters(_adapt(config, known, samples, rank)), {}
             round_s = _measure_adapters_s(config, known)
     config = suit_pace(config, round_s)
-    companions = read_companions(known.folder)
-    if length and rank is None:
-        end = find_answer_end(path)
+    companions: Companions = sanitize_settings(read_companions(known.folder))
+    if rank is None:
+        end = find_answer_end(path) if length else None
         companions = companions if end is None else with_end(companions, end)
         config = _with_companions(config, companions)
     if not (out / OWNER_KEY).exists():
@@ -303,7 +304,8 @@ def _draft(
         if not companions:
             return _Draft(config, samples, state, {}, is_computable=True)
         return _Draft(_with_companions(config, companions), samples, state, companions)
-    return _Draft(config, samples, state, read_companions(known.folder))
+    companions = sanitize_settings(read_companions(known.folder))
+    return _Draft(_with_companions(config, companions), samples, state, companions)
 
 
 def _require_memory(known: Checkpoint, rank: int | None) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from psyche_p2p.config.families import UnsupportedModel, describe_pretrained, parse_pretrained
 from psyche_p2p.config.schema import (
     AnswersConfig,
     DataConfig,
@@ -18,6 +19,8 @@ from psyche_p2p.config.schema import (
 from psyche_p2p.errors import ConfigError
 
 _MAX_SHOWN = 60
+_MAX_TOKENIZER_BYTES = 128 << 20
+_RECREATE = "create the run again with psyche-peer run create --from"
 _FEED_FORWARD = ".mlp."
 _WITH_UNITS = {f"model.layers.*.mlp.{one}_proj.weight" for one in ("gate", "up", "down")}
 _DATA_NEEDS = {"tokens": "files", "parquet": "files", "http": "mirrors", "mixture": "parts"}
@@ -35,7 +38,7 @@ class Problem:
         if not self.key:
             return self.allowed
         shown = "" if self.value is None else f" = {show_value(self.value)}"
-        return f"{self.key}{shown}: {self.allowed}"
+        return f"{_shorten(self.key)}{shown}: {self.allowed}"
 
 
 class InvalidConfigError(ConfigError):
@@ -55,6 +58,10 @@ def show_value(value: Any) -> str:
         text = json.dumps(value, ensure_ascii=False, default=str)
     except ValueError:  # an integer of more digits than Python will print
         text = "(a huge number)"
+    return _shorten(text)
+
+
+def _shorten(text: str) -> str:
     printable = "".join(c if c.isprintable() else "?" for c in text[: _MAX_SHOWN + 1])
     return printable if len(printable) <= _MAX_SHOWN else printable[:_MAX_SHOWN] + "..."
 
@@ -84,6 +91,8 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         allowed = "needs model.adapter.files, which psyche-peer run create --adapter writes"
         yield Problem("model.adapter.rank", model.adapter.rank, allowed)
     yield from _experts(model)
+    yield from _pretrained(model)
+    yield from _tokenizer_files(model.imported.files)
     if model.architecture in ("transformers", "custom"):
         if not model.imported.tensors:
             allowed = "needs model.imported, which psyche-peer run create --from writes"
@@ -99,6 +108,41 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         yield Problem("model.bias", model.bias, "must be false for llama")
     if model.bias and model.max_tier > 0:
         yield Problem("model.bias", model.bias, "must be false while model.max_tier is above 0")
+
+
+def _pretrained(model: ModelConfig) -> Iterator[Problem]:
+    """Check a pretrained model against the allowlist, and the declared sizes against its own."""
+    imported = model.imported
+    if not imported.config and model.architecture != "transformers":
+        if imported.tensors and model.architecture != "custom":
+            yield Problem("model.imported.tensors", None, "must be empty for this architecture")
+        return
+    if not (imported.config or imported.tensors):
+        return  # reported as a missing model.imported
+    try:
+        values = parse_pretrained(imported.config)
+    except UnsupportedModel as error:
+        key = f"model.imported.config.{error.key}".rstrip(".")
+        yield Problem(key, error.value, f"{error.reason}; {_RECREATE}")
+        return
+    implied, tensors = describe_pretrained(values, model.intermediate_size)
+    for key, value in implied.items():
+        if key != "init_std" and getattr(model, key) != value:
+            allowed = f"must be {show_value(value)}, as in model.imported.config"
+            yield Problem(f"model.{key}", getattr(model, key), allowed)
+    if imported.tensors != tensors:
+        allowed = f"must be the tensors of model.imported.config; {_RECREATE}"
+        yield Problem("model.imported.tensors", None, allowed)
+
+
+def _tokenizer_files(lines: tuple[str, ...]) -> Iterator[Problem]:
+    """Bound the tokenizer's files, which every peer holds in memory."""
+    names = [line.split()[0] for line in lines]
+    if names != sorted(set(names)):
+        yield Problem("model.imported.files", names, "must be sorted, and name each file once")
+    if sum(int(line.split()[1]) for line in lines) > _MAX_TOKENIZER_BYTES:
+        allowed = f"must have at most {_MAX_TOKENIZER_BYTES} bytes together"
+        yield Problem("model.imported.files", None, allowed)
 
 
 def _heads(model: ModelConfig) -> Iterator[Problem]:

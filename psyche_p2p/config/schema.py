@@ -183,7 +183,7 @@ class ImportedConfig(Section):
     name: Annotated[str, Field(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}(/|$)){0,2}$")] = ""
     """Its name on the Hugging Face hub; empty if it came from a folder."""
     config: Annotated[str, Field(max_length=1 << 16), AfterValidator(_require_printable)] = ""
-    """Its config.json without what differs between slices, for the checkpoints of this run."""
+    """The allowlisted keys of its config.json (`families.py`), which checkpoints get, too."""
     tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=1024)] = ()
     """Name and shape of every parameter; `*` is each layer's number. Empty for our own decoder."""
     files: Annotated[tuple[FileLine, ...], Field(strict=False, max_length=64)] = ()

@@ -111,7 +111,9 @@ def open_student(folder: Path) -> Any:
     """The run's model as the transformers library has it."""
     from transformers import AutoModelForCausalLM
 
-    return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    return AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float32, trust_remote_code=False
+    )
 
 
 @click.command(epilog="Example: tools/distill-on-network --seeds 3")

@@ -22,6 +22,7 @@ from psyche_p2p.model.json_file import read_json_object
 from psyche_p2p.model.param_root import param_root
 from psyche_p2p.model.schema import model_schema, schema_hash
 from psyche_p2p.model.tensor_file import StoredTensor, read_header, read_tensor
+from psyche_p2p.model.tokenizer_settings import sanitize_settings
 
 ADAPTER_CONFIG = "adapter_config.json"
 _TENSORS = "adapter_model.safetensors"
@@ -48,7 +49,7 @@ def write_adapter(
         named = {_PREFIX + name: tensor for name, tensor in stored.items()}
         save_file(named, partial / _TENSORS, metadata={"format": "pt"})
         (partial / _TENSORS).chmod(0o644)  # safetensors makes it readable by its owner alone
-        for name, data in files.items():
+        for name, data in sanitize_settings(files).items():
             (partial / name).write_bytes(data)
         manifest = CheckpointManifest(
             schema_hash(model_schema(config)),

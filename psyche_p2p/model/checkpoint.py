@@ -170,8 +170,7 @@ def open_checkpoint(
         return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
     values = read_values(folder)
     tensors = with_our_names(tensors, values)
-    shapes = {name: tensor.shape for name, tensor in tensors.items()}
-    stored = check_config(values, folder, shapes)
+    stored = check_config(values, folder)
     is_tied = stored.model.tie_word_embeddings
     for name in [name for name in tensors if is_superfluous(name, is_tied=is_tied)]:
         del tensors[name]

@@ -18,7 +18,7 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import new_folder, write_atomically
 from psyche_p2p.ids import ParamRoot, Tier
 from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE, CheckpointManifest, digest_file
-from psyche_p2p.model.companions import GENERATION_FILE, OWN_GENERATION, Companions
+from psyche_p2p.model.companions import OWN_GENERATION, Companions
 from psyche_p2p.model.feed_forward import SuffixGate
 from psyche_p2p.model.hf_config import CONFIG_FILE, to_hugging_face, without_own_keys
 from psyche_p2p.model.naming import with_stored_names
@@ -26,6 +26,7 @@ from psyche_p2p.model.param_root import ParamTree
 from psyche_p2p.model.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.tensor_file import STORED_TYPES, StoredDtype, shard_name, write_index
 from psyche_p2p.model.tiers import UNIVERSAL
+from psyche_p2p.model.tokenizer_settings import GENERATION_FILE, sanitize_settings
 from psyche_p2p.model.transformer import require_state
 
 _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values()}
@@ -35,9 +36,9 @@ _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values
 class WriteOptions:
     """How a checkpoint is written.
 
-    `companions` are a tokenizer's files, which are taken along. `plain` leaves out everything of
-    our own: what remains is a model that knows of no tiers. `suffix_gate` is that of the round the
-    parameters belong to.
+    `companions` are a tokenizer's files, which are taken along with their allowlisted settings.
+    `plain` leaves out everything of our own: what remains is a model that knows of no tiers.
+    `suffix_gate` is that of the round the parameters belong to.
     """
 
     dtype: StoredDtype = "float32"
@@ -71,7 +72,7 @@ def write_checkpoint(
         values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
         _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
-        for name, data in options.companions.items():
+        for name, data in sanitize_settings(options.companions).items():
             (partial / name).write_bytes(data)
         can_generate = config.architecture != "custom" and not config.imported.config
         if can_generate and GENERATION_FILE not in options.companions:

@@ -17,23 +17,23 @@ from numpy.typing import NDArray
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.model.tokenizer_settings import GENERATION_FILE, SPECIAL_TOKENS, TOKENIZER_SETTINGS
 from psyche_p2p.wire import TensorEntry
 
-GENERATION_FILE = "generation_config.json"
 OWN_GENERATION = b'{\n  "_from_model_config": true\n}\n'
 """What a checkpoint has there whose model began in a run: nothing that has to travel along."""
-TOKENIZER_FILE, _TOKENIZER_SETTINGS = "tokenizer.json", "tokenizer_config.json"
-_TEMPLATE_FILE = "chat_template.jinja"
+TOKENIZER_FILE = "tokenizer.json"
+TEMPLATE_FILE = "chat_template.jinja"
 COMPANION_FILES = (
     GENERATION_FILE,
     TOKENIZER_FILE,
     "tokenizer.model",
-    _TOKENIZER_SETTINGS,
-    "special_tokens_map.json",
+    TOKENIZER_SETTINGS,
+    SPECIAL_TOKENS,
     "added_tokens.json",
     "vocab.json",
     "merges.txt",
-    _TEMPLATE_FILE,
+    TEMPLATE_FILE,
 )
 _SECTION = "file/"  # sorts before every parameter, and no parameter has a slash
 Companions = Mapping[str, bytes]
@@ -58,12 +58,12 @@ def make_companions(tokenizer: bytes, end_of_text: str) -> Companions:
     if end_of_text:
         settings["eos_token"] = end_of_text
     data = (json.dumps(settings, indent=2) + "\n").encode()
-    return {TOKENIZER_FILE: tokenizer, _TOKENIZER_SETTINGS: data}
+    return {TOKENIZER_FILE: tokenizer, TOKENIZER_SETTINGS: data}
 
 
 def are_for_chats(files: Companions) -> bool:
     """Whether the model has a template for conversations."""
-    return _TEMPLATE_FILE in files or b'"chat_template"' in files.get(_TOKENIZER_SETTINGS, b"")
+    return TEMPLATE_FILE in files or b'"chat_template"' in files.get(TOKENIZER_SETTINGS, b"")
 
 
 def read_ends(files: Companions) -> frozenset[int]:

@@ -1,14 +1,14 @@
 """`config.json` of a checkpoint: a Hugging Face model, plus which tier the tensors are.
 
 Every model that begins here is a Llama to `transformers`: squared ReLU is its `relu2`, biases are
-its `attention_bias` and `mlp_bias`. A model from elsewhere keeps the config.json it came with, and
-is described by that and by its tensors. Keys of our own, which the library ignores, say the rest.
+its `attention_bias` and `mlp_bias`. A pretrained model keeps the allowlisted keys of its
+config.json (`config/families.py`). Keys of our own, which the library ignores, say the rest.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -16,21 +16,28 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from psyche_p2p.config import ImportedConfig, ModelConfig
-from psyche_p2p.config.rules import find_model_contradictions
+from psyche_p2p.config.families import (
+    FAMILIES,
+    UnsupportedModel,
+    describe_pretrained,
+    import_pretrained,
+    is_inert,
+    parse_pretrained,
+)
+from psyche_p2p.config.rules import Problem, find_model_contradictions
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import MAX_TIER, Tier
-from psyche_p2p.model.companions import Companions, describe_companions, read_companions
+from psyche_p2p.model.companions import describe_companions, read_companions
 from psyche_p2p.model.feed_forward import SuffixGate
 from psyche_p2p.model.json_file import read_json_object
-from psyche_p2p.model.naming import with_our_sizes
 from psyche_p2p.model.tensor_file import CONSTANTS
-from psyche_p2p.model.tiers import matformer_prefix_dim, tier_width
+from psyche_p2p.model.tiers import tier_width
 
 CONFIG_FILE = "config.json"
 _GATE = "matformer_suffix_gate"
 _MAX_BYTES = 1 << 20
 _ACTIVATIONS = {"silu": "silu", "relu_squared": "relu2"}
-_CURE = "use a dense model of text alone, or mend its config.json"
+_CURE = "use a model of a supported family, or correct its config.json"
 _OURS = "psyche_architecture"
 _WITH_EXPERTS = "glm4_moe"
 _OUR_MIXTURE = {
@@ -48,22 +55,7 @@ _OUR_MIXTURE = {
 """Also of one that was exported, and has no key of ours."""
 _USUAL_CHOICE = ModelConfig.model_fields["experts_per_token"].default
 _OWN_PREFIXES = ("psyche_", "matformer_")
-_OF_A_SLICE = {"intermediate_size", "dtype", "torch_dtype"}
-_CHANGES_LOSS = {
-    "final_logit_softcapping": (None,),
-    "logit_scale": (None, 1),
-    "logits_scaling": (None, 1),
-    "lm_head_multiplier": (None, 1),
-    "num_nextn_predict_layers": (None, 0),
-    "text_config": (None,),
-}
-"""What a model may not have whose loss is that of its last hidden states and the output layer."""
-_HEAD, _HEAD_BIAS = "lm_head.weight", "lm_head.bias"
-_LAYERS, _FIRST_LAYER, _ANY_LAYER = "model.layers.", "model.layers.0.", "model.layers.*."
-_FIRST_MLP = "model.layers.0.mlp."
-_FIRST_MATRICES = {f"{_FIRST_MLP}{one}_proj.weight" for one in ("gate", "up", "down")}
-_OF_EXPERTS = (".experts.", ".router.", ".mlp.gate.")
-Shapes = Mapping[str, tuple[int, ...]]
+_HEAD = "lm_head.weight"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +88,16 @@ def to_hugging_face(
     if suffix_gate is not None:
         stored[_GATE] = asdict(suffix_gate)
     if model.imported.config:
-        original: dict[str, Any] = json.loads(model.imported.config)
-        return original | stored
+        return read_pretrained(model) | stored
     return _describe_llama(model) | _describe_experts(model) | stored
+
+
+def read_pretrained(model: ModelConfig) -> dict[str, Any]:
+    """Return a pretrained model's config.json, after checking it against the allowlist."""
+    try:
+        return parse_pretrained(model.imported.config)
+    except UnsupportedModel as error:
+        raise ModelError(f"model.imported.config: {_first_line(error)}", _CURE) from error
 
 
 def _describe_llama(model: ModelConfig) -> dict[str, Any]:
@@ -147,27 +146,20 @@ def read_values(folder: Path) -> dict[str, Any]:
     return read_json_object(folder / CONFIG_FILE, _MAX_BYTES)
 
 
-def check_config(original: Mapping[str, Any], folder: Path, shapes: Shapes) -> StoredConfig:
-    """What a checkpoint's config.json says; `shapes` are those of its tensors, by our names."""
-    values, source = with_our_sizes(original), str(folder / CONFIG_FILE)
+def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
+    """Validate a checkpoint's config.json, and return the model that it describes."""
+    source = str(folder / CONFIG_FILE)
     try:
-        is_ours = _OURS in values or values.items() >= _OUR_MIXTURE.items()
-        if not is_ours:
-            _require_trainable(values, shapes)
-        width = _integer(values, "intermediate_size")
         claimed = _optional_tier(values, "matformer_tier")
-        base = _base_width(values, width, claimed)
-        if is_ours:
-            _require_plain_llama(values)
-            imported = ImportedConfig(files=describe_companions(read_companions(folder)))
-            model = _llama_model(values, base, claimed).model_copy(update={"imported": imported})
-        else:
-            model = _known_model(values, shapes, base, claimed)
-            imported = _describe_import(original, model, shapes, read_companions(folder))
-            model = model.model_copy(update={"imported": imported})
+        is_ours = _OURS in values or values.items() >= _OUR_MIXTURE.items()
+        model, width = (_own_model if is_ours else _pretrained_model)(values, claimed)
     except (ValueError, KeyError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else _first_line(error)
         raise ModelError(f"{source!r}: {reason}", _CURE) from error
+    files = describe_companions(read_companions(folder))
+    model = model.model_copy(
+        update={"imported": model.imported.model_copy(update={"files": files})}
+    )
     problem = next(find_model_contradictions(model), None)
     if problem is not None:
         raise ModelError(f"{source!r}: {problem}", _CURE)
@@ -175,69 +167,30 @@ def check_config(original: Mapping[str, Any], folder: Path, shapes: Shapes) -> S
     return StoredConfig(model, width, claimed, names_base, _suffix_gate(values, source))
 
 
-def _require_trainable(values: Mapping[str, Any], shapes: Shapes) -> None:
-    for key, harmless in _CHANGES_LOSS.items():
-        if values.get(key) not in harmless:
-            raise ValueError(f"a model with {key} would be trained wrongly here")
-    if _HEAD_BIAS in shapes:
-        raise ValueError("a model whose output layer has a bias would be trained wrongly here")
-    if any(part in name for name in shapes for part in _OF_EXPERTS):
-        raise ValueError("a mixture of experts would be trained wrongly here")
-    if not any(name.startswith(_LAYERS) for name in shapes):
-        kind = str(values.get("model_type"))[:40]
-        raise ValueError(f"models of type {kind!r} do not continue a text, or are not known here")
+def _own_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[ModelConfig, int]:
+    """Return the model and the stored FFN width of a checkpoint that was trained from scratch."""
+    width = _integer(values, "intermediate_size")
+    _require_plain_llama(values)
+    model = _llama_model(values, _base_width(values, width, claimed), claimed)
+    known = {*FAMILIES["llama"].keys, *to_hugging_face(model, Tier(0), "float32")}
+    for key, value in without_own_keys(values).items():
+        if key not in known and not is_inert(key, value):
+            raise UnsupportedModel(key, value, "is not a supported key")
+    return model, width
 
 
-def _known_model(
-    values: Mapping[str, Any], shapes: Shapes, base: int, claimed: Tier | None
-) -> ModelConfig:
-    """A model that began elsewhere: our own decoder where it does the same, else the library's."""
-    mlp = {name for name in shapes if name.startswith(_FIRST_MLP)}
-    is_plain = _find_oddity(values) is None and mlp == _FIRST_MATRICES
-    model = (_llama_model if is_plain else _library_model)(values, base, claimed)
-    is_tied = values.get("tie_word_embeddings", _HEAD not in shapes)
-    return model.model_copy(update={"tie_word_embeddings": is_tied})
-
-
-def _describe_import(
-    original: Mapping[str, Any], model: ModelConfig, shapes: Shapes, companions: Companions
-) -> ImportedConfig:
-    kept = {key: one for key, one in original.items() if not key.startswith(_OWN_PREFIXES)}
-    lines = _describe_tensors(shapes, model) if model.architecture == "transformers" else ()
-    return ImportedConfig(
-        config=json.dumps({key: kept[key] for key in sorted(kept.keys() - _OF_A_SLICE)}),
-        tensors=tuple(lines),
-        files=describe_companions(companions),
-    )
-
-
-def _library_model(values: Mapping[str, Any], base: int, claimed: Tier | None) -> ModelConfig:
-    """The few numbers that all models have."""
-    heads = values["num_attention_heads"]
-    return ModelConfig(
-        architecture="transformers",
-        vocab_size=values["vocab_size"],
-        hidden_size=values["hidden_size"],
-        intermediate_size=base,
-        num_layers=values["num_hidden_layers"],
-        num_attention_heads=heads,
-        num_key_value_heads=values.get("num_key_value_heads") or heads,
-        max_seq_len=values["max_position_embeddings"],
-        max_tier=max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0),
-    )
-
-
-def _describe_tensors(shapes: Shapes, model: ModelConfig) -> Iterator[str]:
-    """One line for a tensor that every layer has; that all have it is checked with the others."""
-    for name, shape in sorted(shapes.items()):
-        is_of_first = name.startswith(_FIRST_LAYER)
-        is_described = is_of_first or _LAYERS not in name
-        if is_superfluous(name, is_tied=model.tie_word_embeddings) or not is_described:
-            continue
-        sizes, dimension = list(shape), matformer_prefix_dim(name)
-        if dimension is not None:
-            sizes[dimension] = model.intermediate_size
-        yield " ".join([name.replace(_FIRST_LAYER, _ANY_LAYER), *map(str, sizes)])
+def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[ModelConfig, int]:
+    """Return the model and the stored FFN width of a checkpoint of an allowlisted family."""
+    published = without_own_keys(values)
+    published.pop("intermediate_size", None)  # differs between slices
+    text = import_pretrained(published)
+    is_derived = published["model_type"] == "gpt2"  # from n_inner
+    width = 0 if is_derived else _integer(values, "intermediate_size")
+    keys, tensors = describe_pretrained(parse_pretrained(text), _base_width(values, width, claimed))
+    max_tier = max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0)
+    imported = ImportedConfig(config=text, tensors=tensors)
+    model = ModelConfig(**keys, max_tier=max_tier, imported=imported)
+    return model, width or model.intermediate_size
 
 
 def is_superfluous(name: str, *, is_tied: bool) -> bool:
@@ -340,6 +293,8 @@ def _optional_tier(values: Mapping[str, Any], key: str) -> Tier | None:
 
 
 def _first_line(error: ValueError) -> str:
+    if isinstance(error, UnsupportedModel):
+        return str(Problem(error.key, error.value, error.reason))
     if isinstance(error, ValidationError):
         detail = error.errors(include_url=False, include_input=False)[0]
         return f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}"

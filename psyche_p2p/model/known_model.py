@@ -11,7 +11,6 @@ Shape suffixes: b sample, t token, f FFN unit.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -21,6 +20,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.config.families import keep_first_layers
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint import Checkpoint
 from psyche_p2p.model.companions import COMPANION_FILES
@@ -85,11 +85,7 @@ def take_first_layers(known: Checkpoint) -> Checkpoint:
     config, layers = known.config, min(_FIRST_LAYERS, known.config.num_layers)
     imported = config.imported
     if imported.config:
-        values = json.loads(imported.config)
-        for key, value in values.items():
-            if isinstance(value, list) and len(value) == config.num_layers:
-                values[key] = value[:layers]  # such as layer_types
-        text = json.dumps(values | {"num_hidden_layers": layers})
+        text = keep_first_layers(imported.config, layers)
         imported = imported.model_copy(update={"config": text})
     config = config.model_copy(update={"num_layers": layers, "imported": imported})
     tensors = {name: known.tensors[name] for name in parameter_shapes(config)}

@@ -1,12 +1,15 @@
 """A decoder of the `transformers` library, for every family but the one we have ourselves.
 
 Feed-forward layers of the same three matrices are replaced by ours, which run at any tier; others
-stay as they are, and such a model has no tiers. What a run's configuration says of the model may
-come from a stranger, so nothing in it may have the library load code or files.
+stay as they are, and such a model has no tiers. A run's founder describes the model, so
+transformers gets only allowlisted keys (`config/families.py`), no remote code and no hub.
 """
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,19 +19,11 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.feed_forward import FeedForward, FfnView
-from psyche_p2p.model.hf_config import to_hugging_face
-from psyche_p2p.model.json_file import parse_json_object
+from psyche_p2p.model.hf_config import read_pretrained, to_hugging_face
 from psyche_p2p.model.naming import name_part
 from psyche_p2p.model.tiers import UNIVERSAL
 
-_LOADS_CODE = (
-    "auto_map",
-    "quantization_config",
-    "attn_implementation",
-    "_attn_implementation",
-    "experts_implementation",
-    "_experts_implementation",
-)
+_BUILDING = threading.Lock()
 
 
 class LibraryDecoder(nn.Module):
@@ -73,35 +68,45 @@ def read_library_values(config: ModelConfig) -> dict[str, Any]:
     """The config.json that a known model came with, or that ours has in a checkpoint."""
     if not config.imported.config:
         return to_hugging_face(config, UNIVERSAL, "float32")
-    return parse_json_object(config.imported.config.encode(), "model.imported.config")
-
-
-def _library_config(config: ModelConfig, width: int) -> Any:
-    """The library's own configuration of a model with so many FFN units."""
-    from huggingface_hub.errors import StrictDataclassError
-    from transformers import AutoConfig  # takes seconds, and most runs do without
-
-    values = read_library_values(config)
-    kind = values.pop("model_type", "")
-    values = {key: value for key, value in values.items() if key not in _LOADS_CODE}
-    try:
-        return AutoConfig.for_model(kind, **{**values, "intermediate_size": width})
-    except (ValueError, TypeError, StrictDataclassError) as error:
-        raise ModelError(
-            "the transformers library here cannot make a model of this run's model.imported: "
-            f"{str(kind)[:40]!r}",
-            "install a newer one: pip install -U transformers",
-        ) from error
+    return read_pretrained(config)
 
 
 def build_library_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
     """The library's model, parameters without values; it has buffers that need theirs."""
-    from transformers import AutoModel, AutoModelForCausalLM
+    from transformers import AutoConfig, AutoModel, AutoModelForCausalLM  # takes seconds
     from transformers.initialization import no_init_weights
 
-    kind = AutoModelForCausalLM if has_head else AutoModel
-    with no_init_weights(), torch.device("cpu"):
-        theirs = kind.from_config(
-            _library_config(config, width), attn_implementation="sdpa", dtype=torch.float32
-        )
+    values = read_library_values(config) | {"intermediate_size": width}
+    family = values.pop("model_type")
+    auto_class: Any = AutoModelForCausalLM if has_head else AutoModel
+    try:
+        with _hub_offline(), no_init_weights(), torch.device("cpu"):
+            theirs = auto_class.from_config(
+                AutoConfig.for_model(family, **values),
+                attn_implementation="sdpa",
+                dtype=torch.float32,
+                trust_remote_code=False,
+            )
+    except Exception as error:  # its own checks of a configuration raise errors of any type
+        reason = " ".join(str(error).split())[:160]
+        raise ModelError(
+            f"transformers cannot build this run's {family} model: {reason}",
+            "check model.imported.config, or update: pip install -U transformers",
+        ) from error
     return theirs.eval()  # no dropout: whoever does a peer's work again gets the same
+
+
+@contextmanager
+def _hub_offline() -> Iterator[None]:
+    """Make the hub's client refuse every request.
+
+    Not for the whole process: a trainer downloads a LoRA base model once the operator consents.
+    """
+    from huggingface_hub import constants
+
+    with _BUILDING:
+        was_offline, constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE, True
+        try:
+            yield
+        finally:
+            constants.HF_HUB_OFFLINE = was_offline

@@ -8,11 +8,10 @@ content of a model's config.json.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 _OURS, _HEAD = "model.", "lm_head"
-_USUAL_RATIO = 4
 T = TypeVar("T")
 
 
@@ -26,8 +25,6 @@ class _Naming:
     """The modules directly below it."""
     stored_head: str = _HEAD
     """The output layer in files; the library itself calls it as we do."""
-    sizes: Mapping[str, str] = field(default_factory=dict)
-    """Keys of config.json: ours, and theirs."""
 
     def ours(self, stored: str) -> str:
         part, dot, rest = stored.removeprefix(self.prefix).partition(".")
@@ -49,16 +46,7 @@ class _Naming:
 
 
 _FAMILIES = {
-    "gpt2": _Naming(
-        "transformer.",
-        {"wte": "embed_tokens", "h": "layers"},
-        sizes={
-            "hidden_size": "n_embd",
-            "num_hidden_layers": "n_layer",
-            "num_attention_heads": "n_head",
-            "max_position_embeddings": "n_positions",
-        },
-    ),
+    "gpt2": _Naming("transformer.", {"wte": "embed_tokens", "h": "layers"}),
     "gpt_neox": _Naming("gpt_neox.", {"embed_in": "embed_tokens"}, stored_head="embed_out"),
 }
 
@@ -87,17 +75,6 @@ def name_part(part: str, config: Mapping[str, Any]) -> str:
     """What one of the parts of the library's decoder is called here."""
     naming = _find(config)
     return part if naming is None else naming.parts.get(part, part)
-
-
-def with_our_sizes(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The same with its sizes under the keys that most families have."""
-    naming = _find(config)
-    if naming is None or not naming.sizes:
-        return dict(config)
-    named = {ours: config[theirs] for ours, theirs in naming.sizes.items() if theirs in config}
-    hidden = named.get("hidden_size")
-    usual = _USUAL_RATIO * hidden if isinstance(hidden, int) else hidden
-    return {"intermediate_size": config.get("n_inner") or usual, **named, **config}
 
 
 def _find(config: Mapping[str, Any]) -> _Naming | None:

@@ -14,10 +14,11 @@ from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.adapted import adapted_model
 from psyche_p2p.model.adapter_folder import write_adapter
-from psyche_p2p.model.adapters import BaseForm
+from psyche_p2p.model.adapters import BaseForm, without_adapter
 from psyche_p2p.model.base_model import locate_base, open_base
 from psyche_p2p.model.checkpoint import Checkpoint
 from psyche_p2p.model.companions import read_companions
+from psyche_p2p.model.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.transformer import Transformer, initial_state, recompute_activations
 from psyche_p2p.train.base_files import download_base, fetch_base
 from psyche_p2p.train.memory import choose_base_form, return_freed_memory
@@ -43,7 +44,23 @@ def open_frozen_base(
             "a peer trains adapters on one device", "name one, and start a peer for each other"
         )
     form = choose_base_form(config, setup.base_precision, devices[0])
-    return FrozenBase(_find_base(config.model, setup), form)
+    base = _find_base(config.model, setup)
+    _require_declared_model(config.model, base)
+    return FrozenBase(base, form)
+
+
+def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
+    """Refuse base files that have the pinned hashes but hold another model than the run declares.
+
+    The founder chooses both, and memory was planned for the declared model.
+    """
+    declared, stored = model_schema(without_adapter(model)), model_schema(base.config)
+    if base.is_sliced or declared != stored:
+        difference = describe_schema_difference(stored, declared)[:200] or "it is a slice"
+        raise ModelError(
+            f"the run's base model is not the model that its configuration declares: {difference}",
+            "do not join this run; its founder can create it again with `run create`",
+        )
 
 
 def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:

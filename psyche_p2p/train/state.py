@@ -48,6 +48,7 @@ from psyche_p2p.model.custom import CustomModel, ParametersOnly, Trainable, fill
 from psyche_p2p.model.gradients import Precision, best_precision, refuse_tf32
 from psyche_p2p.model.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.tiers import tier_width, view_slice
+from psyche_p2p.model.tokenizer_settings import require_sanitized
 from psyche_p2p.model.transformer import Transformer, initial_model
 from psyche_p2p.optim.optimizer import Optimizer
 from psyche_p2p.train.adapters import FrozenBase, load_adapted, open_frozen_base
@@ -209,6 +210,7 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> int:
         raise ModelError(f"blob {short_id(blob)} is not this peer's parameters: {reasons[0]}")
     view = read_layout(data)
     parameters, files = split_companions(read_dense(view))
+    require_sanitized(files)
     state.companions.update(files)
     for name, array in parameters.items():
         masters[name].copy_(torch.from_numpy(array.copy()))

@@ -59,7 +59,7 @@ def load_library_model(folder: Path, vocab_size: int) -> Any:
 
     try:
         load: Any = AutoModelForCausalLM.from_pretrained
-        model = load(folder, local_files_only=True, dtype="auto")
+        model = load(folder, local_files_only=True, trust_remote_code=False, dtype="auto")
     except (OSError, ValueError) as error:
         reason = str(error).splitlines()[0][:200]
         cause = f"transformers cannot open {str(folder)!r}: {reason}"

@@ -7,8 +7,8 @@ from typing import Any
 
 from psyche_p2p.cli.proposal import describe_proposal
 from psyche_p2p.config import load_run_config
-from psyche_p2p.config.schema import ImportedConfig
 from psyche_p2p.data.tokens import About
+from tests.config.test_families import make_run
 
 SMOLLM2_135M = {
     "vocab_size": 49152,
@@ -49,4 +49,4 @@ def test_it_says_what_memory_and_time_a_run_takes() -> None:
 def test_whoever_has_too_little_memory_learns_of_adapters_where_there_are_any() -> None:
     assert "with --adapter 8, " in describe()
     assert "it needs 1.1 GB with --base-precision float32, " in describe()
-    assert "--adapter" not in describe(imported=ImportedConfig(config='{"model_type": "gpt2"}'))
+    assert "--adapter" not in describe(imported=make_run("distilgpt2").model.imported)

@@ -36,6 +36,7 @@ _LLAMA3 = {
 FAMILIES: dict[str, dict[str, Any]] = {
     "llama": {"rope_parameters": _LLAMA3, "tie_word_embeddings": True},
     "mistral": {"head_dim": 16, "sliding_window": 8},
+    "qwen2": {},
     "qwen3": {"head_dim": 16},
     "olmo2": {},
     "gemma3_text": {"head_dim": 16, "sliding_window": 8, "query_pre_attn_scalar": 16},

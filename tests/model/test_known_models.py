@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from psyche_p2p.config import DataConfig
+from psyche_p2p.config import DataConfig, ModelConfig
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, Tier
@@ -145,17 +145,13 @@ def test_a_config_of_an_older_transformers_means_the_same(tmp_path: Path) -> Non
     assert abs(compute_loss(load(tmp_path / "c"), TOKENS).item() - loss_of(theirs).item()) < 1e-5
 
 
-@pytest.mark.parametrize(
-    "changes", [{"model_type": "nothing"}, {"num_hidden_layers": "two"}, {"rope_parameters": 3}]
-)
-def test_a_strangers_configuration_that_makes_no_sense_is_one_line(
-    tmp_path: Path, changes: dict[str, Any]
-) -> None:
+def test_configuration_that_transformers_rejects_is_one_line(tmp_path: Path) -> None:
     store_known_model(tmp_path / "c", "qwen3")
     config = open_checkpoint(tmp_path / "c").config
-    values = json.dumps(json.loads(config.imported.config) | changes)
+    incomplete = {"rope_parameters": {"rope_type": "llama3"}}
+    values = json.dumps(json.loads(config.imported.config) | incomplete)
     imported = config.imported.model_copy(update={"config": values})
-    with pytest.raises(ModelError, match="the transformers library here cannot make a model"):
+    with pytest.raises(ModelError, match="transformers cannot build this run's qwen3 model"):
         empty_model(config.model_copy(update={"imported": imported}))
 
 
@@ -208,13 +204,11 @@ def train_slightly(model: Transformer, samples: Any, steps: int) -> None:
 @pytest.mark.parametrize(
     ("family", "changes", "message"),
     [
-        ("gemma2", {}, "with final_logit_softcapping would be trained wrongly"),
-        ("granite", {"logits_scaling": 4.0}, "with logits_scaling would be"),
-        ("cohere", {}, "with logit_scale would be"),
-        ("qwen3", {"num_nextn_predict_layers": 1}, "with num_nextn_predict_layers would be"),
-        ("phi", {}, "whose output layer has a bias would be"),
-        ("bert", {}, "models of type 'bert' do not continue a text"),
-        ("mixtral", {"num_local_experts": 2}, "a mixture of experts would be"),
+        ("gemma2", {}, '"gemma2": is not a supported model family .llama, mistral'),
+        ("bert", {}, '"bert": is not a supported model family'),
+        ("mixtral", {"num_local_experts": 2}, '"mixtral": is not a supported model family'),
+        ("gemma3_text", {"final_logit_softcapping": 30.0}, "softcapping = 30.0: should be None"),
+        ("qwen3", {"num_nextn_predict_layers": 1}, "layers = 1: is not a supported key of qwen3"),
     ],
 )
 def test_what_we_would_train_wrongly_is_refused(
@@ -228,8 +222,11 @@ def test_what_we_would_train_wrongly_is_refused(
 def test_a_loss_that_differs_is_noticed_even_where_no_key_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hf_config, "_CHANGES_LOSS", {})
-    store_known_model(tmp_path / "c", "granite", logits_scaling=4.0, num_hidden_layers=3)
+    def read_with_cap(model: ModelConfig) -> dict[str, Any]:
+        return hf_config.read_pretrained(model) | {"final_logit_softcapping": 0.5}
+
+    monkeypatch.setattr("psyche_p2p.model.library_decoder.read_pretrained", read_with_cap)
+    store_known_model(tmp_path / "c", "gemma3_text", num_hidden_layers=3)
     for model in (load(tmp_path / "c"), load_first_layers(tmp_path / "c")):
         with pytest.raises(ModelError, match=r"loss is .* in transformers and would be .* here"):
             require_same_loss(model, TOKENS)

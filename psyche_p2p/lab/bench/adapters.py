@@ -134,7 +134,9 @@ def _train_alone(
     from transformers import AutoModelForCausalLM
 
     torch.manual_seed(config.run.seed)
-    known = AutoModelForCausalLM.from_pretrained(str(model), dtype=torch.float32)
+    known = AutoModelForCausalLM.from_pretrained(
+        str(model), dtype=torch.float32, trust_remote_code=False
+    )
     rank = config.model.adapter.rank
     lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
     adapted = get_peft_model(known, lora)
