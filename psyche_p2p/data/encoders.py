@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -17,14 +18,22 @@ import numpy.typing as npt
 
 from psyche_p2p.data.documents import Piece
 from psyche_p2p.data.samples import without_prediction
+from psyche_p2p.data.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import hash_bytes, hash_parts
+from psyche_p2p.model.companions import TEMPLATE_FILE, read_companions
+from psyche_p2p.model.tokenizer_settings import (
+    NAMED_TOKENS,
+    SPECIAL_TOKENS,
+    TOKENIZER_SETTINGS,
+    read_settings,
+)
+from psyche_p2p.text import is_printable
 
 _BYTE_VALUES = 256
 _KNOWN_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>")
-_SETTINGS = "tokenizer_config.json"
-_TEMPLATE_FILES = ("chat_template.jinja", _SETTINGS)
+_TEMPLATE_FILES = (TEMPLATE_FILE, TOKENIZER_SETTINGS)
 _SHOWN = 120
 Ids = npt.NDArray[np.int64]
 
@@ -125,11 +134,10 @@ class Chat(NamedTuple):
 
 
 class ChatTemplate:
-    """How a model wants conversations written: the template in its folder, run by transformers."""
+    """How a model wants conversations written: the template in its folder, run in a sandbox."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._tokenizer: Any = None
 
     @property
     def digest(self) -> bytes:
@@ -171,21 +179,34 @@ class ChatTemplate:
         if not messages:  # the model speaks first
             return ""
         try:
-            self._tokenizer = self._tokenizer or self._load()
-            text: str = self._tokenizer.apply_chat_template(
-                messages, tokenize=False, add_generation_prompt=add_generation_prompt
-            )
-        except Exception as error:  # templates are programs, and raise what they like
-            reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+            template, tokens = self._source
+            variables = tokens | {"add_generation_prompt": add_generation_prompt}
+            return render_template(template, messages, variables)
+        except TemplateFailed as error:
+            reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
             cause = f"the model's chat template cannot write {str(messages)[:_SHOWN]}: {reason}"
-            cure = "mend the chat; or take a model made for chats, often named -Instruct or -it"
+            cure = "fix the chat; or take a model made for chats, often named -Instruct or -it"
             raise DataError(cause[:400], cure) from error
-        return text
 
-    def _load(self) -> Any:
-        from transformers import AutoTokenizer  # seconds, and only chats need it
-
-        return AutoTokenizer.from_pretrained(self._folder, local_files_only=True)
+    @cached_property
+    def _source(self) -> tuple[str, dict[str, Any]]:
+        """The template and the special tokens that it can name, found as transformers does."""
+        files = read_companions(self._folder)
+        settings, legacy = (
+            read_settings(files, name) for name in (TOKENIZER_SETTINGS, SPECIAL_TOKENS)
+        )
+        own_file = files.get(TEMPLATE_FILE, b"").decode(errors="replace")
+        template = own_file or settings.get("chat_template")
+        if isinstance(template, list):
+            template = {item.get("name"): item.get("template") for item in template}.get("default")
+        if not template:
+            raise TemplateFailed("the model has no chat template")
+        named = legacy | settings if "added_tokens_decoder" in settings else settings | legacy
+        tokens = {name: named[name] for name in NAMED_TOKENS if named.get(name)}
+        return template, {
+            name: token.get("content", "") if isinstance(token, dict) else token
+            for name, token in tokens.items()
+        }
 
 
 def load_encoder(path: Path, separator: str | None) -> TokenizerEncoder:
@@ -256,7 +277,7 @@ def _choose_separator(tokenizer: Any, folder: Path, wanted: str | None) -> str:
 def _read_end(folder: Path) -> str:
     """What the model's own settings call the end of a text."""
     try:
-        end = json.loads((folder / _SETTINGS).read_bytes()).get("eos_token")
+        end = json.loads((folder / TOKENIZER_SETTINGS).read_bytes()).get("eos_token")
     except (OSError, ValueError, AttributeError):
         return ""
     return str(end.get("content") if isinstance(end, dict) else end or "")
