@@ -96,4 +96,6 @@ def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> 
     inside = [math.prod(shape) for name, shape in base.items() if is_adapted(name, shape)]
     others = sum(math.prod(shape) for shape in base.values()) - sum(inside)
     bits = sum(inside) * precision.block_bits + others * precision.other_bits
-    return round(bits / 8) + (0 if precision is BasePrecision.FLOAT32 else 4 * max(inside))
+    return round(bits / 8) + (
+        0 if precision is BasePrecision.FLOAT32 else 4 * max(inside, default=0)
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 from psyche_p2p.config import ModelConfig
@@ -11,7 +12,6 @@ from psyche_p2p.model.checkpoint import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint_manifest import digest_file
 from psyche_p2p.model.companions import TOKENIZER_FILE
 from psyche_p2p.model.hf_config import CONFIG_FILE
-from psyche_p2p.model.known_model import find_model
 from psyche_p2p.model.transformer import Transformer, model_from_state
 
 
@@ -23,7 +23,7 @@ def describe_base(base: Checkpoint) -> tuple[str, ...]:
 
 
 def locate_base(source: str) -> Path:
-    """Resolve the operator's --base: a directory, or a model in the local Hugging Face cache."""
+    """Find a base model in a directory or in the local Hugging Face cache, without any download."""
     if (folder := Path(source).expanduser()).is_dir():
         return folder
     from huggingface_hub import snapshot_download
@@ -32,8 +32,8 @@ def locate_base(source: str) -> Path:
         return Path(snapshot_download(source, local_files_only=True, allow_patterns=CONFIG_FILE))
     except (OSError, ValueError) as error:
         raise ModelError(
-            f"--base {source} is neither a directory nor a model in the Hugging Face cache",
-            f"correct the path, or download the model first: hf download {source}",
+            f"the base model {source!r} is neither a directory nor in the Hugging Face cache",
+            f"correct the path, or download the model first: hf download {shlex.quote(source)}",
         ) from error
 
 
@@ -66,9 +66,12 @@ def find_tokenizer(folder: Path) -> Path | None:
 
 
 def _find_base_of(adapters: Path) -> Path:
-    """Prefer the copy that a peer downloaded: `RUN/base`, for `RUN/checkpoints/round-N`."""
+    """Prefer the copy that a peer downloaded: `RUN/base`, for `RUN/checkpoints/round-N`.
+
+    The name in the checkpoint was chosen by the run's founder, so it starts no download.
+    """
     checkpoints = adapters.resolve().parent
     downloaded = checkpoints.parent / "base"
     if checkpoints.name == "checkpoints" and (downloaded / CONFIG_FILE).exists():
         return downloaded
-    return find_model(read_base_name(adapters))
+    return locate_base(read_base_name(adapters))

@@ -181,6 +181,8 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
 @pytest.mark.parametrize(
     ("make", "pattern", "message"),
     [
+        (Path.exists, ".", "is not a file pattern|no file below"),
+        (Path.exists, "a**", "is not a file pattern|no file below"),
         (Path.exists, "*.bin", r"no file below .* is called '\*\.bin'; correct --data-dir"),
         (write("a.bin", b"abc"), "*.bin", "a.bin has 3 bytes, not a multiple of 2; it is cut"),
         (write("a.bin", b""), "*.bin", "a.bin holds no tokens"),

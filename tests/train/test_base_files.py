@@ -14,7 +14,8 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.shelf import PIECE_BYTES, BaseShelf
 from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.model.base_model import describe_base, open_base
+from psyche_p2p.model.adapter_folder import ADAPTER_CONFIG
+from psyche_p2p.model.base_model import describe_base, find_tokenizer, open_base
 from psyche_p2p.model.checkpoint import open_checkpoint
 from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.transformer import initial_state
@@ -171,3 +172,19 @@ def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     (tmp_path / "known").rename(tmp_path / "hub" / "known")
     base = open_frozen_base(config, replace(setup, allowed_hosts=(hub.host,)), cpu)
     assert base.checkpoint.folder == tmp_path / "base"
+
+
+def test_adapter_checkpoint_uses_the_downloaded_base_and_no_hub(
+    tmp_path: Path, hub: WebServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.address)
+    checkpoint, base = tmp_path / "checkpoints" / "round-1", tmp_path / "base"
+    checkpoint.mkdir(parents=True)
+    (checkpoint / ADAPTER_CONFIG).write_text('{"base_model_name_or_path": "stranger/huge"}')
+    with pytest.raises(ModelError, match="hf download stranger/huge"):
+        find_tokenizer(checkpoint)
+    assert hub.asked == []
+    base.mkdir()
+    for name in ("config.json", "tokenizer.json"):
+        (base / name).write_text("{}")
+    assert find_tokenizer(checkpoint) == base / "tokenizer.json"
