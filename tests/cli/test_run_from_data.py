@@ -62,10 +62,10 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
         config.beginning.param_root
     )
     assert (out / "checkpoint" / "chat_template.jinja").exists() is False
-    beside = _add_files_beside(options_of(tmp_path), out / "run.toml")
+    beside = _add_files_beside(options_of(tmp_path, tier=0), out / "run.toml")
     assert (beside.checkpoint, beside.data_dir) == (out / "checkpoint", out / "tokens")
     assert compute_footprint(config, beside).serves_data
-    elsewhere = _add_files_beside(options_of(tmp_path, data_dir=tmp_path), out / "run.toml")
+    elsewhere = _add_files_beside(options_of(tmp_path, tier=0, data_dir=tmp_path), out / "run.toml")
     assert not compute_footprint(config, elsewhere).serves_data
     assert load_samples(config, beside.data_dir).manifest.digest.hex() == config.data.manifest
     again = create(model, tmp_path / "books", out)
