@@ -57,10 +57,12 @@ class Continued(Event):
 
 @dataclass(frozen=True, slots=True)
 class Invited(Event):
-    """What others join the run with: `psyche-peer join` and this."""
+    """The run's public invite code: where it is, without the secret of an invitation."""
 
     NAME: ClassVar[str] = "invited"
     invitation: str
+    admission: Literal["open", "invitation"] = "open"
+    """`invitation` if a new peer needs more than this code."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ import click
 
 from psyche_p2p.cli.main import cli, run_command
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.run_folder import make_run_folder, pin_beginning, write_run_file
+from psyche_p2p.cli.run_folder import add_owner, make_run_folder, pin_beginning, write_run_file
 from psyche_p2p.config import DataConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.samples import NumberedSamples
@@ -113,6 +113,7 @@ def _make_create(trainable: Trainable) -> click.Command:
         make_run_folder(out)
         write_checkpoint(out / CHECKPOINT_FOLDER, config.model, read_module(module))
         config = pin_beginning(config, open_checkpoint(out / CHECKPOINT_FOLDER))
+        config = add_owner(config, out)
         run_file = write_run_file(out, config)
         click.echo(f"run {config.run.name}, id {run_id(config).hex()}")
         click.echo(f"begin it with: python {sys.argv[0]} start --run-file {run_file}")

@@ -18,7 +18,7 @@ from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_add
 from psyche_p2p.net.neighbours import ask_neighbours
 from psyche_p2p.node.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.node.invitation import SCHEME, addresses_of, choose_run, parse_invitation
-from psyche_p2p.wire.messages import Invitation
+from psyche_p2p.wire.messages import InviteCode
 
 _log = get_logger(__name__)
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -68,7 +68,7 @@ def find_run(
     return addresses_of(invited), run or invited.run_id.hex()
 
 
-def find_near_run(home: Path) -> Invitation:
+def find_near_run(home: Path) -> InviteCode:
     """The only run of which peers on the local network tell.
 
     Without any, the one that the peer in this home was in last: somebody has to be back first.

@@ -22,6 +22,14 @@ allow_host_option = click.option(
 )
 
 
+open_option = click.option(
+    "--open",
+    "is_open",
+    is_flag=True,
+    help="Admit any machine, without an invitation. Its updates count once it has passed an audit.",
+)
+
+
 def with_options(*options: Option) -> Option:
     """Several as one, in the order in which `--help` has them."""
 

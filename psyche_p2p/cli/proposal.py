@@ -54,6 +54,7 @@ class Offer:
     owner: Identity
     trainers: int
     from_peers: bool
+    is_open: bool = False
 
 
 def choose_chat_length(model: ModelConfig, size_bytes: int) -> int:
@@ -89,7 +90,7 @@ def propose_run(
             "total_rounds": rounds,
             "owner": offer.owner.peer_id,
         },
-        "members": {"init_min_members": offer.trainers},
+        "members": {"init_min_members": offer.trainers, "open": offer.is_open},
         "rounds": {
             "epoch_s": _EPOCH_S,
             "global_batch_size_start": batch,
@@ -170,7 +171,7 @@ def describe_proposal(config: RunConfig, about: About, round_s: float) -> str:
     passes = rounds * batch * data.sequence_length / about.tokens
     shared = "the data and the model" if config.model.adapter.rank else "the data"
     sharing = (
-        f"newcomers get {shared} from this run's peers: anybody who can reach one can read it "
+        f"newcomers get {shared} from this run's peers: every machine that may join can read it "
         "(--private-data prevents that)"
         if data.from_peers
         else "peers do not give the data away: each machine needs a copy of tokens/, as --data-dir"

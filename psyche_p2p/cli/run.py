@@ -35,8 +35,9 @@ _LAZY = {
     ),
     "ban": LazyCommand("psyche_p2p.cli.run_control:ban", "Turn a peer out of a run, as its owner."),
     "invite": LazyCommand(
-        "psyche_p2p.cli.run_control:invite", "Let a peer take part in a run, as its owner."
+        "psyche_p2p.cli.run_control:invite", "Make an invite code for a member or a delegate."
     ),
+    "revoke": LazyCommand("psyche_p2p.cli.run_control:revoke", "Void an invite code."),
     "withdraw": LazyCommand(
         "psyche_p2p.cli.run_control:withdraw", "Have the peer on this machine leave its run."
     ),

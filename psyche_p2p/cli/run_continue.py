@@ -168,8 +168,7 @@ def _choose_members(state: State) -> dict[str, tuple[PeerId, ...]]:
     rules = state.rules
     banned = {one.peer for one in state.accounts if one.is_banned}
     invited = {one.peer for one in state.accounts if one.is_invited}
-    # an empty list would let everybody in, so nobody leaves it who is the last
-    allow = rules.allow and ((rules.allow | invited) - banned or rules.allow)
+    allow = (rules.allow | invited) - banned
     block = (rules.block | banned) - invited - allow - set(rules.authorities)
     return {"allow": tuple(sorted(allow)), "block": tuple(sorted(block))}
 

@@ -1,4 +1,4 @@
-"""`psyche-peer run status|found|pause|resume|withdraw`: look at a run, and tell it something."""
+"""`psyche-peer run status|found|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
 
 from __future__ import annotations
 
@@ -10,32 +10,61 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import click
 
-from psyche_p2p.cli.network import bootstrap_option, find_run, home_option, run_option
+from psyche_p2p.cli.network import (
+    bootstrap_option,
+    find_run,
+    home_option,
+    parse_bootstrap,
+    run_option,
+)
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run_report import report_run, run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import IdentityError, ResourceError, Unavailable
+from psyche_p2p.coordinator.invitations import MAX_USES
+from psyche_p2p.errors import ConfigError, IdentityError, Rejected, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import PeerId, public_key_from_peer_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.block_log import copied_log
 from psyche_p2p.node.catch_up import replay_own
 from psyche_p2p.node.home import EVENTS, Home, RunFolder
-from psyche_p2p.node.light_client import Bookmarks, Names, find_names
+from psyche_p2p.node.invitation import (
+    DEFAULT_LIFE_MS,
+    addresses_of,
+    describe_voucher,
+    format_invite_code,
+    make_invite_code,
+    make_voucher,
+    open_voucher,
+    parse_invitation,
+)
+from psyche_p2p.node.light_client import (
+    Bookmarks,
+    Names,
+    Obeyed,
+    find_names,
+    give_order,
+    require_owner,
+    revoke_invitation,
+    sign_founding,
+    visit,
+)
+from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.observe.chronicle import Chronicle
 from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.wire.messages import OwnerAction, Phase
+from psyche_p2p.wire.messages import InviteCode, OwnerAction, Phase
 
 _LOOK_S = 0.1
+_DAY_MS = 86_400_000
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 _wait = click.option(
     "--wait",
@@ -62,6 +91,10 @@ _key = click.option(
 
 _owners_options = with_options(bootstrap_option, run_option, _key, _wait, _home, _json)
 """What everything takes that a run's owner says from a machine of its choice."""
+_inviters_key = click.option(
+    "--key", "key_path", type=PATH, metavar="FILE", help="The key of the run's owner (run.owner)."
+)
+_inviters_options = with_options(bootstrap_option, run_option, _inviters_key, _wait, _home, _json)
 
 
 @click.command(
@@ -107,7 +140,7 @@ def found(
 ) -> None:
     """Let a run begin, as its owner: sign the beginning that the peer at --bootstrap signs.
 
-    An open run that has an owner begins only with the owner's signature, so that no stranger is
+    A run that has an owner begins only with the owner's signature, so that no stranger is
     there first. A trainer that has owner.key beside its --run-file signs by itself; this is for a
     key that is kept elsewhere. The peer at --bootstrap, or this machine's, has to be one that
     trains and is trusted.
@@ -128,8 +161,6 @@ def found(
 async def _found(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, wait_s: float, home: Path
 ) -> State:
-    from psyche_p2p.node.light_client import sign_founding, visit
-
     trusted = [address.peer for address in addresses if address.peer is not None]
     async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
         return await sign_founding(visitor, key, trusted, wait_s)
@@ -164,23 +195,131 @@ def resume(**given: Any) -> None:
 def ban(peer: str, **given: Any) -> None:
     """Turn PEER out of a run for good, as the run's owner, whether it has ever been there or not.
 
-    It loses its vote and what it earned in this epoch. Only `psyche-peer run invite` takes this
-    back. Exit codes as for `run pause`.
+    It loses its vote, its delegates and what it earned in this epoch, and the invite code that
+    admitted it is revoked. Only `psyche-peer run invite PEER` takes a ban back. Exit codes as
+    for `run pause`.
     """
     _order(OwnerAction.BAN, _parse_peer(peer), **given)
 
 
-@click.command(
-    epilog="Example: psyche-peer run invite 12D3KooW... --key owner.key --bootstrap /ip4/..."
+@click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")
+@click.argument("peer", required=False)
+@click.option(
+    "--delegate",
+    is_flag=True,
+    help="Invite further machines of your own, with the key of this machine's peer.",
 )
-@click.argument("peer")
-@_owners_options
-def invite(peer: str, **given: Any) -> None:
-    """Let PEER take part in a run, as the run's owner, whatever `members.allow` and `block` say.
+@click.option(
+    "--uses",
+    type=click.IntRange(1, MAX_USES),
+    default=1,
+    show_default=True,
+    help="How many machines the code admits.",
+)
+@click.option(
+    "--days",
+    type=click.FloatRange(0, 3650, min_open=True),
+    default=DEFAULT_LIFE_MS / _DAY_MS,
+    show_default=True,
+    help="The code expires after this time; machines that it has admitted stay.",
+)
+@_inviters_options
+def invite(
+    peer: str | None, delegate: bool, uses: int, days: float, key_path: Path | None, **given: Any
+) -> None:
+    """Print an invite code, with which another machine runs `psyche-peer join CODE`.
 
-    Also a peer that was turned out. Exit codes as for `run pause`.
+    With the owner's --key each use makes a full member, with a vote of its own. Treat the code like
+    a password, and give each person their own. With --delegate a full member invites further
+    machines of its own: together they have one vote and one slot in a round, and earn for it.
+
+    With PEER, the owner makes that key a full member without a code, also if it was banned or is in
+    `members.block`. Exit codes as for `run pause`.
     """
-    _order(OwnerAction.INVITE, _parse_peer(peer), **given)
+    if delegate == (key_path is not None) or (delegate and peer is not None):
+        raise click.UsageError("give either the owner's --key, or --delegate without a PEER")
+    if peer is not None and key_path is not None:
+        _order(OwnerAction.INVITE, _parse_peer(peer), key_path=key_path, **given)
+        return
+    home: Path = given["home"]
+    key = _load_inviter_key(key_path, home)
+    addresses, run = find_run(given["bootstrap"], given["run"], home, trusts_neighbours=False)
+    code = asyncio.run(_locate_as_inviter(addresses, run, key, home, is_owner=not delegate))
+    expires_ms = SystemClock().time_ms() + round(days * _DAY_MS)
+    voucher = make_voucher(code.run_id, key, expires_ms, uses)
+    text = format_invite_code(replace(code, voucher=voucher))
+    if given["as_json"]:
+        values = {"run_id": code.run_id.hex(), "code": text, "uses": uses, "expires_ms": expires_ms}
+        click.echo(json.dumps(values | {"is_for_delegates": delegate}))
+        return
+    role = "your delegate" if delegate else "a full member"
+    click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
+    click.echo(f"psyche-peer join {text}")
+
+
+@click.command(epilog="Example: psyche-peer run revoke psyche:... --key my-run/owner.key")
+@click.argument("text", metavar="CODE")
+@with_options(bootstrap_option, _inviters_key, _wait, _home, _json)
+def revoke(
+    text: str,
+    bootstrap: tuple[str, ...],
+    key_path: Path | None,
+    wait_s: float,
+    home: Path,
+    as_json: bool,
+) -> None:
+    """Void the remaining uses of the invite code CODE.
+
+    The owner can revoke any code with --key. Without it, this machine's peer revokes one that it
+    made for its delegates. Machines that the code has admitted stay, and are listed: `psyche-peer
+    run ban` removes them. Exit codes as for `run pause`.
+    """
+    code = parse_invitation(text)
+    if code.voucher is None:
+        raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
+    key, (signed, _) = _load_inviter_key(key_path, home), open_voucher(code.run_id, code.voucher)
+    addresses = parse_bootstrap(bootstrap) or addresses_of(code)
+
+    async def tell_run() -> Obeyed:
+        clock = SystemClock()
+        async with visit(addresses, code.run_id.hex(), clock, _bookmarks(home)) as visitor:
+            return await revoke_invitation(visitor, key, signed, clock, wait_s)
+
+    obeyed = asyncio.run(tell_run())
+    admitted = obeyed.state.roster.find_record(signed.invitation).admitted
+    values = {"run_id": code.run_id.hex(), "height": obeyed.height, "admitted": admitted}
+    line = f"revoked at height {obeyed.height}; it has admitted {', '.join(admitted) or 'no peer'}"
+    click.echo(json.dumps(values) if as_json else line)
+
+
+async def _locate_as_inviter(
+    addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, home: Path, *, is_owner: bool
+) -> InviteCode:
+    """Check that the run would honour this key's invitations, and return its public code."""
+    async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
+        if is_owner:
+            require_owner(visitor.config, key)
+        state = await visitor.look()
+    if not is_owner and (state is None or not state.roster.is_full_member(key.peer_id)):
+        raise Rejected(
+            f"this machine's peer is not a full member of run {visitor.config.run.name}",
+            "only a peer that the owner invited can have delegates, once the run has begun",
+        )
+    known = KnownBlock(state.height, state.block_hash) if state and state.height else None
+    code = make_invite_code(visitor.run_id, addresses, known)
+    assert code is not None, "the run was found through these addresses"
+    return code
+
+
+def _load_inviter_key(key_path: Path | None, home: Path) -> Identity:
+    """Load the owner's key, or without a path the key of this machine's peer."""
+    if key_path is not None:
+        return _load_owner_key(key_path)
+    path = Home(home.expanduser()).key_path
+    if not path.exists():
+        cure = "give its directory with --home, or the owner's key with --key"
+        raise IdentityError(f"no peer has ever run in {str(home)!r}", cure)
+    return load_key(path)
 
 
 @click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
@@ -210,9 +349,6 @@ def withdraw(home: Path, wait_s: float) -> None:
 
 
 async def _look(addresses: tuple[Multiaddr, ...], run: str | None, home: Path) -> dict[str, Any]:
-    # hivemind imports torch, which takes seconds: --help and mistakes do not wait for it
-    from psyche_p2p.node.light_client import visit
-
     async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
         await visitor.look()
         report = report_run(visitor.config, visitor.state, visitor.heights, visitor.names)
@@ -250,8 +386,6 @@ def _order(
     key, (addresses, run) = _load_owner_key(key_path), find_run(bootstrap, run, home)
 
     async def give() -> dict[str, Any]:
-        from psyche_p2p.node.light_client import give_order, visit
-
         clock = SystemClock()
         async with visit(addresses, run, clock, _bookmarks(home)) as visitor:
             obeyed = await give_order(visitor, key, action, clock, wait_s, peer)

@@ -22,7 +22,7 @@ from psyche_p2p.cli.adapter_run import (
     is_adaptable,
     suit_adapters,
 )
-from psyche_p2p.cli.options import PATH, allow_host_option
+from psyche_p2p.cli.options import PATH, allow_host_option, open_option
 from psyche_p2p.cli.proposal import (
     Offer,
     choose_chat_length,
@@ -33,10 +33,12 @@ from psyche_p2p.cli.proposal import (
 )
 from psyche_p2p.cli.run_folder import (
     RUN_FILE,
+    add_owner,
     link_base,
     make_run_folder,
     pin_beginning,
     require_free_name,
+    with_members,
     write_run_file,
 )
 from psyche_p2p.cli.terminal import show_progress, show_reading, tell_left_out
@@ -114,8 +116,10 @@ _LONGEST_DESCRIPTION = 500
 @click.option(
     "--trainers",
     type=click.IntRange(1, 256),
-    help="The run begins when so many machines are there.  [default: 2, or what FILE says]",
+    help="The run begins when so many invited machines are there.  [default: 2, with --open 1, "
+    "or what FILE says]",
 )
+@open_option
 @click.option(
     "--private-data",
     is_flag=True,
@@ -139,6 +143,7 @@ def create(
     place: str | None,
     out: Path,
     trainers: int | None,
+    is_open: bool,
     private_data: bool,
     data_dir: Path | None,
     allowed_hosts: tuple[str, ...],
@@ -157,9 +162,11 @@ def create(
     with other data are refused by name; manifest.txt, which says what that data is; and
     checkpoint/, the first parameters, which every peer can compute for itself. Those of MODEL, and
     the tokenizer of data that was prepared with one, it cannot: whoever begins the run needs that
-    checkpoint, and others get it from there. --data also makes tokens/ and owner.key, with which
-    you pause the run and say who may take part. With --adapter there is no checkpoint, because
-    adapters begin as nothing; base is a link to MODEL.
+    checkpoint, and others get it from there. --data also makes tokens/. With --adapter there is no
+    checkpoint, because adapters begin as nothing; base is a link to MODEL.
+
+    A run admits machines by invitation unless it is --open. OUT/owner.key signs invitations, bans
+    peers and pauses the run: keep it private.
     """
     if rank is not None and source is None:
         raise click.UsageError("--adapter: say with --from for which model")
@@ -175,18 +182,19 @@ def create(
         key = out / OWNER_KEY  # of a command that was interrupted
         owner = load_key(key) if key.exists() else Identity.generate()
         told = "" if private_data else _describe_run(known, place)
-        offer = Offer(out.name, told, owner, trainers or 2, from_peers=not private_data)
+        offer = Offer(
+            out.name, told, owner, trainers or (1 if is_open else 2), not private_data, is_open
+        )
         draft = _propose(known, place, out, offer, rank)
     else:
         assert path is not None, "checked above"
         config = load_run_config(path, None if known is None else known.config)
-        if trainers is not None:
-            members = config.members.model_copy(update={"init_min_members": trainers})
-            config = config.model_copy(update={"members": members})
+        config = with_members(config, trainers, is_open=is_open)
         draft = _draft(config, data_dir, allowed_hosts, known, rank, has_state=not no_checkpoint)
         make_run_folder(out)
     write_atomically(out / _MANIFEST, encode_manifest(draft.samples.manifest))
     root, config = _write_first(out, draft)
+    config = add_owner(config, out)
     run_file = write_run_file(out, config)
     if known is not None and rank is not None:
         link_base(out, known.folder)
@@ -347,9 +355,7 @@ def _tell_how_to_begin(run_file: Path, config: RunConfig, data_dir: Path | None)
     if config.model.adapter.rank and not (config.model.imported.name or config.data.from_peers):
         click.echo("every other trainer needs the same model, and says where it is with --base")
     click.echo(f"begin it with: psyche-peer start --run-file {run_file}{words}")
-    click.echo(
-        "others on the same network: psyche-peer join; elsewhere with the line it then prints"
-    )
+    click.echo("others on this LAN: psyche-peer join; elsewhere with the invite code it prints")
 
 
 def estimate_update_bytes(config: RunConfig) -> int:

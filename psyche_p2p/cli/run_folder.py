@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from psyche_p2p.config import RunConfig, toml_lines
+from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.model.checkpoint import Checkpoint
-from psyche_p2p.node.options import BASE_FOLDER
+from psyche_p2p.node.options import BASE_FOLDER, OWNER_KEY
 
 RUN_FILE = "run.toml"
 
@@ -42,6 +44,25 @@ def link_base(folder: Path, model: Path) -> None:
         (folder / BASE_FOLDER).symlink_to(model.resolve())
     except OSError as error:
         raise storage_error("cannot create", folder / BASE_FOLDER, error) from error
+
+
+def add_owner(config: RunConfig, folder: Path) -> RunConfig:
+    """Give a run that has no owner a new one, whose key goes into the run's directory."""
+    if config.run.owner:
+        return config
+    owner = Identity.generate()
+    save_key(owner, folder / OWNER_KEY)
+    return config.model_copy(update={"run": config.run.model_copy(update={"owner": owner.peer_id})})
+
+
+def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> RunConfig:
+    """Apply `--trainers` and `--open`. An open run begins alone: founders need invitations."""
+    members = config.members.model_dump()
+    if is_open:
+        members |= {"open": True, "init_min_members": config.members.min_members}
+    if trainers is not None:
+        members["init_min_members"] = trainers
+    return check_run_config(config.model_dump() | {"members": members}, "the new run")
 
 
 def pin_beginning(config: RunConfig, first: Checkpoint) -> RunConfig:

@@ -85,6 +85,7 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
                 "name": names.get(peer, "") if join is None else join.name,
                 "status": "ejected" if is_banned else status,
                 "has_vote": peer in voters,
+                "delegate_of": None if account is None else account.principal,
                 "tier": None if join is None else join.tier,
                 "roles": [] if join is None else [role.name.lower() for role in join.roles],
                 "points": 0 if account is None else account.points,
@@ -140,7 +141,7 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
         (
             row["peer"],
             row["name"],
-            row["status"],
+            _describe_status(row),
             "yes" if row["has_vote"] else "",
             "" if row["tier"] is None else str(row["tier"]),
             "+".join(row["roles"]),
@@ -162,6 +163,11 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
         "audits found",
     )
     return Sheet("members", columns, tuple(rows))
+
+
+def _describe_status(row: Mapping[str, Any]) -> str:
+    principal = row["delegate_of"]
+    return f"{row['status']}, delegate of {short_id(principal)}" if principal else row["status"]
 
 
 def _describe_fault(row: Mapping[str, Any]) -> str:

@@ -33,7 +33,7 @@ from psyche_p2p.ids import MAX_TIER
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.adapters import BasePrecision
 from psyche_p2p.node.home import EVENTS, Home
-from psyche_p2p.node.invitation import addresses_of, known_block_of, parse_invitation
+from psyche_p2p.node.invitation import SCHEME, addresses_of, known_block_of, parse_invitation
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
@@ -194,7 +194,7 @@ _TRAINER = (
     click.option(
         "--share-data",
         is_flag=True,
-        help="Serve the run's files in --data-dir to any machine that asks, if the run has "
+        help="Serve the run's files in --data-dir to machines that may join, if the run has "
         "data.from_peers.",
     ),
     allow_host_option,
@@ -295,15 +295,15 @@ def start(**given: Any) -> int:
 @with_options(*_SHARED, *_TRAINER)
 @click.option("--witness", is_flag=True, help="Only check what others do: no model, no GPU.")
 def join(invitation: str | None, witness: bool, **given: Any) -> int:
-    """Train in the run to which somebody invites you, with the line that its peers print.
+    """Train in a run, with the invite code that its owner gave you.
 
-    Without it, in the only run that peers on the same local network tell of, or if nobody is there,
-    in the one where this peer was last. Anybody there can tell of a run: where you do not trust
-    everyone, take the line.
+    Without a code, join the only run on this LAN: its owner is asked once whether to admit this
+    machine. Any machine on the LAN can announce a run, so use a code where you do not trust them.
+    If the LAN has no run, rejoin the last one.
 
-    The line says which run it is, whom to ask for it, and how its log can be known. Configuration,
-    log and parameters come from the run's peers, and are checked. The same command later goes on
-    where this peer was.
+    The code names the run, peers to ask for it and a block of its log, and holds your invitation.
+    Configuration, log and parameters come from the run's peers, and are checked. The same command
+    later resumes, also after the invitation has expired.
 
     Before the first download it shows the run's owner, model, hosts and resource use, and asks.
 
@@ -315,6 +315,7 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
         "run": invited.run_id.hex(),
         "run_file": None,
         "known_block": known_block_of(invited),
+        "invite_code": invited,
     }
     role = {"tier": None} if witness else {}
     return _run(_options(given | role, place), given["page"], given["track"])
@@ -327,7 +328,7 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
 def witness(**given: Any) -> int:
     """Check what others contribute to a run without training: no model, no GPU.
 
-    It votes if the run's configuration names it, in members.allow or committee.authorities.
+    It votes if the owner invited it, or members.allow or committee.authorities name it.
 
     Exit codes as for `psyche-peer start`.
     """
@@ -361,11 +362,13 @@ def _parse_place(given: dict[str, Any]) -> dict[str, Any]:
             "join a run with: psyche-peer join, or begin one with --run-file FILE",
         )
     known_block: str | None = given["known_block"]
+    codes = [parse_invitation(text) for text in given["bootstrap"] if text.startswith(SCHEME)]
     return {
         "bootstrap": parse_bootstrap(given["bootstrap"]),
         "run": given["run"],
         "run_file": given["run_file"],
         "known_block": None if known_block is None else parse_known_block(known_block),
+        "invite_code": next((code for code in codes if code.voucher), None),
     }
 
 

@@ -105,7 +105,7 @@ class RunSection(Section):
     total_rounds: Positive
     """The run is finished after this many rounds."""
     owner: PeerIdText | Literal[""] = ""
-    """Whose signature an open run needs to begin, and whose commands pause it; empty for none."""
+    """The key that signs the genesis and invitations, and can pause the run; empty for none."""
 
 
 class BeginningConfig(Section):
@@ -289,7 +289,7 @@ class DataConfig(DataPlace):
     """The seed of the permutation of samples."""
     from_peers: bool = False
     """For `tokens`: a peer without the files, or without the LoRA base model, downloads them
-    from peers that share them, and serves them in turn to any machine that asks."""
+    from peers that share them, and serves them in turn to every machine that may join."""
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
     """The share of samples kept for evaluation, never trained on."""
 

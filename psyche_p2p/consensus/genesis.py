@@ -7,8 +7,8 @@ else lure each of them into an attempt of its own. From the third on an attempt 
 signed the one before: whoever says that it is ready and signs nothing, or something else, holds the
 others up twice and no longer.
 
-In a run that has an owner and is open to anybody, the owner signs as well. So no stranger founds it
-first, however many keys it has, and what the owner signed settles who is left out.
+In a run that has an owner, the owner signs as well. So no other peer founds it first, however many
+keys or invitations it has, and what the owner signed settles who is left out.
 
 Two sets of peers that never met may still found two runs of one configuration: these never merge by
 themselves (docs/assumptions.md, "Agreement").
@@ -210,10 +210,10 @@ def find_founding_fault(
 def find_needed_owner(config: RunConfig) -> PeerId | None:
     """The owner, if the run cannot be founded without it.
 
-    Where the configuration names the members or the authorities, it says already who may found it.
+    Where the configuration names authorities, the first of them founds it alone.
     """
-    is_closed = config.members.allow or config.committee.authorities
-    return PeerId(config.run.owner) if config.run.owner and not is_closed else None
+    owner = config.run.owner
+    return PeerId(owner) if owner and not config.committee.authorities else None
 
 
 def find_unfounded(head: LogHead, checker: SignatureChecker) -> str | None:

@@ -16,13 +16,13 @@ from psyche_p2p.coordinator.final_roots import (
     list_closers,
     recount_statement,
 )
-from psyche_p2p.coordinator.membership import require_welcome
+from psyche_p2p.coordinator.invitations import Roster
 from psyche_p2p.coordinator.mempool import Mempool, Statements
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.owner import apply_obey
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms, order_blobs
 from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
-from psyche_p2p.coordinator.rules import Rules, require_invited, rules_of
+from psyche_p2p.coordinator.rules import Rules, rules_of
 from psyche_p2p.coordinator.schedule import learning_rate_from_bits
 from psyche_p2p.coordinator.signed import Sign, Signed, Verify, as_signed
 from psyche_p2p.coordinator.state import (
@@ -71,8 +71,7 @@ __all__ = [
     "warm_statement",
     "ready_statement",
     "apply_obey",
-    "require_invited",
-    "require_welcome",
+    "Roster",
     "final_attestation",
     "closing_voters",
     "recount_statement",

@@ -102,7 +102,7 @@ def open_rounds(state: State, bits: Sequence[int], stretch: int) -> State:
 
 
 def _open_round(state: State, learning_rate_bits: int, stretch: int) -> State:
-    members, round_index = state.active_members, state.next_round
+    members, round_index = state.select_representatives(state.active_members), state.next_round
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
     end = state.data_index + stretch * compute_batch_size(state.rules, state.data_index)
     slots = assign_slots(state.rules, members, seed, range(state.data_index, end))

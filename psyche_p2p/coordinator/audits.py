@@ -71,7 +71,7 @@ def _draw(state: State, first: RoundIndex, most: int, trusted: Sequence[Member])
     rounds = min(most, length & -length or most)
     circle = rank((one.peer for one in state.members), state.seed, "audit")
     for member in _list_auditable(state):
-        able = set(_select_others(trusted, member))
+        able = set(_select_others(state, trusted, member))
         if able and chance % _ALWAYS < _count_chances(state, member, first):
             place = circle.index(member.peer)
             auditor = next(one for one in circle[place:] + circle[:place] if one in able)
@@ -94,7 +94,7 @@ def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
     had begun by then: what failed once may have gone on failing.
     """
     share, window = state.rules.audit_permille, state.rules.memory_rounds
-    account = state.find_account(member.peer)
+    account = state.find_account(state.principal_of(member.peer))
     if share and account is not None and account.failed_round is not None:
         return _ALWAYS if first >= account.failed_round else 0
     chances = 2 * share * window // ((window - 1).bit_length() + 2)
@@ -107,7 +107,7 @@ def _list_auditable(state: State) -> list[Member]:
 
 
 def _is_distrusted(state: State, member: Member) -> bool:
-    account = state.find_account(member.peer)
+    account = state.find_account(state.principal_of(member.peer))
     return account is not None and account.false_accusations >= MAX_FALSE_ACCUSATIONS
 
 
@@ -115,10 +115,11 @@ def _list_trainers(members: Iterable[Member]) -> list[Member]:
     return [one for one in members if Role.TRAINER in one.join.roles]
 
 
-def _select_others(trainers: Iterable[Member], member: Member) -> list[PeerId]:
-    """Those that hold what this trainer does."""
-    tier, peer = member.join.tier, member.peer
-    return [one.peer for one in trainers if one.join.tier <= tier and one.peer != peer]
+def _select_others(state: State, trainers: Iterable[Member], member: Member) -> list[PeerId]:
+    """Return the trainers that can replay this member's work and do not share its principal."""
+    tier, principal = member.join.tier, state.principal_of(member.peer)
+    able = (trainer.peer for trainer in trainers if trainer.join.tier <= tier)
+    return [peer for peer in able if state.principal_of(peer) != principal]
 
 
 def count_past_rounds(rules: Rules) -> int:
@@ -151,12 +152,12 @@ def list_suspects(state: State, search: Search) -> frozenset[PeerId]:
     if auditor is None:
         return frozenset()
     drawn = {one.peer for one in state.audits if one.first_round == first}
-    accounts = {one.peer: state.find_account(one.peer) for one in state.members}
+    accounts = {one.peer: state.find_account(state.principal_of(one.peer)) for one in state.members}
     return frozenset(
         one.peer
         for one in _list_auditable(state)
         if one.join.tier >= auditor.join.tier
-        and one.peer != search.auditor
+        and state.principal_of(one.peer) != state.principal_of(search.auditor)
         and one.peer not in drawn
         and (found := accounts[one.peer]) is not None
         and (found.failed_round is None or found.failed_round <= first)
@@ -184,7 +185,7 @@ def _list_able(state: State, audit: Audit) -> list[PeerId]:
     suspect = state.find_member(audit.peer)
     if suspect is None or suspect.status is MemberStatus.EJECTED:
         return []
-    return _select_others(_list_trainers(state.voters), suspect)
+    return _select_others(state, _list_trainers(state.voters), suspect)
 
 
 def has_jury(state: State, audit: Audit) -> bool:
@@ -288,14 +289,16 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
 
 
 def _punish(state: State, peer: PeerId) -> State:
-    account = require_account(state, peer)
-    settled = replace(state, audits=tuple(one for one in state.audits if one.peer != peer))
+    """Record a failed audit in the principal's account: a new delegate is no fresh start."""
+    account = require_account(state, state.principal_of(peer))
+    others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
+    settled = replace(state, audits=tuple(others))
     if account.failed_round is not None:
         return eject(settled, peer)
     return forfeit(settled, replace(account, failed_round=state.next_round))
 
 
 def _note_false_accusation(state: State, peer: PeerId) -> State:
-    account = require_account(state, peer)
+    account = require_account(state, state.principal_of(peer))
     noted = replace(account, false_accusations=account.false_accusations + 1)
-    return replace(state, accounts=state.accounts.updated({peer: noted}))
+    return replace(state, accounts=state.accounts.updated({account.peer: noted}))

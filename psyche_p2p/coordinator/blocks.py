@@ -30,6 +30,7 @@ AnyCommand: TypeAlias = (
     | wire.EjectForCommitments
     | wire.Judge
     | wire.Enter
+    | wire.Revoke
 )
 
 _TYPES: dict[CommandKind, type[AnyCommand]] = {
@@ -44,6 +45,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
     CommandKind.JUDGE: wire.Judge,
     CommandKind.ENTER: wire.Enter,
+    CommandKind.REVOKE: wire.Revoke,
 }
 _KINDS = {command_type: kind for kind, command_type in _TYPES.items()}
 

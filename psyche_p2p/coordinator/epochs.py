@@ -151,13 +151,14 @@ def list_late(state: State) -> dict[PeerId, Applicant]:
 
 def count_late_places(state: State) -> int:
     """How many more may enter before those that did have delivered something."""
-    active = state.active_members
+    active = state.select_representatives(state.active_members)
     unproven = sum(
         one.silent_rounds > 0 and not one.has_vote and one.peer not in state.rules.teachers
         for one in active
     )
-    places = min(state.rules.max_members, _count_places(state, len(active) - unproven))
-    return max(0, min(max(1, len(active) // 3) - unproven, places - len(active), _MOST_LATE))
+    places = _count_places(state, len(active) - unproven) - len(active)
+    free = min(places, state.rules.max_members - len(state.active_members))
+    return max(0, min(max(1, len(active) // 3) - unproven, free, _MOST_LATE))
 
 
 def ready_statement(state: State) -> Warm:
@@ -231,7 +232,8 @@ def _select_entrants(state: State) -> tuple[Applicant, ...]:
         state.applicants,
         key=lambda one: (
             one.peer not in voters and one.peer not in state.rules.teachers,
-            one.peer not in earned,
+            state.is_delegate(one.peer),
+            one.peer not in earned and not state.is_invited(one.peer),
             score(state.seed, "entrant", one.peer),
         ),
     )
@@ -299,13 +301,17 @@ def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerI
     still a quorum without them; a single voter takes a second, or no run would grow. Who had left
     and is back is no newcomer.
 
-    Whom the configuration names votes at once: what its operator trusts is the list as a whole, and
-    the fewer of it vote, the more a liar among them counts.
+    Invited members vote at once: the owner trusts them as a whole, and the fewer of them vote, the
+    more a Byzantine one counts. A member and its delegates share one vote.
     """
     entering = frozenset(one.peer for one in warm)
     returning = entering.intersection(one.peer for one in state.members if one.has_vote)
     before = returning.union(member.peer for member in state.voters)
-    newcomers = entering - before
+    represented = {state.principal_of(peer) for peer in before}
+    candidates = (
+        entrant for entrant in warm if state.principal_of(entrant.peer) not in represented
+    )
+    newcomers = frozenset(entrant.peer for entrant in state.select_representatives(candidates))
     if state.rules.authorities:
         return before | newcomers
     invited = frozenset(filter(state.is_invited, newcomers))

@@ -9,11 +9,14 @@ any moment `points_issued == sum(points + epoch_points) + points_forfeited`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.coordinator.blocks import AnyCommand
+from psyche_p2p.coordinator.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.require import (
+    is_last_voter,
     require_account,
     require_epoch,
     require_other_voter,
@@ -22,9 +25,7 @@ from psyche_p2p.coordinator.require import (
 from psyche_p2p.coordinator.rules import (
     JOIN_LIFE_MS,
     Rules,
-    find_bar,
     require_admissible,
-    require_invited,
     require_made,
     require_timely,
 )
@@ -32,7 +33,7 @@ from psyche_p2p.coordinator.signed import Verify, require_signed
 from psyche_p2p.coordinator.state import State
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, Tier, short_id
-from psyche_p2p.wire.commands import Admit, Release
+from psyche_p2p.wire.commands import Admit, Release, Revoke
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus
 
@@ -46,6 +47,8 @@ _LIVING = tuple(phase for phase in Phase if phase is not Phase.FINISHED)
 def apply_admit(state: State, command: Admit, verify: Verify) -> State:
     """Put a peer, or its newer join, among those who will be in the next epoch."""
     require_may_join(state, command, verify)
+    roster = state.roster.redeem(command.peer, command.join.ticket, state.time_ms)
+    state = replace(state, accounts=roster.accounts, invitations=roster.invitations)
     waiting = _make_room(state, command)
     noted = note_nonce(state, command.peer, command.join.nonce)
     applicants = with_applicants(waiting, (Applicant(command.peer, command.join),))
@@ -84,20 +87,32 @@ def require_may_join(state: State, command: Admit, verify: Verify) -> None:
     """Rejected, with the reason, if this join of a peer cannot be accepted."""
     require_phase(state, *_LIVING)
     require_timely(command.join.nonce, state.time_ms)
-    require_welcome(state, command.peer)
+    state.roster.require_welcome(command.peer, command.join.ticket, state.time_ms)
     account = state.find_account(command.peer)
     if account is not None and command.join.nonce <= account.nonce:
         raise Rejected(f"a join of {short_id(command.peer)} that is not newer than its last")
     require_admissible(state.rules, state.schema_hash, command, verify)
 
 
-def require_welcome(state: State, peer: PeerId) -> None:
-    """Rejected, with the reason, if no join of this peer can be accepted."""
-    account = state.find_account(peer)
-    if account is None or not account.is_invited:
-        require_invited(state.rules, peer)
-    if account is not None:
-        require_account(state, peer)
+def apply_revoke(state: State, command: Revoke, verify: Verify) -> State:
+    """Void the remaining uses of an invitation. Peers that it has admitted stay."""
+    signed, roster = command.revocation.signed, state.roster
+    invitation, is_owner = signed.invitation, command.peer == state.rules.owner
+    is_inviter = command.peer == invitation.inviter and roster.is_full_member(command.peer)
+    if not is_owner and not is_inviter:
+        cure = "give the owner's key with --key"
+        raise Rejected("only the owner and its inviter can revoke an invitation", cure)
+    if invitation.run_id != state.run_id or not is_authentic(signed):
+        raise Rejected("this is not an invitation to this run")
+    record = roster.find_record(invitation)
+    if record.is_revoked or state.time_ms >= record.expires_ms:
+        raise Rejected("this invitation has expired or is revoked already")
+    kept = sum(other.inviter == command.peer and other.is_revoked for other in state.invitations)
+    if not is_owner and kept >= MAX_DELEGATES:
+        raise Rejected(f"this member has revoked {kept} invitations", "ask the run's owner")
+    require_signed(verify, state.genesis, command.peer, command.revocation, command.signature)
+    revoked = roster.with_record(replace(record, is_revoked=True), state.time_ms)
+    return replace(state, invitations=revoked.invitations)
 
 
 def apply_release(state: State, command: Release, verify: Verify) -> State:
@@ -118,37 +133,60 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
 
 
 def eject(state: State, peer: PeerId) -> State:
-    """Ban a peer for good; what it earned in this epoch is forfeited.
+    """Ban a convicted peer for good, and forfeit what it earned in this epoch.
 
-    What a stranger says counts for nothing, and bans of strangers would fill the ledger.
+    A member answers for its delegates, or it could misbehave with one key after another. What a
+    stranger says counts for nothing, and bans of strangers would fill the ledger.
     """
-    account = require_account(state, peer)
+    require_account(state, peer)
     if state.is_stranger(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
-    return _turn_out(state, account)
+    require_other_voter(state, peer)
+    return _turn_out(state, _list_keys(state, state.principal_of(peer)))
 
 
 def ban(state: State, peer: PeerId) -> State:
-    """Turn a peer out at the owner's word, also one that was never here."""
+    """Ban a peer and its delegates on the owner's order, also a peer that was never here."""
     opened, _ = _open_account(state, peer)
-    return _turn_out(opened, require_account(opened, peer))
+    require_account(opened, peer)
+    require_other_voter(opened, peer)
+    return _turn_out(opened, _list_keys(opened, peer))
 
 
 def invite(state: State, peer: PeerId) -> State:
-    """Let a peer in at the owner's word, whatever the configuration and its past say."""
+    """Make a peer a full member on the owner's order, despite the configuration and its past."""
+    if state.roster.is_full_member(peer):
+        raise Rejected(f"{short_id(peer)} may join already, as a full member")
     opened, account = _open_account(state, peer)
-    if not account.is_banned and (account.is_invited or not find_bar(state.rules, peer)):
-        raise Rejected(f"{short_id(peer)} may join already")
-    welcome = replace(account, is_banned=False, is_invited=True, failed_round=None)
+    welcome = replace(account, is_banned=False, is_invited=True, failed_round=None, principal=None)
     if account.is_banned:
         welcome = replace(welcome, pardon_height=state.height + 1, pardon_round=state.next_round)
     return replace(opened, accounts=opened.accounts.updated({peer: welcome}))
 
 
-def _turn_out(state: State, account: Account) -> State:
-    require_other_voter(state, account.peer)
-    left = _remove(state, account.peer, MemberStatus.EJECTED)
-    return forfeit(left, replace(account, is_banned=True, is_invited=False))
+def _list_keys(state: State, peer: PeerId) -> list[PeerId]:
+    """Return a peer and its delegates."""
+    account = state.find_account(peer)
+    candidates = state.accounts if account is not None and account.delegate_count else ()
+    return [peer, *(other.peer for other in candidates if other.principal == peer)]
+
+
+def _turn_out(state: State, peers: Iterable[PeerId]) -> State:
+    """Ban these keys, but for the run's last voter, and revoke the invitations that admitted them.
+
+    Otherwise a banned peer would return under a new key with the same invite code.
+    """
+    for peer in peers:
+        account = state.find_account(peer)
+        if account is None or (state.active_voters and is_last_voter(state, peer)):
+            continue
+        invitations = tuple(
+            replace(record, is_revoked=True) if peer in record.admitted else record
+            for record in state.invitations
+        )
+        left = replace(_remove(state, peer, MemberStatus.EJECTED), invitations=invitations)
+        state = forfeit(left, replace(account, is_banned=True, is_invited=False))
+    return state
 
 
 def with_applicants(
@@ -206,7 +244,7 @@ def _open_account(state: State, peer: PeerId) -> tuple[State, Account]:
         state = forget_strangers(state)
         if len(state.accounts) >= MAX_ACCOUNTS:
             raise Rejected(f"the run's ledger is full ({MAX_ACCOUNTS} accounts)")
-    new = Account(peer, 0, 0, 0, False)
+    new = new_account(peer)
     return replace(state, accounts=state.accounts.updated({peer: new})), new
 
 
@@ -227,18 +265,22 @@ def forget_strangers(state: State) -> State:
 def _is_memorable(account: Account) -> bool:
     has_worked = account.points or account.epoch_points
     is_known = account.is_banned or account.is_invited or account.false_accusations
-    return bool(has_worked or is_known or account.failed_round is not None)
+    is_related = account.principal is not None or account.delegate_count
+    return bool(has_worked or is_known or is_related or account.failed_round is not None)
 
 
 def credit(state: State, earned: Mapping[PeerId, int]) -> State:
-    """Add pending points. Peers without an account (authorities) earn none."""
-    found = [(state.find_account(peer), points) for peer, points in earned.items()]
+    """Add pending points; a delegate's go to its principal. Authorities have no account."""
+    by_principal: Counter[PeerId] = Counter()
+    for peer, points in earned.items():
+        by_principal[state.principal_of(peer)] += points
+    found = [(state.find_account(peer), points) for peer, points in by_principal.items()]
     updated = {
         account.peer: replace(account, epoch_points=account.epoch_points + points)
         for account, points in found
         if account is not None
     }
-    issued = sum(earned[peer] for peer in updated)
+    issued = sum(by_principal[peer] for peer in updated)
     return replace(
         state,
         accounts=state.accounts.updated(updated),

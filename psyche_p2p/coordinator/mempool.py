@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from psyche_p2p.coordinator.audits import is_of_use, list_suspects, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
-from psyche_p2p.coordinator.membership import require_may_join
+from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
@@ -24,8 +24,16 @@ from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
-from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes
-from psyche_p2p.wire.messages import OwnerOrder, Recount, Refusal, Verdict, Warm, Withdraw
+from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
+from psyche_p2p.wire.messages import (
+    OwnerOrder,
+    Recount,
+    Refusal,
+    Revocation,
+    Verdict,
+    Warm,
+    Withdraw,
+)
 from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, Search
 
 _ROUNDS_AHEAD = 4  # of what this peer knows to be open: others may be a few blocks further
@@ -66,6 +74,7 @@ class Statements:
     joins: tuple[Signed, ...] = ()
     withdrawals: tuple[Signed, ...] = ()
     orders: tuple[Signed, ...] = ()
+    revocations: tuple[Signed, ...] = ()
     warm: tuple[Signed, ...] = ()
     commitments: tuple[Signed, ...] = ()
     attestations: tuple[Signed, ...] = ()
@@ -110,6 +119,7 @@ class Mempool:
         self._joins: dict[PeerId, Signed] = {}
         self._withdrawals: dict[PeerId, Signed] = {}
         self._orders: dict[PeerId, Signed] = {}
+        self._revocations: dict[PeerId, Signed] = {}
         self._warm: dict[PeerId, Signed] = {}
         self._commitments: dict[_Promise, list[Signed]] = {}
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
@@ -142,7 +152,7 @@ class Mempool:
     @property
     def has_urgent(self) -> bool:
         """Something that does not wait for the end of a round."""
-        is_any = self._evidence or self._withdrawals or self._orders
+        is_any = self._evidence or self._withdrawals or self._orders or self._revocations
         return bool(is_any) or self._is_settled
 
     @property
@@ -156,6 +166,7 @@ class Mempool:
             joins=tuple(self._joins.values()),
             withdrawals=tuple(self._withdrawals.values()),
             orders=tuple(self._orders.values()),
+            revocations=tuple(self._revocations.values()),
             warm=tuple(self._warm.values()),
             commitments=tuple(one for several in self._commitments.values() for one in several),
             attestations=tuple(self._attestations.values()),
@@ -187,6 +198,8 @@ class Mempool:
                 return self._may_recount(envelope) and self._take_latest(self._recounts, envelope)
             case OwnerOrder():
                 return self._may_order(envelope) and self._take_latest(self._orders, envelope)
+            case Revocation():
+                return self._take_revocation(as_signed(envelope))
             case _:
                 return False
 
@@ -268,6 +281,7 @@ class Mempool:
         self._orders = {
             k: v for k, v in self._orders.items() if v.message.nonce > state.owner_nonce
         }
+        self._revocations = {k: v for k, v in self._revocations.items() if self._may_revoke(v)}
         self._warm = {k: v for k, v in self._warm.items() if v.message.epoch >= state.epoch}
         self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
         self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
@@ -354,6 +368,21 @@ class Mempool:
         """Whether this is the owner's word, and none that the log has already."""
         is_new = envelope.message.nonce > self._state.owner_nonce
         return is_new and envelope.sender == self._state.rules.owner
+
+    def _take_revocation(self, signed: Signed) -> bool:
+        """Keep one revocation per sender, who repeats it until the log has it."""
+        if self._revocations.get(signed.sender) == signed or not self._may_revoke(signed):
+            return False
+        self._revocations[signed.sender] = signed
+        return True
+
+    def _may_revoke(self, signed: Signed) -> bool:
+        at_now = replace(self._state, time_ms=max(self.time_ms, self._state.time_ms))
+        try:
+            apply_revoke(at_now, Revoke(signed.sender, signed.message, signed.signature), trust)
+        except Rejected:
+            return False
+        return True
 
     def _may_recount(self, envelope: Envelope) -> bool:
         """Whether a peer may say how this epoch ends."""

@@ -188,6 +188,8 @@ def _urgent(state: State, heard: Statements) -> Iterator[AnyCommand]:
     orders = [one for one in heard.orders if one.sender == state.rules.owner]
     for signed in sorted(orders, key=lambda one: one.message.nonce):
         yield wire.Obey(signed.message, signed.signature)
+    for signed in heard.revocations:
+        yield wire.Revoke(signed.sender, signed.message, signed.signature)
     for signed in heard.withdrawals:
         yield wire.Release(signed.sender, signed.message, signed.signature)
 
@@ -225,7 +227,7 @@ def _enter(state: State, heard: Statements) -> wire.Enter | None:
     """Those for whom there is room: first who has worked here, then by lot."""
     ready = _signatures(heard.warm, set(list_late(state)), ready_statement(state))
     order = rank((one.peer for one in ready), state.seed, "late")
-    order.sort(key=state.is_stranger)
+    order.sort(key=lambda peer: (state.is_stranger(peer), state.is_delegate(peer)))
     chosen = order[: count_late_places(state)]
     if not chosen:
         return None

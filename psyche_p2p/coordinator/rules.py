@@ -26,7 +26,6 @@ MAX_CONTRIBUTIONS = 264
 """Of one round: what fits a block, with the largest committee's attestations."""
 MAX_TRANSFER_PERCENT = (1 << 14) - 1
 """What a witness may say of its line: two bytes in a block, and far more than lets rounds grow."""
-_ANOTHER_RUN = "only a run with another configuration can take it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +73,9 @@ class Rules:
         return Tier(len(self.active_parameters) - 1)
 
     def names(self, peer: PeerId) -> bool:
-        """Return True if the configuration lists this peer: allowlisted, authority or teacher."""
-        return peer in self.allow or peer in self.authorities or peer in self.teachers
+        """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
+        is_listed = peer in self.allow or peer in self.authorities or peer in self.teachers
+        return is_listed or peer == self.owner
 
 
 def rules_of(config: RunConfig) -> Rules:
@@ -184,23 +184,6 @@ def require_made(nonce: int, time_ms: int) -> None:
     if nonce > time_ms + JOIN_AHEAD_MS:
         ahead_s = (nonce - time_ms) // 1000
         raise Rejected(f"this comes from {ahead_s} s in the future; a clock is wrong")
-
-
-def require_invited(rules: Rules, peer: PeerId) -> None:
-    """Rejected, with the reason, if the run's configuration keeps this peer out."""
-    bar = find_bar(rules, peer)
-    if bar:
-        cure = f"ask the run's owner for: psyche-peer run invite {peer}"
-        raise Rejected(bar, _ANOTHER_RUN if rules.owner is None else cure)
-
-
-def find_bar(rules: Rules, peer: PeerId) -> str | None:
-    """By which rule the configuration keeps this peer out; None if it does not."""
-    if peer in rules.block:
-        return f"{short_id(peer)} is blocked (members.block)"
-    if not rules.is_open and not rules.names(peer):
-        return f"{short_id(peer)} is not invited (members.allow)"
-    return None
 
 
 def find_size_fault(rules: Rules, size_bytes: int) -> str | None:

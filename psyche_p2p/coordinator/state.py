@@ -13,12 +13,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.invitations import Roster, new_account
 from psyche_p2p.coordinator.ledger import Ledger
 from psyche_p2p.coordinator.quorum import compute_quorum
-from psyche_p2p.coordinator.rules import Rules, require_admissible, require_invited, rules_of
+from psyche_p2p.coordinator.rules import Rules, require_admissible, rules_of
 from psyche_p2p.coordinator.signed import Verify
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
@@ -55,6 +56,7 @@ Longer, and members that are switched off one after the other for good would sto
 and a few lying proposers in a row could take a vote away.
 """
 _NO_BLOCK = BlockHash(bytes(DIGEST_BYTES))
+MemberT = TypeVar("MemberT", Member, Applicant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,11 @@ class State(StateRecord):
 
     accounts: Ledger
     rules: Rules = field(repr=False)
+
+    @property
+    def roster(self) -> Roster:
+        """The part of the state that decides admission."""
+        return Roster(self.rules, self.accounts, self.invitations)
 
     @property
     def active_members(self) -> tuple[Member, ...]:
@@ -168,10 +175,32 @@ class State(StateRecord):
     def find_account(self, peer: PeerId) -> Account | None:
         return self.accounts.find(peer)
 
-    def is_invited(self, peer: PeerId) -> bool:
-        """Return True if the configuration names this peer or an invitation admitted it."""
+    def principal_of(self, peer: PeerId) -> PeerId:
+        """Return the full member that a delegate works for. Any other peer is its own principal."""
         account = self.find_account(peer)
-        return self.rules.names(peer) or (account is not None and account.is_invited)
+        return peer if account is None or account.principal is None else account.principal
+
+    def is_delegate(self, peer: PeerId) -> bool:
+        """Return True if this peer is a further machine of a full member."""
+        return self.principal_of(peer) != peer
+
+    def select_representatives(self, members: Iterable[MemberT]) -> list[MemberT]:
+        """Keep one machine per principal: the trainer of the largest model, else the principal.
+
+        A full member and its delegates get one vote and one slot, however many keys they are.
+        """
+
+        def preference(member: MemberT) -> tuple[int, bool, PeerId]:
+            return -count_roots(self.rules, member.join), self.is_delegate(member.peer), member.peer
+
+        chosen: dict[PeerId, MemberT] = {}
+        for member in sorted(members, key=preference):
+            chosen.setdefault(self.principal_of(member.peer), member)
+        return sorted(chosen.values(), key=lambda member: member.peer)
+
+    def is_invited(self, peer: PeerId) -> bool:
+        """Return True for a full member and for its delegates."""
+        return self.roster.is_full_member(self.principal_of(peer))
 
     def is_trusted(self, peer: PeerId) -> bool:
         """Return True if this peer is invited or has voting rights. Other keys may be Sybils."""
@@ -179,13 +208,13 @@ class State(StateRecord):
         return (member is not None and member.has_vote) or self.is_invited(peer)
 
     def is_stranger(self, peer: PeerId) -> bool:
-        """Whether a peer is no member, no work of it was ever accepted, and it is not to teach."""
-        is_known = peer in self.rules.teachers or self.find_member(peer) is not None
+        """Return True for a key that is not invited, not in this epoch, and has never worked."""
+        is_known = self.find_member(peer) is not None or self.is_invited(peer)
         return not is_known and not self.has_worked(peer)
 
     def has_worked(self, peer: PeerId) -> bool:
-        """Whether any work of this peer was ever accepted."""
-        account = self.find_account(peer)
+        """Return True if any work of this peer, its principal or its delegates was accepted."""
+        account = self.find_account(self.principal_of(peer))
         return account is not None and account.points + account.epoch_points > 0
 
 
@@ -206,7 +235,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
     founders agreed to it is for their signatures over `genesis_hash` to show.
     """
     rules = rules_of(config)
-    _require_founders(rules, genesis, verify)
+    roster = _admit_founders(rules, genesis, verify)
     require_whole_vector(rules, genesis.param_roots)
     _require_beginning(rules, genesis)
     block_hash = genesis_hash(genesis)
@@ -230,7 +259,10 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         members=tuple(new_member(peer, join) for peer, join in joins),
         applicants=tuple(Applicant(peer, join) for peer, join in joins),
         entrants=(),
-        accounts=Ledger.of(Account(peer, join.nonce, 0, 0, False) for peer, join in joins),
+        accounts=Ledger.of(
+            replace(roster.accounts.find(peer) or new_account(peer), nonce=join.nonce)
+            for peer, join in joins
+        ),
         next_round=rules.first_round,
         data_index=rules.first_sample,
         open_rounds=(),
@@ -246,6 +278,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         epoch_since_round=rules.first_round,
         audits=(),
         searches=(),
+        invitations=roster.invitations,
         rules=rules,
     )
     return note_enough(state)
@@ -322,7 +355,8 @@ def _require_beginning(rules: Rules, genesis: Genesis) -> None:
         )
 
 
-def _require_founders(rules: Rules, genesis: Genesis, verify: Verify) -> None:
+def _admit_founders(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
+    """Check the founders' joins, and redeem their invitations."""
     if genesis.run_id != rules.run_id:
         raise Rejected("this is the genesis of another run", "use the configuration of that run")
     peers = [founder.peer for founder in genesis.founders]
@@ -332,9 +366,11 @@ def _require_founders(rules: Rules, genesis: Genesis, verify: Verify) -> None:
         raise Rejected(f"{len(peers)} founders, this run takes {rules.max_members} members")
     if not peers and not rules.authorities:
         raise Rejected("a run without authorities needs at least one founder")
+    roster = Roster(rules)
     for founder in genesis.founders:
-        require_invited(rules, founder.peer)
+        roster = roster.admit_founder(founder.peer, founder.join.ticket, genesis.time_ms)
         require_admissible(rules, genesis.schema_hash, founder, verify)
+    return roster
 
 
 # The roots of the parameters, tier by tier

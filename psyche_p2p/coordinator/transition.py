@@ -24,7 +24,7 @@ from psyche_p2p.coordinator.epochs import (
     apply_enter,
     apply_open_epoch,
 )
-from psyche_p2p.coordinator.membership import apply_admit, apply_release, with_members
+from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
 from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_commitments,
     apply_eject_for_votes,
@@ -56,6 +56,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.EjectForCommitments: apply_eject_for_commitments,
     wire.Judge: apply_judge,
     wire.Enter: apply_enter,
+    wire.Revoke: apply_revoke,
 }
 
 

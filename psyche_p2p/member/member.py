@@ -16,7 +16,7 @@ from typing import Protocol
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.consensus import Agreement, Memory, SignatureChecker, Signer, Timeouts, WalRecord
 from psyche_p2p.consensus.run_application import Apply
-from psyche_p2p.coordinator import State, require_welcome
+from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.signed import as_signed
 from psyche_p2p.errors import Rejected
@@ -108,6 +108,7 @@ class Member:
         self.history = history
         """What was settled; the driver reads it while it applies rounds."""
         self._me: PeerId = keys.peer
+        self._ticket = join.ticket
         self._written = written
         self.mempool = Mempool(state)
         """What was heard and is not settled yet."""
@@ -277,7 +278,7 @@ class Member:
             if step.after.phase is not step.before.phase:
                 self._on_phase(step.before, step.after)
         self.mempool.forget_before(self.state)
-        self._leave_if_ejected()
+        self._stop_if_unwelcome()
         self._take_up()
         self._voting.look_soon()
 
@@ -300,10 +301,10 @@ class Member:
             self._actions.do(ReplaceParameters())
             self._own.lose()
 
-    def _leave_if_ejected(self) -> None:
-        """Whoever was ejected would wait for ever."""
+    def _stop_if_unwelcome(self) -> None:
+        """Stop if this peer was ejected or its invitation has lapsed: it would wait for ever."""
         try:
-            require_welcome(self.state, self._me)
+            self.state.roster.require_welcome(self._me, self._ticket, self.state.time_ms)
         except Rejected as rejected:
             self._actions.do(Stop(rejected))
 

@@ -28,7 +28,7 @@ from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome
-from psyche_p2p.wire.messages import OwnerOrder, Warm
+from psyche_p2p.wire.messages import OwnerOrder, Revocation, Warm
 
 INBOX_MESSAGES = 1024
 RETRY_S = 0.05
@@ -90,12 +90,13 @@ def everyone_is_a_member(_: PeerId) -> bool:
 def validate_sender(envelope: Envelope, owner: str, *, is_member: bool) -> Validation:
     """Strangers may only ask to join, and the run's owner alone may give orders.
 
-    Whoever is let in may be warm before we hear that it is let in.
+    Whoever is let in may be warm before we hear that it is let in. A revocation may come from the
+    owner or from a member that is offline; the mempool checks its sender.
     """
     if isinstance(envelope.message, OwnerOrder):
         is_owner = envelope.sender == owner
         return ACCEPTED if is_owner else reject("an order of somebody else than the owner")
-    if isinstance(envelope.message, (Join, Warm)) or is_member:
+    if isinstance(envelope.message, (Join, Warm, Revocation)) or is_member:
         return ACCEPTED
     return ignore("not a member of this run")
 

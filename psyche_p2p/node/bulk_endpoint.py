@@ -13,7 +13,7 @@ from psyche_p2p.blobs import BlobStore
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.data.shelf import BaseShelf, DataShelf
 from psyche_p2p.errors import DataError, StorageError
@@ -23,6 +23,7 @@ from psyche_p2p.net.bulk.auth import (
     AddressGate,
     MemberGate,
     MemberTrust,
+    PassGate,
     joiner_server_credentials,
     member_server_credentials,
 )
@@ -30,17 +31,26 @@ from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Patience
 from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
-from psyche_p2p.net.bulk.services import Log, joiner_service, member_service
+from psyche_p2p.net.bulk.services import (
+    BlobMethods,
+    Log,
+    admission_service,
+    download_service,
+    joiner_service,
+    member_service,
+)
 from psyche_p2p.net.limits import CallLimiter, CallLimits, Pace
 from psyche_p2p.net.reachability import DialBack, JoinedServices, dial_back_service
 from psyche_p2p.net.relay.client import LocalDoors, RelayedCallers, RelayPaths, RelayUser
 from psyche_p2p.net.statement_pool import Frontier, StatementPool
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
+from psyche_p2p.node.admission import Gatekeeper, Inviter, make_pass
 from psyche_p2p.node.options import Listen
 from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.observe.chronicle import Course
 from psyche_p2p.wire import DecidedBlock, Phase, encode
+from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import RunDescription
 
 FETCH_DEADLINE_S = 60.0
@@ -125,6 +135,7 @@ class Credentials:
     user: RelayUser
     certificate: TlsCertificate
     trust: MemberTrust
+    ticket: Ticket | None = None
 
 
 class BulkEndpoint:
@@ -137,6 +148,7 @@ class BulkEndpoint:
         served: ServedRun,
         clock: Clock,
         parameters_bytes_per_s: float = math.inf,
+        inviter: Inviter | None = None,
     ) -> None:
         own, trust, offers = credentials.certificate, credentials.trust, served.offers
         shelf = ChunkReader(served.store)
@@ -146,26 +158,35 @@ class BulkEndpoint:
         dial_back = DialBack(clock, is_detoured=self._detours.is_one)
         cache = ChunkCache(CACHED_BYTES)  # one for both: what strangers may fetch, members may, too
         member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
-        joiner_calls = CallWrapper(AddressGate(), CallLimiter(JOINER_LIMITS), clock)
+        identity, limiter = credentials.user.identity, CallLimiter(JOINER_LIMITS)
+        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
+        joiner_calls = CallWrapper(AddressGate(), limiter, clock)
+        invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
         self.members = BulkServer(
             (listen.members,),
             partial(member_server_credentials, own, trust),
             member_service(member_calls, shelf, served, served.statements, served, cache, pace),
             ServerLimits(),
         )
-        joiners = joiner_service(
-            joiner_calls, shelf, served, offers.is_public, served, cache, pace, served
+        joiners = JoinedServices(
+            joiner_service(joiner_calls, served, served),
+            admission_service(joiner_calls, self.gatekeeper.answer),
+            download_service(
+                invited_calls, BlobMethods(shelf, offers.is_public, cache, pace), served
+            ),
+            dial_back_service(joiner_calls, dial_back),
         )
         self.joiners = BulkServer(
             (listen.joiners,),
             partial(joiner_server_credentials, own),
-            JoinedServices(joiners, dial_back_service(joiner_calls, dial_back)),
+            joiners,
             # anybody may hold connections here, and must not keep newcomers out with few
             ServerLimits(max_connections=1024, max_calls=128, idle_s=20.0),
         )
         self._paths = RelayPaths(credentials.user)
         self.client = BulkClient(own, Patience(), self._paths)
-        self.joiner_client = BulkClient(None, Patience(), self._paths)
+        own_pass = partial(make_pass, identity, served.run_id, credentials.ticket)
+        self.joiner_client = BulkClient(None, Patience(), self._paths, own_pass)
         limits = SwarmLimits(served.config.network.max_blob_bytes, deadline_s=FETCH_DEADLINE_S)
         self.swarm = Swarm(served.store, shelf, self.client, clock, limits)
         self._stack = AsyncExitStack()

@@ -93,7 +93,7 @@ def describe_footprint(
         )
     served = ["the data"] * footprint.serves_data + ["the base model"] * footprint.serves_base
     if served:
-        yield f"serves:   {' and '.join(served)}, to any machine that can reach this peer"
+        yield f"serves:   {' and '.join(served)}, to every machine that may join the run"
 
 
 async def _ask(summary: Sequence[str], options: PeerOptions, confirm: Confirm | None) -> None:

@@ -11,16 +11,17 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import Broadcast, Founding, Persist, Signer, find_needed_owner
-from psyche_p2p.coordinator import Signed, genesis_hash, rules_of
+from psyche_p2p.coordinator import Roster, Signed, genesis_hash, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.coordinator.mempool import RefusedJoins
-from psyche_p2p.coordinator.rules import require_admissible, require_invited, require_timely
+from psyche_p2p.coordinator.rules import require_admissible, require_timely
 from psyche_p2p.coordinator.signed import trust
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference
 from psyche_p2p.errors import ConfigError, DataError, ModelError, PsycheError, Rejected
@@ -129,7 +130,7 @@ class Founder:
         sender, join = envelope.sender, envelope.message
         signed = Signed(sender, join, envelope.signature)
         try:
-            require_invited(self._rules, signed.sender)
+            self._require_founder(sender, join)
             require_admissible(self._rules, join.schema_hash, _admit(signed), trust)
             require_timely(join.nonce, self._clock.time_ms())  # the newest becomes the run's time
         except Rejected as rejected:
@@ -148,15 +149,22 @@ class Founder:
         self._ready[sender] = (signed, self._now_ms)
         self._note_enough()
 
+    def _require_founder(self, peer: PeerId, join: Join) -> None:
+        """Founders vote at once, so even an open run, if it has an owner, takes invited ones."""
+        roster = Roster(self._rules).admit_founder(peer, join.ticket, self._clock.time_ms())
+        if self._owner is not None and not roster.is_full_member(peer):
+            raise Rejected(f"{short_id(peer)} has no invitation, and joins once the run has begun")
+
     def _refuse(self, peer: PeerId, cause: str) -> None:
         self._refused.note(peer, cause)
         for refused in self._refused.take():
             self._tell(refused)
 
     def _on_vote(self, envelope: Envelope) -> None:
-        try:
-            require_invited(self._rules, envelope.sender)
-        except Rejected:
+        sender, rules = envelope.sender, self._rules
+        is_anyone_a_founder = rules.is_open and self._owner is None
+        is_known = sender in self._ready or rules.names(sender)
+        if sender in rules.block or not (is_known or is_anyone_a_founder):
             return
         self._votes.append(envelope)
         self._founding.on_message(envelope)
@@ -167,6 +175,11 @@ class Founder:
         found = await self._others.find_beginning()
         if found is not None:
             return found
+        try:
+            self._require_founder(self._signer.peer, self._join)
+        except Rejected:  # the log may admit this peer all the same, or say why not
+            _log.info("waiting for the run's founders")
+            return await self._ask_others()
         self._beginnings = await find_ours()
         can_found = self._beginnings is not None or Role.TRAINER not in self._join.roles
         if not can_found:
@@ -346,10 +359,21 @@ class Founder:
             and signed.message.schema_hash == schema
             and peer not in self._restless
         ]
+        ready = self._select_admitted(ready)
         signers = self._founding.get_signers()
         proven = [one for one in ready if one.sender in signers]
         chosen = proven if len(proven) >= self._rules.init_min_members else ready
         return chosen[: self._rules.max_members]
+
+    def _select_admitted(self, ready: list[Signed]) -> list[Signed]:
+        """Drop joins whose invitation would be used up or expired at genesis."""
+        time_ms = max((signed.message.nonce for signed in ready), default=0)
+        roster, admitted = Roster(self._rules), []
+        for signed in ready:
+            with suppress(Rejected):
+                roster = roster.admit_founder(signed.sender, signed.message.ticket, time_ms)
+                admitted.append(signed)
+        return admitted
 
     def _genesis(self, founders: list[Signed]) -> Genesis:
         assert self._beginnings is not None

@@ -130,9 +130,14 @@ class Home:
             os.close(descriptor)
         return None
 
+    @property
+    def key_path(self) -> Path:
+        """The file of the peer's identity."""
+        return self._root / "peer.key"
+
     def identity(self) -> Identity:
         """The peer's key; a new one at the first start."""
-        path = self._root / "peer.key"
+        path = self.key_path
         if not path.exists():
             save_key(Identity.generate(), path)
         return load_key(path)

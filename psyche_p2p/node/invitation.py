@@ -1,59 +1,88 @@
-"""The one line with which others join a run: `psyche:` and an Invitation that people can copy."""
+"""Invite codes: the `psyche:...` text that says where a run is, and may carry an invitation."""
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
 import re
-from collections.abc import Callable, Iterable, Sequence
+import secrets
+from collections.abc import Callable, Iterable
+from datetime import datetime, timezone
 
+from psyche_p2p.coordinator.invitations import sign_invitation
 from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.hashing import hash_parts
+from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.net.neighbours import ask_neighbours
 from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
-from psyche_p2p.wire.messages import Door, Invitation
+from psyche_p2p.wire.messages import Door, Invitation, InviteCode, SignedInvitation, Voucher
 
 SCHEME = "psyche:"
 _PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
 """The start of an invite code in every protocol version; the rest may change with the version."""
+DEFAULT_LIFE_MS = 7 * 86_400_000
+_SECRET_BYTES = 16
 _CHECK_BYTES = 4
 _MOST_CHARACTERS = 1500  # of a message of 1 KiB
 _MOST_ADDRESSES = 3
+_MOST_DOORS = 2
 _ASK_AGAIN_S = 60.0
 """Whoever comes later hears of the others at once."""
 _log = get_logger(__name__)
 _CURE = "copy the whole line that a peer of the run prints"
 
 
-def invite(
-    run_id: RunId,
-    peer: PeerId,
-    addresses: Iterable[str],
-    others: Sequence[Multiaddr],
-    known: KnownBlock | None,
-) -> str | None:
-    """An invitation by a peer at these addresses; None if there is nobody whom others can reach.
-
-    It also names one of the `others` through whom the peer came itself, for whoever cannot reach
-    it directly.
-    """
-    own = choose_addresses([parse_multiaddr(address) for address in addresses])
-    doors = [Door(peer, tuple(one.to_bytes() for one in own))] if own else []
-    doors += [Door(one.peer, (one.without_peer.to_bytes(),)) for one in others[:1] if one.peer]
-    if not doors:
-        return None
+def make_invite_code(
+    run_id: RunId, addresses: Iterable[Multiaddr], known: KnownBlock | None
+) -> InviteCode | None:
+    """Describe where a run is. Addresses name their peers; without any there is no code."""
+    by_peer: dict[PeerId, list[Multiaddr]] = {}
+    for address in addresses:
+        if address.peer is not None:
+            by_peer.setdefault(address.peer, []).append(address.without_peer)
+    doors = [
+        Door(peer, tuple(address.to_bytes() for address in choose_addresses(own)))
+        for peer, own in by_peer.items()
+    ]
     height, block_hash = (known.height, known.block_hash) if known else (None, None)
-    body = encode(Invitation(run_id, tuple(doors), height, block_hash))
+    return InviteCode(run_id, tuple(doors[:_MOST_DOORS]), height, block_hash) if doors else None
+
+
+def format_invite_code(code: InviteCode) -> str:
+    """Return the text of an invite code, with its protocol version and a checksum."""
+    body = encode(code)
     return f"{SCHEME}{PROTOCOL_VERSION}:{base58_encode(_check(body) + body)}"
 
 
-def parse_invitation(text: str) -> Invitation:
-    """What `invite` made; a ConfigError for anything else, which says how it differs."""
+def make_voucher(run_id: RunId, inviter: Identity, expires_ms: int, uses: int) -> Voucher:
+    """Sign a new invitation that any holder of the returned voucher can redeem."""
+    secret = secrets.token_bytes(_SECRET_BYTES)
+    invitation = Invitation(run_id, inviter.peer_id, _derive_key(secret).peer_id, expires_ms, uses)
+    signature = sign_invitation(invitation, inviter).signature
+    return Voucher(inviter.peer_id, secret, expires_ms, uses, signature)
+
+
+def open_voucher(run_id: RunId, voucher: Voucher) -> tuple[SignedInvitation, Identity]:
+    """Return a voucher's invitation, unverified, and the key pair that redeems it."""
+    key = _derive_key(voucher.secret)
+    invitation = Invitation(run_id, voucher.inviter, key.peer_id, voucher.expires_ms, voucher.uses)
+    return SignedInvitation(invitation, voucher.signature), key
+
+
+def describe_voucher(voucher: Voucher) -> str:
+    """Say for how many machines and until when a voucher is valid."""
+    until = datetime.fromtimestamp(voucher.expires_ms / 1000, timezone.utc)
+    machines = "1 machine" if voucher.uses == 1 else f"{voucher.uses} machines"
+    return f"admits {machines} until {until:%Y-%m-%d %H:%M} UTC"
+
+
+def parse_invitation(text: str) -> InviteCode:
+    """Decode the text of an invite code; a ConfigError says how any other text differs."""
     if not text.startswith(SCHEME):
         raise ConfigError(f"{text[:40]!r} is no invitation: it does not begin with psyche:", _CURE)
     prefix = _PREFIX.match(text)
@@ -69,19 +98,19 @@ def parse_invitation(text: str) -> Invitation:
     if check != _check(body):
         raise ConfigError("this invitation is damaged: characters are missing or wrong", _CURE)
     try:
-        invitation = decode(Invitation, body)
+        invitation = decode(InviteCode, body)
         addresses_of(invitation)
     except (WireError, ValueError) as error:
         raise ConfigError(f"this invitation is malformed: {error}", _CURE) from error
     return invitation
 
 
-def choose_run(texts: Iterable[str]) -> Invitation:
+def choose_run(texts: Iterable[str]) -> InviteCode:
     """The invitation to the only run of which neighbours tell; what is none does not count.
 
     It names no block: any neighbour could name a wrong one, and so keep us from the run.
     """
-    found: dict[RunId, Invitation] = {}
+    found: dict[RunId, InviteCode] = {}
     mismatch: VersionError | None = None
     for text in texts:
         try:
@@ -92,9 +121,12 @@ def choose_run(texts: Iterable[str]) -> Invitation:
         except ConfigError as error:
             _log.debug("a neighbour tells nonsense", cause=error.cause)
             continue
-        earlier = found.get(invitation.run_id)
-        doors = (*(earlier.doors if earlier else ()), *invitation.doors)
-        found[invitation.run_id] = Invitation(invitation.run_id, doors, None, None)
+        codes = (found.get(invitation.run_id), invitation)
+        # a LAN token belongs to the first door
+        ordered = sorted(filter(None, codes), key=lambda code: not code.lan_token)
+        doors = tuple(door for code in ordered for door in code.doors)
+        token = ordered[0].lan_token
+        found[invitation.run_id] = InviteCode(invitation.run_id, doors, None, None, None, token)
     if not found and mismatch is not None:
         raise VersionError(f"a run was found, but {mismatch.cause}", mismatch.cure)
     if not found:
@@ -121,7 +153,7 @@ async def meet_neighbours(run_id: RunId, meet: Callable[[Iterable[Multiaddr]], N
         await asyncio.sleep(_ASK_AGAIN_S)
 
 
-def _read_announcement(text: str) -> Invitation | None:
+def _read_announcement(text: str) -> InviteCode | None:
     """Parse a LAN peer's invite code; warn of another version, which no founder should wait for."""
     try:
         return parse_invitation(text)
@@ -132,7 +164,7 @@ def _read_announcement(text: str) -> Invitation | None:
     return None
 
 
-def addresses_of(invitation: Invitation) -> tuple[Multiaddr, ...]:
+def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
     """Whom to ask, each with its identity; ValueError if there is nobody."""
     found = []
     for door in invitation.doors:
@@ -144,7 +176,7 @@ def addresses_of(invitation: Invitation) -> tuple[Multiaddr, ...]:
     return tuple(found)
 
 
-def known_block_of(invitation: Invitation) -> KnownBlock | None:
+def known_block_of(invitation: InviteCode) -> KnownBlock | None:
     """A block of the run's log, if it had begun."""
     height, block_hash = invitation.height, invitation.block_hash
     return None if height is None or block_hash is None else KnownBlock(height, block_hash)
@@ -163,6 +195,10 @@ def choose_addresses(addresses: Iterable[Multiaddr]) -> list[Multiaddr]:
     ranked = sorted(addresses, key=distance)
     useful = [one for one in ranked if distance(one) < 2] or ranked
     return useful[:_MOST_ADDRESSES]
+
+
+def _derive_key(secret: bytes) -> Identity:
+    return Identity.from_seed(hash_parts("invitation-key", secret))
 
 
 def _check(body: bytes) -> bytes:

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.coordinator import Roster
 from psyche_p2p.errors import ConfigError, LocalError, ModelError
 from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
@@ -26,6 +27,7 @@ from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.net.relay.address import join_host_port
 from psyche_p2p.net.relay.client import RelayPaths, RelayUser
 from psyche_p2p.net.relay.host import RelayPlace, best_host, relaying
+from psyche_p2p.node.admission import Joiner
 from psyche_p2p.node.block_log import BlockLog
 from psyche_p2p.node.bulk_endpoint import BulkEndpoint
 from psyche_p2p.node.find_run import describe, fetch_config, find_run, parse_run_id
@@ -35,7 +37,7 @@ from psyche_p2p.node.options import OWNER_KEY, PeerOptions, Reached
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.train.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
-from psyche_p2p.wire.messages import Role
+from psyche_p2p.wire.messages import Role, Ticket
 
 _ANY_HOST = ("0.0.0.0", "::")
 _log = get_logger(__name__)
@@ -162,6 +164,21 @@ async def find_config(
         config = await fetch_config(client, directory_of(wanted), wanted)
     _log.info("run found", name=config.run.name, run_id=wanted.hex())
     return config
+
+
+async def seek_admission(
+    network: Network, joiner: Joiner, directory: PeerDirectory, now_ms: int
+) -> Ticket | None:
+    """Check with the run's peers that this peer may join, and return the ticket to join with."""
+    me, rules = joiner.identity.peer_id, joiner.rules
+    if joiner.ticket is None and Roster(rules).find_denial(me, None, now_ms) is None:
+        return None
+    await directory.look_patiently()
+    async with (
+        RelayPaths(RelayUser(network.daemon.config.identity, rules.run_id)) as paths,
+        BulkClient(None, Patience(), paths=paths) as client,
+    ):
+        return await joiner.seek_admission(client, list(directory.open_doors().values()), now_ms)
 
 
 async def announce(

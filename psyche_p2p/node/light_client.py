@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -24,6 +24,7 @@ from psyche_p2p.coordinator import (
     genesis_hash,
 )
 from psyche_p2p.coordinator.log_format import LogHead, begin_log
+from psyche_p2p.coordinator.membership import apply_revoke
 from psyche_p2p.coordinator.signed import trust
 from psyche_p2p.errors import PsycheError, Rejected, Unavailable
 from psyche_p2p.files import write_atomically
@@ -43,9 +44,9 @@ from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.catch_up import catch_up
 from psyche_p2p.node.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.peer_directory import PeerDirectory
-from psyche_p2p.wire import DecidedBlock, Envelope, Vote, open_envelope, seal
-from psyche_p2p.wire.commands import Obey
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+from psyche_p2p.wire import DecidedBlock, Envelope, Vote, seal
+from psyche_p2p.wire.commands import Obey, Revoke
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
 
 Names: TypeAlias = dict[PeerId, str]
@@ -204,14 +205,45 @@ async def give_order(
 ) -> Obeyed:
     """Have the run do this; Rejected if it would not, Unavailable if nobody decides it."""
     require_owner(visitor.config, key)
+    state = await _require_begun(visitor)
+    order = OwnerOrder(action, max(state.owner_nonce + 1, clock.time_ms()), peer)
+    apply_obey(state, Obey(order, _NO_SIGNATURE), trust)  # says why it would change nothing
+
+    def is_obeyed(later: State) -> bool:
+        if later.owner_nonce > order.nonce:
+            raise Rejected("a newer order of the owner overtook this one", "look at: run status")
+        return later.owner_nonce == order.nonce
+
+    return await _insist(
+        visitor, key, seal(order, state.run_id, key, state.genesis), is_obeyed, wait_s
+    )
+
+
+async def revoke_invitation(
+    visitor: Visitor, key: Identity, signed: SignedInvitation, clock: Clock, wait_s: float
+) -> Obeyed:
+    """Have the log void an invitation, with the key of the run's owner or of its inviter.
+
+    Raises:
+        Rejected: the log would refuse the revocation.
+        Unavailable: the run has not begun, or did not decide it within `wait_s`.
+    """
+    state, revocation = await _require_begun(visitor), Revocation(signed)
+    at_now = replace(state, time_ms=max(state.time_ms, clock.time_ms()))
+    apply_revoke(at_now, Revoke(key.peer_id, revocation, _NO_SIGNATURE), trust)
+
+    def is_revoked(later: State) -> bool:
+        return later.roster.find_record(signed.invitation).is_revoked
+
+    sealed = seal(revocation, state.run_id, key, state.genesis)
+    return await _insist(visitor, key, sealed, is_revoked, wait_s)
+
+
+async def _require_begun(visitor: Visitor) -> State:
     state = await visitor.look()
     if state is None:
         raise Unavailable("the run has not begun", "wait until its founders are there")
-    order = OwnerOrder(action, max(state.owner_nonce + 1, clock.time_ms()), peer)
-    apply_obey(state, Obey(order, _NO_SIGNATURE), trust)  # says why it would change nothing
-    envelope = open_envelope(seal(order, visitor.run_id, key, state.genesis), visitor.run_id)
-    async with Gossip(visitor.daemon, key, visitor.run_id, _deaf) as gossip:
-        return await _insist(visitor, gossip, envelope, wait_s)
+    return state
 
 
 async def sign_founding(
@@ -262,32 +294,32 @@ def _why_not_founded(
     return cause, "give --bootstrap the address of a peer of yours that trains"
 
 
-async def _insist(visitor: Visitor, gossip: Gossip, envelope: Envelope, wait_s: float) -> Obeyed:
-    """Say it until a block that holds it is decided."""
-    order: OwnerOrder = envelope.message
+async def _insist(
+    visitor: Visitor, key: Identity, sealed: bytes, is_done: Callable[[State], bool], wait_s: float
+) -> Obeyed:
+    """Gossip a signed statement again and again, until a decided block has its effect."""
     found: list[Height] = []
 
     def note(state: State) -> None:
-        if state.owner_nonce == order.nonce and not found:
+        if not found and is_done(state):
             found.append(state.height)
 
     clock = asyncio.get_running_loop().time
     give_up_at, said_at = clock() + wait_s, float("-inf")
-    while True:
-        if clock() - said_at >= _SAY_AGAIN_S and await _is_heard(visitor, gossip):
-            said_at = clock()
-            await gossip.pass_on(envelope.raw)
-        state = await visitor.look(note)
-        if found and state is not None:
-            return Obeyed(found[0], state)
-        if state is not None and state.owner_nonce > order.nonce:
-            raise Rejected("a newer order of the owner overtook this one", "look at: run status")
-        if clock() >= give_up_at:
-            raise Unavailable(
-                f"the log does not hold the order after {wait_s:.0f} s",
-                "it was said and may still be obeyed: look at psyche-peer run status",
-            )
-        await asyncio.sleep(_LOOK_S)
+    async with Gossip(visitor.daemon, key, visitor.run_id, _deaf) as gossip:
+        while True:
+            if clock() - said_at >= _SAY_AGAIN_S and await _is_heard(visitor, gossip):
+                said_at = clock()
+                await gossip.pass_on(sealed)
+            state = await visitor.look(note)
+            if found and state is not None:
+                return Obeyed(found[0], state)
+            if clock() >= give_up_at:
+                raise Unavailable(
+                    f"the log does not hold the order after {wait_s:.0f} s",
+                    "it was said and may still be obeyed: look at psyche-peer run status",
+                )
+            await asyncio.sleep(_LOOK_S)
 
 
 async def _is_heard(visitor: Visitor, gossip: Gossip) -> bool:

@@ -20,6 +20,7 @@ from psyche_p2p.net.relay.address import (
     parse_relay_address,
 )
 from psyche_p2p.text import is_printable
+from psyche_p2p.wire.messages import InviteCode
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
 BASE_FOLDER = "base"
@@ -148,6 +149,8 @@ class PeerOptions:
     reach: ReachChoice = ReachChoice()
     tells_neighbours: bool = False
     """Whether others on the local network may find the run through this peer."""
+    invite_code: InviteCode | None = None
+    """The code that this peer was given or found on the LAN; it may carry an invitation."""
     known_block: KnownBlock | None = None
     """A log without this block is not followed."""
     trainer_command: tuple[str, ...] = ()

@@ -18,9 +18,9 @@ from psyche_p2p.blobs import BlobStore
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
-from psyche_p2p.coordinator import State, require_invited, require_welcome, rules_of
+from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import DivergenceError
+from psyche_p2p.errors import DivergenceError, Rejected
 from psyche_p2p.files import allow_open_files
 from psyche_p2p.ids import PeerId, RunId, View
 from psyche_p2p.log import get_logger
@@ -52,10 +52,12 @@ from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.gossip import Gossip, Validation, ignore, validate_sender
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.neighbours import telling_neighbours
 from psyche_p2p.net.relay.client import RelayUser
 from psyche_p2p.net.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.admission import Inviter, Joiner, find_ticket, require_may_begin
 from psyche_p2p.node.block_log import BlockLog
 from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
 from psyche_p2p.node.catch_up import (
@@ -74,7 +76,12 @@ from psyche_p2p.node.genesis import (
     require_same_beginning,
 )
 from psyche_p2p.node.home import Home, RunFolder
-from psyche_p2p.node.invitation import invite, meet_neighbours
+from psyche_p2p.node.invitation import (
+    describe_voucher,
+    format_invite_code,
+    make_invite_code,
+    meet_neighbours,
+)
 from psyche_p2p.node.join import (
     announce,
     enter_network,
@@ -85,6 +92,7 @@ from psyche_p2p.node.join import (
     locate,
     make_join,
     require_own_run,
+    seek_admission,
 )
 from psyche_p2p.node.local_model import LocalModel
 from psyche_p2p.node.options import KnownBlock, PeerOptions, Reached
@@ -106,6 +114,7 @@ from psyche_p2p.observe.chronicle import Chronicle
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.train.messages import Ready
 from psyche_p2p.wire import Envelope, Join, PeerRecord, Phase, Vote
+from psyche_p2p.wire.messages import Ticket
 
 LINGER_S = 3.0
 """How long a peer stays after the run's end, so that others get the last block from it."""
@@ -146,6 +155,9 @@ class Peer:
         self._ready: Ready | None = None
         self._founder: Founder | None = None
         self._member: Member | None = None
+        self._ticket: Ticket | None = None
+        self._inviter: Inviter | None = None
+        """Set on the peer that holds the owner's key."""
         self._released = asyncio.Event()
         self._tell_neighbours: Callable[[str], None] | None = None
 
@@ -177,19 +189,51 @@ class Peer:
             find_own_config(options) if run_file is None else load_config(run_file, options.run)
         )
         if config is not None:
+            self._present(config)
             await self._begin(stack, config)
         known = options if config is None else replace(options, run=run_id(config).hex())
         self._network = await enter_network(stack, known, self._identity, self._emit)
         self._trust = MemberTrust(self._clock)
         if run_file is not None:
             await require_own_run(self._network, options, self._directory_of, self._config)
-        elif config is None:
-            await self._begin(stack, await find_config(self._network, options, self._directory_of))
+        if config is None:
+            config = await find_config(self._network, options, self._directory_of)
+            self._present(config)
+            await self._seek_admission()  # before anything of the run is written
+            await self._begin(stack, config)
+        elif options.bootstrap:
+            await self._seek_admission()
         run = self._config.run
         if self._goes_on():
             self._emit(events.Continued(self._config.beginning.round))
         self._emit(events.RunFound(self._run_id.hex(), run.name, run.total_rounds))
         await self._open_run(stack)
+
+    def _present(self, config: RunConfig) -> None:
+        """Find this peer's ticket. A peer that has no run to ask must be admitted by the rules."""
+        self._rules = rules = rules_of(config)
+        now_ms = self._clock.time_ms()
+        owner = find_owner_key(self._options.run_file, config)
+        self._owner = None if owner is None else IdentitySigner(owner, rules.run_id)
+        if owner is not None:
+            self._inviter = Inviter(owner, rules, self._clock, self._confirm)
+        self._ticket = find_ticket(self._options, rules, self._identity, owner, now_ms)
+        if not self._options.bootstrap and not self._home.knows(rules.run_id):
+            require_may_begin(rules, self._me, self._ticket, now_ms)
+
+    async def _seek_admission(self) -> None:
+        """Ask the run's peers, unless this peer has the owner's key or its own log to ask."""
+        rules, code = self._rules, self._options.invite_code
+        has_log, may_apply = self._home.knows(rules.run_id), bool(code and code.lan_token)
+        if self._inviter is not None or (has_log and not may_apply):
+            return
+        joiner = Joiner(self._identity, rules, self._options, self._ticket)
+        directory, now_ms = self._directory_of(rules.run_id), self._clock.time_ms()
+        try:
+            self._ticket = await seek_admission(self._network, joiner, directory, now_ms)
+        except Rejected:
+            if not has_log:
+                raise
 
     def _goes_on(self) -> bool:
         """Whether this run begins with a checkpoint of the one that was in this home last."""
@@ -201,13 +245,9 @@ class Peer:
 
     async def _begin(self, stack: AsyncExitStack, config: RunConfig) -> None:
         """The run is known: the trainer loads its model while the network is entered."""
-        if not config.run.owner:  # who may have invited us since: the log will say
-            require_invited(rules_of(config), self._me)
         self._config = config
         self._run_id = run_id(config)
         self._signer = IdentitySigner(self._identity, self._run_id)
-        owner = find_owner_key(self._options.run_file, config)
-        self._owner = None if owner is None else IdentitySigner(owner, self._run_id)
         footprint = await obtain_consent(config, self._options, self._confirm)
         self._folder: RunFolder = self._home.run_folder(self._run_id)
         if not self._options.store_bytes:
@@ -233,10 +273,11 @@ class Peer:
         self._endpoint = await stack.enter_async_context(
             BulkEndpoint(
                 options.listen,
-                Credentials(self._user, self._own, self._trust),
+                Credentials(self._user, self._own, self._trust, self._ticket),
                 self._served,
                 self._clock,
                 options.parameters_bytes_per_s,
+                self._inviter,
             )
         )
         book = self._endpoint.swarm.book
@@ -286,6 +327,8 @@ class Peer:
         tree.start("traffic", report_traffic(self._network.daemon, self._emit))
         parts = (self._network.discovery, self._directory, self._endpoint, self._own)
         tree.start("reach", reaching(self._options, self._user, self._record, self._locate, *parts))
+        if self._inviter is not None:
+            tree.start("invitations", self._inviter.run())
         ended = asyncio.Event()
         tree.start("run", self._take_part(tree, ended))
         tree.start("stop", forward(stop, ended))
@@ -351,12 +394,12 @@ class Peer:
         self._log = log = await self._open_log(self._wal)
         self._served.head, self._served.log = log.head, log
         state = replay_own(log, self._note_past)
-        if not self._config.run.owner:
-            require_welcome(state, self._me)
+        if not self._config.run.owner:  # else a later block may admit or pardon this peer
+            self._require_welcome(state)
         await require_same_beginning(
             log.head, self._config, self._ready, self._schema, self._others
         )
-        self._directory.follow(state)
+        self._follow(state)
         await self._directory.look_patiently()
         state = await follow_one_log(
             state,
@@ -366,9 +409,23 @@ class Peer:
             self._options.known_block,
             self._note_past,
         )
-        self._directory.follow(state)
-        require_welcome(state, self._me)
+        self._follow(state)
+        self._require_welcome(state)
         return state
+
+    def _follow(self, state: State) -> None:
+        """Update which peers are trusted and served."""
+        self._directory.follow(state)
+        gatekeeper = self._endpoint.gatekeeper
+        if state.is_delegate(self._me) and gatekeeper.roster.accounts.find(self._me) is None:
+            _log.info(
+                "joined as a delegate: one machine of a member trains at a time, the rest stand by",
+                member=state.principal_of(self._me),
+            )
+        gatekeeper.roster = state.roster
+
+    def _require_welcome(self, state: State) -> None:
+        state.roster.require_welcome(self._me, self._ticket, self._clock.time_ms())
 
     def _note_past(self, state: State) -> None:
         account = state.find_account(self._me)
@@ -496,27 +553,38 @@ class Peer:
             self._wal.forget_through(height)
         for event in report_step(step.before, state, step.decided.block):
             self._tell(event)
+        self._follow(state)
+        known = KnownBlock(height, state.block_hash)
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
-            known = KnownBlock(height, state.block_hash)
             _log.info("others can make sure of this run", known_block=str(known))
             self._invite(known)
-        self._directory.follow(state)
+        elif self._inviter is not None and self._inviter.take_spent_voucher(state.roster):
+            self._invite(known)
         assert self._member is not None, "it decided the block"
         self._served.follow(state, self._member.view)
         if not any(one.peer == self._me for one in state.active_members):
             self._released.set()
 
     def _invite(self, known: KnownBlock | None) -> None:
-        """Say with which line others join."""
+        """Publish the run's invite code. Only the terminal gets one that holds an invitation."""
         is_reached = self._options.reach.how is not Reached.RELAY
-        addresses = self._record.addresses if is_reached else ()
-        through = self._options.bootstrap
-        invitation = invite(self._run_id, self._me, addresses, through, known)
-        if invitation is not None:
-            self._emit(events.Invited(invitation))
-            _log.info(f"others join with: psyche-peer join {invitation}")
-            if self._tell_neighbours is not None:
-                self._tell_neighbours(invitation)
+        own = (f"{address}/p2p/{self._me}" for address in self._record.addresses if is_reached)
+        addresses = (*map(parse_multiaddr, own), *self._options.bootstrap[:1])
+        code = make_invite_code(self._run_id, addresses, known)
+        if code is None:
+            return
+        members, inviter, text = self._config.members, self._inviter, format_invite_code(code)
+        self._emit(events.Invited(text, "open" if members.open else "invitation"))
+        founders = 0 if known else members.init_min_members - 1
+        if inviter is not None and (founders or not members.open):
+            voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, founders))
+            secret = format_invite_code(replace(code, voucher=voucher))
+            _log.info(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
+        elif members.open:
+            _log.info(f"others join with: psyche-peer join {text}")
+        if self._tell_neighbours is not None:
+            token = b"" if inviter is None else inviter.lan_token
+            self._tell_neighbours(format_invite_code(replace(code, lan_token=token)))
 
     def _set_timer(self, time_ms: int) -> None:
         if self._timer is not None:
@@ -613,12 +681,13 @@ class Peer:
         """Whether it is one; before we take part, whether it may be."""
         if self._member is not None:
             return self._member.is_member(peer)
-        invited = self._config.members.allow
-        return not invited or peer in invited or peer in self._config.committee.authorities
+        rules = self._rules
+        return rules.is_open or rules.owner is not None or rules.names(peer)
 
     def _make_join(self) -> Join:
         """Our request to take part."""
-        return make_join(self._options, self._ready, self._own.fingerprint, self._schema)
+        join = make_join(self._options, self._ready, self._own.fingerprint, self._schema)
+        return replace(join, ticket=self._ticket)
 
     def _now_ms(self) -> int:
         return int(self._clock.monotonic_s() * 1000)

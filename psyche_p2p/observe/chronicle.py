@@ -236,7 +236,7 @@ class Course:
             case PhaseEntered():
                 self.phase = event
             case Invited():
-                self.invitation = event.invitation
+                self.invitation = event.invitation if event.admission == "open" else ""
             case Standing():
                 self._on_standing(event)
             case Trained():

@@ -46,6 +46,7 @@ COMMANDS = (
     commands.EjectForCommitments,
     commands.Judge,
     commands.Enter,
+    commands.Revoke,
 )
 
 MessageT = TypeVar("MessageT")
@@ -76,6 +77,8 @@ SPECS: dict[type[Any], Spec] = {
         (membership_pb2.DESCRIPTOR, messages.Warm, KIB),
         (membership_pb2.DESCRIPTOR, messages.Recount, KIB),
         (membership_pb2.DESCRIPTOR, messages.OwnerOrder, KIB),
+        (membership_pb2.DESCRIPTOR, messages.Invitation, KIB),
+        (membership_pb2.DESCRIPTOR, messages.Revocation, KIB),
         (coordinator_pb2.DESCRIPTOR, commands.Genesis, 8 * MIB),
         (coordinator_pb2.DESCRIPTOR, commands.Command, COMMAND_BYTES + KIB),
         *((coordinator_pb2.DESCRIPTOR, command, COMMAND_BYTES) for command in COMMANDS),
@@ -84,7 +87,7 @@ SPECS: dict[type[Any], Spec] = {
         (discovery_pb2.DESCRIPTOR, messages.PeerRecord, 4 * KIB),
         (discovery_pb2.DESCRIPTOR, messages.RunListing, KIB),
         (discovery_pb2.DESCRIPTOR, messages.RelayListing, KIB),
-        (discovery_pb2.DESCRIPTOR, messages.Invitation, KIB),
+        (discovery_pb2.DESCRIPTOR, messages.InviteCode, KIB),
         (consensus_pb2.DESCRIPTOR, messages.Block, GOSSIP_BODY_BYTES - KIB),
         (consensus_pb2.DESCRIPTOR, messages.Proposal, GOSSIP_BODY_BYTES),
         (consensus_pb2.DESCRIPTOR, messages.Vote, KIB),
@@ -103,6 +106,9 @@ SPECS: dict[type[Any], Spec] = {
         (bulk_pb2.DESCRIPTOR, requests.PullRequest, 256 * KIB),
         (bulk_pb2.DESCRIPTOR, requests.PushReply, KIB),
         (bulk_pb2.DESCRIPTOR, requests.DescribeRequest, KIB),
+        (bulk_pb2.DESCRIPTOR, requests.JoinerPass, KIB),
+        (bulk_pb2.DESCRIPTOR, requests.AdmissionRequest, KIB),
+        (bulk_pb2.DESCRIPTOR, requests.AdmissionReply, KIB),
         (bulk_pb2.DESCRIPTOR, requests.RunDescription, 10 * MIB),
         (relay_pb2.DESCRIPTOR, requests.RelayHello, KIB),
         (relay_pb2.DESCRIPTOR, requests.RelayTicket, KIB),

@@ -19,7 +19,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Signature,
 )
-from psyche_p2p.wire.messages import Commitment, Join, OwnerOrder, Vote, Withdraw
+from psyche_p2p.wire.messages import Commitment, Join, OwnerOrder, Revocation, Vote, Withdraw
 
 
 class CommandKind(IntEnum):
@@ -36,6 +36,7 @@ class CommandKind(IntEnum):
     EJECT_FOR_COMMITMENTS = 9
     JUDGE = 10
     ENTER = 11
+    REVOKE = 13
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,15 @@ class Obey:
     """Pause or resume, as the owner ordered."""
 
     order: OwnerOrder
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class Revoke:
+    """Void the remaining uses of an invitation, as the owner or its inviter asked."""
+
+    peer: PeerId
+    revocation: Revocation
     signature: Signature
 
 

@@ -47,6 +47,7 @@ class Kind(IntEnum):
     REFUSAL = 12
     RECOUNT = 13
     VERDICT = 14
+    REVOCATION = 15
 
 
 _MESSAGE_TYPES: dict[Kind, type[Any]] = {
@@ -61,6 +62,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,
+    Kind.REVOCATION: messages.Revocation,
 }
 _KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 

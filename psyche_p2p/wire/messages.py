@@ -6,7 +6,7 @@ Field names are those of the .proto files; field types say what the bytes must b
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 
 from psyche_p2p.ids import (
@@ -54,6 +54,21 @@ class OwnerAction(IntEnum):
     RESUME = 2
     BAN = 3
     INVITE = 4
+
+
+class Denial(IntEnum):
+    """The reason why a key may not join a run."""
+
+    NOT_INVITED = 1
+    BLOCKED = 2
+    EJECTED = 3
+    OTHER_RUN = 4
+    FORGED = 5
+    NOT_AN_INVITER = 6
+    EXPIRED = 7
+    REVOKED = 8
+    USED_UP = 9
+    TOO_MANY_DELEGATES = 10
 
 
 class VoteStep(IntEnum):
@@ -163,6 +178,40 @@ class Capabilities:
 
 
 @dataclass(frozen=True, slots=True)
+class Invitation:
+    """The right of the holder of `key` to bring `uses` peers into a run before it expires."""
+
+    run_id: RunId
+    inviter: PeerId
+    key: PeerId
+    expires_ms: int
+    uses: int
+
+
+@dataclass(frozen=True, slots=True)
+class SignedInvitation:
+    """An invitation with its inviter's signature."""
+
+    invitation: Invitation
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class Ticket:
+    """An invitation, bound by a signature of its key to the one peer that presents it."""
+
+    signed: SignedInvitation
+    proof: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class Revocation:
+    """A request of the owner or the inviter to void the remaining uses of an invitation."""
+
+    signed: SignedInvitation
+
+
+@dataclass(frozen=True, slots=True)
 class Join:
     """A peer asks to take part."""
 
@@ -177,6 +226,7 @@ class Join:
     """What people call the peer; anybody may take any name."""
     protocol_version: int = PROTOCOL_VERSION
     """The version of the peer's software, never copied from the run's configuration."""
+    ticket: Ticket | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,13 +296,27 @@ class Door:
 
 
 @dataclass(frozen=True, slots=True)
-class Invitation:
-    """A run, whom to ask for it, and a block by which to know its log."""
+class Voucher:
+    """A signed invitation with its secret, less the fields that its invite code implies."""
+
+    inviter: PeerId
+    secret: bytes = field(repr=False)
+    expires_ms: int
+    uses: int
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class InviteCode:
+    """A run's id, peers to bootstrap from, a trusted block, and perhaps the right to join."""
 
     run_id: RunId
     doors: tuple[Door, ...]
     height: Height | None
     block_hash: BlockHash | None
+    voucher: Voucher | None = None
+    lan_token: bytes = b""
+    """Sent only by mDNS: it lets a peer on the LAN ask the owner for an invitation."""
 
 
 @dataclass(frozen=True, slots=True)

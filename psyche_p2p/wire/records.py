@@ -67,11 +67,25 @@ class Account:
     """From which round on a second failed audit ejects it; None if none has failed."""
     false_accusations: int = 0
     is_invited: bool = False
-    """By the run's owner, whatever its configuration says."""
+    """True for a full member that the owner invited, by an invitation or by an order."""
     pardon_height: int = 0
     """Its votes below this height prove nothing any more: the owner took a ban back."""
     pardon_round: int = 0
     """Nor do its commitments before this round."""
+    principal: PeerId | None = None
+    """Of a delegate, the full member whose vote, slot, points and faults it shares."""
+    delegate_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class InvitationRecord:
+    """The uses of an invitation and whether it is revoked, kept until it expires."""
+
+    id: BlobHash
+    inviter: PeerId
+    expires_ms: int
+    admitted: tuple[PeerId, ...]
+    is_revoked: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,3 +192,4 @@ class StateRecord:
     epoch_since_round: RoundIndex
     audits: tuple[Audit, ...]
     searches: tuple[Search, ...]
+    invitations: tuple[InvitationRecord, ...]

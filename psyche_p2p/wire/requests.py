@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from psyche_p2p.ids import BlobHash, EpochIndex, Height, PeerId, RoundIndex, RunId, Signature, Tier
+from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
 
 # The bulk plane
 
@@ -73,6 +74,34 @@ class LogRequest:
 
     first_height: Height
     count: int
+
+
+@dataclass(frozen=True, slots=True)
+class JoinerPass:
+    """A joining peer's proof of its key and its invitation, valid at one called peer."""
+
+    peer: PeerId
+    ticket: Ticket | None
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionRequest:
+    """A joining peer's question whether a join of its key would be accepted."""
+
+    run_id: RunId
+    shown: JoinerPass
+    name: str
+    lan_token: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionReply:
+    """The answer to an AdmissionRequest. It is a hint: only the log admits a peer."""
+
+    denial: Denial | None = None
+    is_pending: bool = False
+    granted: SignedInvitation | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,7 +103,7 @@ def test_whom_the_old_run_banned_or_invited_is_so_in_the_new_one(
     members = load_run_config(tmp_path / "again" / "run.toml").members
     allowed = {*founders, GUEST.peer_id} - {MEMBER.peer_id}
     assert members.block == (MEMBER.peer_id,)
-    assert set(members.allow) == (allowed if key == "allow" else set())
+    assert set(members.allow) == (allowed if key == "allow" else {GUEST.peer_id})
 
 
 def test_a_finished_run_needs_more_rounds(

@@ -18,12 +18,12 @@ from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.events import Evaluated, Invited, Stopped
 from psyche_p2p.ids import Height, RunId
 from psyche_p2p.node.home import Home
-from psyche_p2p.node.invitation import invite
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.wire import Phase
 from tests.cli import shell
 from tests.coordinator.recorded import Recorded
 from tests.coordinator.world import World, identity, make_config
+from tests.node.codes import write_code
 
 _PEER = """
 import signal, sys
@@ -104,7 +104,7 @@ def test_an_owner_in_the_wrong_folder_is_told_where_the_key_is(
 def test_this_machines_peer_knows_its_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """So whoever looks after it needs no address; else neighbours are asked, if that is enough."""
     peer, run_id = identity(1).peer_id, RunId(b"r" * 32)
-    lines = [invite(run_id, peer, [f"/ip4/192.0.2.{one}/tcp/4001"], (), None) for one in (1, 2)]
+    lines = [write_code(run_id, [f"/ip4/192.0.2.{host}/tcp/4001/p2p/{peer}"]) for host in (1, 2)]
     with EventLog.open(tmp_path / "events.jsonl") as log:
         for line in lines:
             log.write(Invited(line or ""))

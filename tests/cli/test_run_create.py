@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.run import run
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import ModelError, StorageError
+from psyche_p2p.identity import load_key
 from psyche_p2p.model.checkpoint import open_checkpoint
 
 NANO = str(Path(__file__).parents[2] / "configs" / "nano.toml")
@@ -35,7 +37,11 @@ def test_without_a_checkpoint_the_first_root_is_the_same(tmp_path: Path) -> None
     whole = json.loads(create("--out", str(tmp_path / "a"), "--json").stdout)
     light = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
     assert light["param_root"] == whole["param_root"]
-    assert light["run_id"] == whole["run_id"]
+    first, second = (load_run_config(Path(made["run_file"])) for made in (light, whole))
+    assert first.run.owner != second.run.owner
+    assert first.model_dump(exclude={"run": {"owner"}}) == second.model_dump(
+        exclude={"run": {"owner"}}
+    )
     assert not (tmp_path / "b" / "checkpoint").exists()
 
 
@@ -75,3 +81,16 @@ def test_a_model_that_peers_could_not_give_to_each_other_is_refused(tmp_path: Pa
     said = "this model has 8.59 billion parameters, a run can train 8.52 billion at most; choose"
     assert str(result.exception).startswith(said)
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_open", "trainers"),
+    [((), False, 1), (("--open",), True, 1), (("--open", "--trainers", "3"), True, 3)],
+)
+def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
+    tmp_path: Path, options: tuple[str, ...], is_open: bool, trainers: int
+) -> None:
+    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *options).exit_code == 0
+    config = load_run_config(tmp_path / "run" / "run.toml")
+    assert (config.members.open, config.members.init_min_members) == (is_open, trainers)
+    assert load_key(tmp_path / "run" / "owner.key").peer_id == config.run.owner

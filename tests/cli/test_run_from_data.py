@@ -56,7 +56,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
     assert config.data.from_peers
-    assert "anybody who can reach one can read it" in result.stdout
+    assert "every machine that may join can read it" in result.stdout
     assert load_key(out / "owner.key").peer_id == config.run.owner
     assert open_checkpoint(out / "checkpoint").compute_roots(config.model)[-1].hex() == (
         config.beginning.param_root

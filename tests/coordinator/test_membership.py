@@ -14,7 +14,6 @@ from psyche_p2p.coordinator import (
     due_commands,
     genesis_state,
     membership,
-    require_welcome,
 )
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.errors import Rejected
@@ -32,6 +31,7 @@ from tests.coordinator.world import (
     make_config,
     make_genesis,
     make_join,
+    require_welcome,
 )
 
 NEWCOMER = identity(30)
@@ -323,7 +323,7 @@ def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
 def test_who_can_never_be_admitted_is_told_why() -> None:
     invited = World.start(make_config(members={"allow": [identity(1).peer_id]}), 1)
     require_welcome(invited.state, identity(1).peer_id)
-    with pytest.raises(Rejected, match=r"not invited \(members.allow\); only a run"):
+    with pytest.raises(Rejected, match=r"not invited to this run; only a run"):
         require_welcome(invited.state, NEWCOMER.peer_id)
     blocking = World.start(make_config(members={"block": [NEWCOMER.peer_id]}), 2)
     with pytest.raises(Rejected, match=r"blocked \(members.block\); only a run"):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.coordinator import State, require_welcome
+from psyche_p2p.coordinator import State
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Phase
@@ -21,6 +21,7 @@ from tests.coordinator.world import (
     identity,
     make_config,
     make_join,
+    require_welcome,
     total_points,
 )
 
@@ -69,7 +70,7 @@ def test_an_invitation_counts_more_than_the_configuration() -> None:
     named = [identity(index).peer_id for index in range(1, 5)]
     for members in ({"allow": named}, {"block": [GUEST.peer_id]}):
         world = start(**members)
-        with pytest.raises(Rejected, match=r"\(members\.(allow|block)\)"):
+        with pytest.raises(Rejected, match=r"is not invited|\(members\.block\)"):
             join(world, START_MS + 1)
         order(world, OwnerAction.INVITE, GUEST.peer_id)
         state = join(world, START_MS + 1)

@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BlockHash, RoundIndex, RunId, SchemaHash
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import Audit, Search, StateRecord
+from psyche_p2p.wire.records import Audit, InvitationRecord, Search, StateRecord
 from tests.coordinator.world import (
     START_MS,
     World,
@@ -72,6 +72,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         audits=(Audit(identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed),),
         searches=(Search(identity(1).peer_id, RoundIndex(0), state.seed),),
         genesis=BlockHash(bytes(32)),
+        invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
     )
     covered = set()
     for field in fields(StateRecord):

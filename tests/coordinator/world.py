@@ -177,6 +177,11 @@ def quorum_at(state: State) -> int:
     return compute_quorum(len(committee_at(state)))
 
 
+def require_welcome(state: State, peer: PeerId) -> None:
+    """Raise Rejected unless this peer may join without presenting an invitation."""
+    state.roster.require_welcome(peer, None, state.time_ms)
+
+
 def total_points(state: State) -> Counter[str]:
     """The sums of all accounts, to check that nothing was made or lost."""
     return Counter(

@@ -28,8 +28,17 @@ from psyche_p2p.net.bulk.auth import (
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact, Patience
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
-from psyche_p2p.net.bulk.services import Described, Log, Statements, joiner_service, member_service
+from psyche_p2p.net.bulk.services import (
+    BlobMethods,
+    Described,
+    Log,
+    Statements,
+    download_service,
+    joiner_service,
+    member_service,
+)
 from psyche_p2p.net.limits import CallLimiter, CallLimits
+from psyche_p2p.net.reachability import JoinedServices
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest, RunDescription
 from tests.blobs.builders import make_large
@@ -188,7 +197,10 @@ async def serve_joiners(
     """The same peer's service for joiners."""
     wrapper = CallWrapper(AddressGate(), CallLimiter(limits or CallLimits()), SystemClock())
     is_public = public if callable(public) else set(public).__contains__
-    service = joiner_service(wrapper, host.shelf, log or NoLog(), is_public, described)
+    service = JoinedServices(
+        joiner_service(wrapper, log or NoLog(), described),
+        download_service(wrapper, BlobMethods(host.shelf, is_public)),
+    )
     async with BulkServer(
         addresses,
         lambda: joiner_server_credentials(host.person.tls),

@@ -35,6 +35,7 @@ from psyche_p2p.node.genesis import (
 from psyche_p2p.node.wal import open_wal
 from psyche_p2p.train.messages import Ready
 from psyche_p2p.wire import Envelope, Vote, VoteStep
+from tests.coordinator.invited import make_code
 from tests.coordinator.recorded import Recorded
 from tests.coordinator.world import identity, make_config, make_join, param_roots
 from tests.net.builders import joiner_client, make_person, serve_joiners, serve_members
@@ -282,7 +283,12 @@ CLOSED = make_config(members=THREE | {"allow": [identity(number).peer_id for num
 OWNER = identity(8)
 OWNED = make_config(
     run={"owner": OWNER.peer_id},
-    members={"init_min_members": 2, "waiting_for_members_extra_s": 0.5},
+    members={
+        "init_min_members": 2,
+        "waiting_for_members_extra_s": 0.5,
+        "open": True,
+        "allow": [identity(number).peer_id for number in (1, 2)],
+    },
 )
 
 
@@ -332,7 +338,7 @@ def test_a_founder_tells_once_whose_join_is_refused_and_why(tmp_path: Path) -> N
     founder = Stage(1, tmp_path, config=CLOSED)
     for _ in range(2):
         Disturber(CLOSED, [founder]).on_silence(None)
-    reason = f"{short_id(STRANGER.peer_id)} is not invited (members.allow)"
+    reason = f"{short_id(STRANGER.peer_id)} is not invited to this run"
     assert founder.refused == [JoinRefused(STRANGER.peer_id, reason)]
 
 
@@ -443,6 +449,32 @@ def test_what_the_owner_signs_is_founded_whatever_a_crowd_signs(
     assert find_unfounded(alone, SignatureChecker(run_id(OWNED))) == fault
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_sybil_keys_that_sign_along_do_not_become_founders(
+    tmp_path: Path, is_open: bool
+) -> None:
+    """100 uninvited keys, and five that share one single-use invitation, all sign the genesis."""
+    members = {"init_min_members": 2, "waiting_for_members_extra_s": 0.001, "open": is_open}
+    config = make_config(run={"owner": identity(1).peer_id}, members=members)
+    owner, code = (
+        Stage(1, tmp_path, config=config),
+        make_code(run_id(config), identity(1), 1, 2**50),
+    )
+    join = replace(make_join(nonce=SystemClock().time_ms()), schema_hash=OUR_HASH)
+    keys = [identity(100 + number) for number in range(105)]
+    signers = [IdentitySigner(key, run_id(config)) for key in keys]
+    for number, (key, signer) in enumerate(zip(keys, signers, strict=True)):
+        owner.hear(signer.seal(replace(join, ticket=code.ticket(key) if number < 5 else None)))
+
+    def sign_along(envelope: Envelope) -> None:
+        for signer in signers if isinstance(envelope.message, Vote) else ():
+            asyncio.get_running_loop().call_soon(owner.hear, signer.seal(envelope.message))
+
+    owner.tell = sign_along
+    founders = {founder.peer for founder in (await owner.run()).genesis.founders}
+    assert founders == {owner.peer, min(key.peer_id for key in keys[:5])}
+
+
 async def found_by_the_owner_itself(config: RunConfig, folder: Path) -> list[LogHead]:
     owner, other = Stage(1, folder, config=config), Stage(2, folder, config=config)
     owner.tell, other.tell = other.hear, owner.hear
@@ -452,7 +484,8 @@ async def found_by_the_owner_itself(config: RunConfig, folder: Path) -> list[Log
 
 def test_an_owner_that_trains_signs_once_as_founder_and_owner(tmp_path: Path) -> None:
     members = {"init_min_members": 2, "waiting_for_members_extra_s": 0.001}
-    config = make_config(run={"owner": identity(1).peer_id}, members=members)
+    allow = {"allow": [identity(2).peer_id]}
+    config = make_config(run={"owner": identity(1).peer_id}, members=members | allow)
     heads = asyncio.run(found_by_the_owner_itself(config, tmp_path))
     for head in heads:
         assert find_unfounded(head, SignatureChecker(run_id(config))) is None

@@ -6,20 +6,21 @@ import pytest
 
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import BlockHash, Height, RunId, base58_encode
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.invitation import (
     addresses_of,
     choose_run,
-    invite,
     known_block_of,
+    make_invite_code,
     meet_neighbours,
     parse_invitation,
 )
 from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import encode
-from psyche_p2p.wire.messages import Invitation
+from psyche_p2p.wire.messages import InviteCode
 from tests.coordinator.world import identity
+from tests.node.codes import write_code
 
 PREFIX = f"psyche:{PROTOCOL_VERSION}:"
 RUN = RunId(b"r" * 32)
@@ -33,9 +34,7 @@ BLOCK = KnownBlock(Height(700), BlockHash(b"b" * 32))
 def invited(
     *addresses: str, through: tuple[str, ...] = (), known: KnownBlock | None = BLOCK
 ) -> str:
-    text = invite(RUN, ME, addresses, [parse_multiaddr(one) for one in through], known)
-    assert text is not None
-    return text
+    return write_code(RUN, [*(f"{address}/p2p/{ME}" for address in addresses), *through], known)
 
 
 def test_it_carries_the_run_who_invites_and_a_block() -> None:
@@ -64,7 +63,7 @@ def test_through_whom_a_peer_came_others_come_too() -> None:
     assert [str(one) for one in addresses_of(parse_invitation(invited(through=(through,))))] == [
         through
     ]
-    assert invite(RUN, ME, (), (), BLOCK) is None
+    assert make_invite_code(RUN, (), BLOCK) is None
 
 
 def test_one_wrong_or_missing_character_is_noticed() -> None:
@@ -99,7 +98,7 @@ def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) ->
 def test_malformed_body_with_valid_checksum_is_refused() -> None:
     from psyche_p2p.node import invitation
 
-    for body in (b"\x0a\x00", encode(Invitation(RUN, (), None, None))):
+    for body in (b"\x0a\x00", encode(InviteCode(RUN, (), None, None))):
         text = PREFIX + base58_encode(invitation._check(body) + body)
         with pytest.raises(ConfigError, match="is malformed"):
             parse_invitation(text)
@@ -107,7 +106,7 @@ def test_malformed_body_with_valid_checksum_is_refused() -> None:
 
 def test_neighbours_lead_to_the_only_run_there_is() -> None:
     """Whoever tells nonsense is passed over, and a block that anybody may have made up as well."""
-    two = invite(RUN, OTHER, [HOME], [], BLOCK)
+    two = write_code(RUN, [f"{HOME}/p2p/{OTHER}"], BLOCK)
     found = choose_run(["", "psyche:nonsense", invited(DOCKER), str(two)])
     assert found.run_id == RUN
     assert {one.peer for one in addresses_of(found)} == {ME, OTHER}
@@ -118,7 +117,7 @@ async def test_neighbours_who_begin_the_same_run_are_met(monkeypatch: pytest.Mon
     """Until that is over; of other runs nothing is heard."""
     from psyche_p2p.node import invitation
 
-    other = str(invite(RunId(b"o" * 32), OTHER, [DOCKER], [], None))
+    other = str(write_code(RunId(b"o" * 32), [f"{DOCKER}/p2p/{OTHER}"], None))
     told = [[], ["nonsense", other, invited(HOME)]]
 
     async def ask() -> list[str]:
@@ -135,6 +134,6 @@ async def test_neighbours_who_begin_the_same_run_are_met(monkeypatch: pytest.Mon
 def test_no_run_and_several_runs_among_neighbours_are_one_line_each() -> None:
     with pytest.raises(Unavailable, match="nobody on this local network tells of a run; ask"):
         choose_run(["nonsense"])
-    other = invite(RunId(b"o" * 32), OTHER, [HOME], [], None)
+    other = write_code(RunId(b"o" * 32), [f"{HOME}/p2p/{OTHER}"], None)
     with pytest.raises(ConfigError, match=r"there are 2 runs on this local network: .*; join one"):
         choose_run([invited(HOME), str(other)])

@@ -30,19 +30,24 @@ from psyche_p2p.wire.messages import OwnerAction
 from tests.node.living import LivingPeer, living, make_config, write_run_file
 
 OWNER, STRANGER, BLOCKED = (Identity.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
+FIRST, SECOND = (Identity.from_seed(bytes([n]) * 32) for n in (4, 5))
 CLOCK = SystemClock()
 
 
 async def test_the_owner_pauses_a_run_and_has_it_go_on(tmp_path: Path) -> None:
     config = make_config(
         run={"owner": OWNER.peer_id, "total_rounds": 100_000},
-        members={"init_min_members": 2, "block": [BLOCKED.peer_id]},
+        members={
+            "init_min_members": 2,
+            "allow": [FIRST.peer_id, SECOND.peer_id],
+            "block": [BLOCKED.peer_id],
+        },
         checkpoint={"every_rounds": 3, "keep": 2},
     )
     run_file = write_run_file(config, tmp_path / "run.toml")
-    async with living(tmp_path / "a", run_file=run_file, tier=Tier(0)) as first:
+    async with living(tmp_path / "a", FIRST, run_file=run_file, tier=Tier(0)) as first:
         address = await first.address()
-        async with living(tmp_path / "b", **_follow(await first.until(Invited))) as second:
+        async with living(tmp_path / "b", SECOND, **_follow(await first.until(Invited))) as second:
             await _let_it_begin(address)
             later = await first.until(Invited, lambda event: _follow(event)["known_block"])
             assert _follow(later)["run"] == run_id(config).hex()

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.clock import SystemClock
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import StorageError
 from psyche_p2p.events import Event
 from psyche_p2p.node.home import RunFolder
@@ -60,9 +61,10 @@ def test_before_a_closed_run_begins_only_the_invited_count_as_members(tmp_path: 
     """All others share one allowance, and may only ask to join."""
     invited, server, stranger = (identity(number).peer_id for number in (1, 2, 3))
     peer: Any = Peer(options_of(tmp_path), SystemClock(), ignore)
-    peer._config = make_config()
+    peer._rules = rules_of(make_config())
     assert peer._is_member(stranger)
-    peer._config = make_config(members={"allow": [invited]}, committee={"authorities": [server]})
+    members = {"allow": [invited], "open": False}
+    peer._rules = rules_of(make_config(members=members, committee={"authorities": [server]}))
     assert [peer._is_member(one) for one in (invited, server, stranger)] == [True, True, False]
 
 

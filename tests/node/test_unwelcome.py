@@ -46,7 +46,7 @@ def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
     ("members", "reason"),
     [
         ({"block": [ME.peer_id]}, r"is blocked \(members.block\); only a run with another"),
-        ({"allow": [ANOTHER.peer_id]}, r"is not invited \(members.allow\); only a run with"),
+        ({"allow": [ANOTHER.peer_id]}, r"is not invited to this run; only a run with"),
     ],
 )
 def test_who_is_kept_out_by_the_configuration(
@@ -55,6 +55,11 @@ def test_who_is_kept_out_by_the_configuration(
     refused = refusal(tmp_path / "home", make_config(members=members), ME)
     assert re.search(reason, str(refused))
     assert refused.exit_code == ExitCode.REJECTED
+
+
+def test_first_peer_of_an_owned_run_needs_the_owners_key(tmp_path: Path) -> None:
+    config = make_config(run={"owner": ANOTHER.peer_id}, members={"open": False})
+    assert "put owner.key beside the run file" in refusal(tmp_path / "home", config, ME).cure
 
 
 def test_who_was_ejected_and_starts_again(tmp_path: Path) -> None:

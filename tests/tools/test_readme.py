@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import shlex
 import shutil
 import subprocess
@@ -12,20 +13,19 @@ import sysconfig
 import time
 import venv
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
-from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.lab.wan.links import PathProfile
 from psyche_p2p.lab.wan.network import Wan, why_unavailable
 from tests.model.trained_model import loss_of, train_small_model
 
 ROOT = Path(__file__).parents[2]
-LIMIT_S = 1500.0
+LIMIT_S, PROMPT_S = 1500.0, 120.0
 ROUNDS = 100
-_INVITED = r"others join with: (psyche-peer join psyche:\S+)"
+_INVITED = r"this code admits .*: (psyche-peer join psyche:\S+)"
 needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 
 
@@ -80,7 +80,9 @@ class Machine:
         }
 
     @contextmanager
-    def doing(self, line: str) -> Iterator[subprocess.Popen[bytes]]:
+    def doing(
+        self, line: str, stdin: int = subprocess.DEVNULL
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """A command as it was typed; it is ended with the block."""
         command = self._wan.command(self._number, shlex.split(line))
         with (
@@ -89,6 +91,7 @@ class Machine:
                 command,
                 cwd=self.home,
                 env=self._environment,
+                stdin=stdin,
                 stdout=output,
                 stderr=subprocess.STDOUT,
             ) as process,
@@ -120,17 +123,42 @@ def test_a_whole_network_starts_from_the_wheel_in_any_folder(
     assert "the same on every peer" in found.stdout
 
 
+class Terminal:
+    """A pseudo-terminal at which a test answers questions."""
+
+    def __init__(self) -> None:
+        self._ours, self.device = os.openpty()
+
+    def say_yes(self) -> str:
+        """Wait for the next question, agree, and return its text."""
+        text = ""
+        while "[y/N]" not in text:
+            assert select.select([self._ours], [], [], PROMPT_S)[0], f"no question after {text!r}"
+            text += os.read(self._ours, 4096).decode()
+        os.write(self._ours, b"y\n")
+        return text
+
+    def close(self) -> None:
+        os.close(self._ours)
+        os.close(self.device)
+
+
 @pytest.mark.slow
 @needs_namespaces
-def test_plain_join_finds_the_run_of_a_neighbour(programs: Path, tmp_path: Path) -> None:
+def test_plain_join_on_a_lan_takes_one_confirmation_on_each_side(
+    programs: Path, tmp_path: Path
+) -> None:
     """In a network of their own, where peers listen as they do at home."""
-    with Wan([PathProfile()]) as wan:
+    with Wan([PathProfile()]) as wan, closing(Terminal()) as owner, closing(Terminal()) as guest:
         first, second = (Machine(wan, 0, tmp_path / name, programs) for name in ("first", "second"))
-        with first.doing("psyche-peer start --run-file nano") as founder:
+        first.do("psyche-peer run create nano --trainers 2 --out my-run")
+        with first.doing(read_command("start"), owner.device) as founder:
             wait_for_line(first, founder, _INVITED)
-            with second.doing("psyche-peer join --yes") as joiner:
-                found = wait_for_line(second, joiner, r"run found name=nano run_id=(\w+)")
-    assert found == run_id(load_run_config(Path("nano"))).hex()
+            with second.doing("psyche-peer join", guest.device) as joiner:
+                peer = wait_for_line(second, joiner, r"to admit this machine peer=(\w+)")
+                assert f"Peer {peer} on this LAN asks to join" in owner.say_yes()
+                assert "Join this run?" in guest.say_yes()
+                wait_for_line(second, joiner, r"(round closed round=\d+ accepted=2)")
 
 
 @pytest.mark.long

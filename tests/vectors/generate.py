@@ -8,12 +8,14 @@ Each value follows from the inputs beside it by docs/protocol.md alone.
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from psyche_p2p import wire
 from psyche_p2p.certificate import FINGERPRINT_CONTEXT, make_certificate
 from psyche_p2p.config import canonical_bytes, load_run_config, run_id
+from psyche_p2p.coordinator.invitations import sign_invitation
 from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import (
@@ -25,13 +27,15 @@ from psyche_p2p.ids import (
     ParamRoot,
     RoundIndex,
     RunId,
+    Signature,
     Tier,
     View,
 )
-from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
-from psyche_p2p.node.invitation import invite
+from psyche_p2p.node.invitation import open_voucher
 from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.wire import requests as bulk
+from psyche_p2p.wire.messages import Voucher
+from tests.node.codes import write_code
 
 FILE = Path(__file__).parent / "vectors.json"
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -47,13 +51,7 @@ def vectors() -> dict[str, Any]:
         "envelopes": [_envelope(identities[0], message) for message in _messages()],
         "certificates": [_certificate(identity) for identity in identities],
         "descriptions": _descriptions(identities[0]),
-        "invitation": invite(
-            RUN,
-            identities[0].peer_id,
-            ["/ip4/203.0.113.7/tcp/4001"],
-            [parse_multiaddr(f"/dns/a.example/tcp/4001/p2p/{identities[1].peer_id}")],
-            KnownBlock(Height(9), BlockHash(b"\x22" * 32)),
-        ),
+        "invitation": _invite_code(identities[0], identities[1]),
         "run_ids": {path.stem: _run(path) for path in sorted(CONFIGS.glob("*.toml"))},
     }
 
@@ -162,6 +160,19 @@ def _descriptions(identity: Identity) -> dict[str, Any]:
         "founding": wire.encode(founding).hex(),
         "begun_genesis_is_ascii_genesis": wire.encode(begun).hex(),
     }
+
+
+def _invite_code(inviter: Identity, other: Identity) -> str:
+    """Return a code with a voucher: the invitation's signed bytes and its key are protocol."""
+    secret, expires_ms = bytes(range(16)), 1_800_000_000_000
+    unsigned = Voucher(inviter.peer_id, secret, expires_ms, 3, Signature(bytes(64)))
+    signature = sign_invitation(open_voucher(RUN, unsigned)[0].invitation, inviter).signature
+    addresses = (
+        f"/ip4/203.0.113.7/tcp/4001/p2p/{inviter.peer_id}",
+        f"/dns/a.example/tcp/4001/p2p/{other.peer_id}",
+    )
+    known = KnownBlock(Height(9), BlockHash(b"\x22" * 32))
+    return write_code(RUN, addresses, known, voucher=replace(unsigned, signature=signature))
 
 
 def _run(path: Path) -> dict[str, str]:

@@ -12,7 +12,7 @@ at once killed the process. So when the list changes, the server changes: `BulkS
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
@@ -31,7 +31,9 @@ from psyche_p2p.certificate import (
 from psyche_p2p.clock import Clock
 from psyche_p2p.errors import RemoteError
 from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.net.bulk.protocol import NotTrusted, channel_options
+from psyche_p2p.net.bulk.protocol import PASS_METADATA, NotTrusted, channel_options
+from psyche_p2p.wire import decode
+from psyche_p2p.wire.requests import JoinerPass
 
 MAX_CERTIFICATE_BYTES = 4096
 _IPV6_NETWORK_BITS = 64  # one customer's share: its addresses are one caller
@@ -175,6 +177,18 @@ class AddressGate:
 
     def require_still(self, caller: Caller) -> None:
         """Anyone may go on."""
+
+
+class PassGate(AddressGate):
+    """Lets in callers whose joiner pass, or lack of one, satisfies a check."""
+
+    def __init__(self, require_invited: Callable[[JoinerPass | None], None]) -> None:
+        self._require_invited = require_invited
+
+    def admit(self, context: Any) -> Caller:
+        raw = dict(context.invocation_metadata()).get(PASS_METADATA)
+        self._require_invited(None if raw is None else decode(JoinerPass, raw))
+        return super().admit(context)
 
 
 def caller_address(peer: str) -> IPv4Address | IPv6Address | None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeVar
 
@@ -28,6 +29,7 @@ from psyche_p2p.net.bulk.protocol import (
     MAX_PULLED_BYTES,
     MAX_PULLED_STATEMENTS,
     MEMBER_SERVICE,
+    PASS_METADATA,
     Misbehaviour,
     Renewing,
     Unreachable,
@@ -39,6 +41,8 @@ from psyche_p2p.net.tasks import Watchdog, spawn
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.codec import peek_described_config
 from psyche_p2p.wire.requests import (
+    AdmissionReply,
+    AdmissionRequest,
     BlobRequest,
     ChunkRange,
     ChunkRequest,
@@ -47,6 +51,7 @@ from psyche_p2p.wire.requests import (
     HaveReply,
     HaveRequest,
     Holding,
+    JoinerPass,
     LogRequest,
     PullRequest,
     PushReply,
@@ -87,8 +92,13 @@ class BulkClient:
         own: TlsCertificate | None,
         patience: Patience,
         paths: RelayPaths | None = None,
+        make_pass: Callable[[PeerId], JoinerPass] | None = None,
     ) -> None:
-        """Without `paths`, peers behind relays are out of reach."""
+        """Without `paths`, peers behind relays are out of reach.
+
+        `make_pass` signs a joiner's pass for the called peer; without one only open runs serve it.
+        """
+        self._make_pass = make_pass
         self._own = own
         self._paths = paths
         self._patience = patience
@@ -140,6 +150,11 @@ class BulkClient:
         if hash_bytes(config) == run_id:
             require_config_version(config, f"run {short_id(run_id)}")
         return _decode(contact, RunDescription, told)
+
+    async def admission(self, contact: Contact, request: AdmissionRequest) -> AdmissionReply:
+        """Ask a peer whether a join would be accepted."""
+        raw = await self._ask(contact, "Admission", encode(request))
+        return _decode(contact, AdmissionReply, raw)
 
     async def data_files(self, contact: Contact, run_id: RunId) -> bytes:
         """The encoded manifest of the data that the peer trains on, which the caller must check.
@@ -237,7 +252,10 @@ class BulkClient:
             call.cancel()
 
     def _method(self, contact: Contact, kind: str, method: str) -> Any:
-        return getattr(self._channel(contact), kind)(f"/{self._service}/{method}")
+        call = getattr(self._channel(contact), kind)(f"/{self._service}/{method}")
+        if self._make_pass is None:
+            return call
+        return partial(call, metadata=((PASS_METADATA, encode(self._make_pass(contact.peer))),))
 
     def _channel(self, contact: Contact) -> grpc.aio.Channel:
         address = self._resolve(contact)

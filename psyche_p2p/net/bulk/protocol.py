@@ -16,6 +16,7 @@ from psyche_p2p.wire import ChunkManifest, max_encoded_bytes
 
 MEMBER_SERVICE = "psyche.v1.Member"
 JOINER_SERVICE = "psyche.v1.Joiner"
+PASS_METADATA = "psyche-pass-bin"
 
 MIB = 1 << 20
 MAX_REQUEST_BYTES = 512 << 10

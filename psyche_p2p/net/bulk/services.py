@@ -27,6 +27,8 @@ from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import Pace
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.requests import (
+    AdmissionReply,
+    AdmissionRequest,
     BlobRequest,
     ChunkRange,
     ChunkRequest,
@@ -274,28 +276,44 @@ def member_service(
 
 
 def joiner_service(
-    wrapper: CallWrapper,
-    reader: ChunkReader,
-    log: Log,
-    is_public: Callable[[BlobHash], bool],
-    described: Described | None = None,
-    cache: ChunkCache | None = None,
-    pace: Pace | None = None,
-    data: DataSource | None = None,
+    wrapper: CallWrapper, log: Log, described: Described | None = None
 ) -> grpc.GenericRpcHandler:
-    """What anyone may fetch to become a member: the run, its log, and the public blobs."""
-    blobs, run = BlobMethods(reader, is_public, cache, pace), DescribeMethods(described)
+    """Serve a run's description and block log, which are public."""
+    run = DescribeMethods(described)
     return grpc.method_handlers_generic_handler(
         JOINER_SERVICE,
         {
             "Describe": wrapper.stream(run.describe),
             "DataFiles": wrapper.stream(run.data_files),
-            "Data": wrapper.stream(DataMethods(data).data),
             "Schema": wrapper.stream(run.schema),
+            "Log": wrapper.stream(LogMethods(log).blocks),
+        },
+    )
+
+
+def admission_service(
+    wrapper: CallWrapper, answer: Callable[[AdmissionRequest], AdmissionReply]
+) -> grpc.GenericRpcHandler:
+    """Tell joiners whether a join of theirs would be accepted."""
+
+    async def admission(_: Call, request: bytes) -> bytes:
+        return encode(answer(decode(AdmissionRequest, request)))
+
+    methods = {"Admission": wrapper.unary(admission)}
+    return grpc.method_handlers_generic_handler(JOINER_SERVICE, methods)
+
+
+def download_service(
+    wrapper: CallWrapper, blobs: BlobMethods, data: DataSource | None = None
+) -> grpc.GenericRpcHandler:
+    """Serve a run's training data and parameters to the joiners that the wrapper's gate lets in."""
+    return grpc.method_handlers_generic_handler(
+        JOINER_SERVICE,
+        {
+            "Data": wrapper.stream(DataMethods(data).data),
             "Have": wrapper.unary(blobs.have),
             "Manifest": wrapper.unary(blobs.manifest),
             "Fetch": wrapper.stream(blobs.fetch),
-            "Log": wrapper.stream(LogMethods(log).blocks),
         },
     )
 

@@ -1,3 +1,4 @@
+from psyche_p2p.wire.generated import membership_pb2 as _membership_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -103,6 +104,38 @@ class DescribeRequest(_message.Message):
     run_id: bytes
     tier: int
     def __init__(self, run_id: _Optional[bytes] = ..., tier: _Optional[int] = ...) -> None: ...
+
+class JoinerPass(_message.Message):
+    __slots__ = ("peer", "ticket", "signature")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    ticket: _membership_pb2.Ticket
+    signature: bytes
+    def __init__(self, peer: _Optional[bytes] = ..., ticket: _Optional[_Union[_membership_pb2.Ticket, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class AdmissionRequest(_message.Message):
+    __slots__ = ("run_id", "shown", "name", "lan_token")
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    SHOWN_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    run_id: bytes
+    shown: JoinerPass
+    name: str
+    lan_token: bytes
+    def __init__(self, run_id: _Optional[bytes] = ..., shown: _Optional[_Union[JoinerPass, _Mapping]] = ..., name: _Optional[str] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
+
+class AdmissionReply(_message.Message):
+    __slots__ = ("denial", "is_pending", "granted")
+    DENIAL_FIELD_NUMBER: _ClassVar[int]
+    IS_PENDING_FIELD_NUMBER: _ClassVar[int]
+    GRANTED_FIELD_NUMBER: _ClassVar[int]
+    denial: _membership_pb2.Denial
+    is_pending: bool
+    granted: _membership_pb2.SignedInvitation
+    def __init__(self, denial: _Optional[_Union[_membership_pb2.Denial, str]] = ..., is_pending: _Optional[bool] = ..., granted: _Optional[_Union[_membership_pb2.SignedInvitation, _Mapping]] = ...) -> None: ...
 
 class DataRequest(_message.Message):
     __slots__ = ("run_id", "name", "start")

@@ -43,17 +43,35 @@ class Door(_message.Message):
     addresses: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, peer: _Optional[bytes] = ..., addresses: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
-class Invitation(_message.Message):
-    __slots__ = ("run_id", "doors", "height", "block_hash")
+class Voucher(_message.Message):
+    __slots__ = ("inviter", "secret", "expires_ms", "uses", "signature")
+    INVITER_FIELD_NUMBER: _ClassVar[int]
+    SECRET_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    USES_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    inviter: bytes
+    secret: bytes
+    expires_ms: int
+    uses: int
+    signature: bytes
+    def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class InviteCode(_message.Message):
+    __slots__ = ("run_id", "doors", "height", "block_hash", "voucher", "lan_token")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     DOORS_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASH_FIELD_NUMBER: _ClassVar[int]
+    VOUCHER_FIELD_NUMBER: _ClassVar[int]
+    LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     doors: _containers.RepeatedCompositeFieldContainer[Door]
     height: int
     block_hash: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., doors: _Optional[_Iterable[_Union[Door, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ...) -> None: ...
+    voucher: Voucher
+    lan_token: bytes
+    def __init__(self, run_id: _Optional[bytes] = ..., doors: _Optional[_Iterable[_Union[Door, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
 
 class RelayListing(_message.Message):
     __slots__ = ("address",)

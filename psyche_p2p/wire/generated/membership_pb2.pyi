@@ -13,6 +13,20 @@ class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROLE_TRAINER: _ClassVar[Role]
     ROLE_WITNESS: _ClassVar[Role]
 
+class Denial(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DENIAL_UNSPECIFIED: _ClassVar[Denial]
+    DENIAL_NOT_INVITED: _ClassVar[Denial]
+    DENIAL_BLOCKED: _ClassVar[Denial]
+    DENIAL_EJECTED: _ClassVar[Denial]
+    DENIAL_OTHER_RUN: _ClassVar[Denial]
+    DENIAL_FORGED: _ClassVar[Denial]
+    DENIAL_NOT_AN_INVITER: _ClassVar[Denial]
+    DENIAL_EXPIRED: _ClassVar[Denial]
+    DENIAL_REVOKED: _ClassVar[Denial]
+    DENIAL_USED_UP: _ClassVar[Denial]
+    DENIAL_TOO_MANY_DELEGATES: _ClassVar[Denial]
+
 class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     OWNER_ACTION_UNSPECIFIED: _ClassVar[OwnerAction]
@@ -33,6 +47,17 @@ class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 ROLE_UNSPECIFIED: Role
 ROLE_TRAINER: Role
 ROLE_WITNESS: Role
+DENIAL_UNSPECIFIED: Denial
+DENIAL_NOT_INVITED: Denial
+DENIAL_BLOCKED: Denial
+DENIAL_EJECTED: Denial
+DENIAL_OTHER_RUN: Denial
+DENIAL_FORGED: Denial
+DENIAL_NOT_AN_INVITER: Denial
+DENIAL_EXPIRED: Denial
+DENIAL_REVOKED: Denial
+DENIAL_USED_UP: Denial
+DENIAL_TOO_MANY_DELEGATES: Denial
 OWNER_ACTION_UNSPECIFIED: OwnerAction
 OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction
@@ -56,8 +81,44 @@ class Capabilities(_message.Message):
     device: str
     def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ...) -> None: ...
 
+class Invitation(_message.Message):
+    __slots__ = ("run_id", "inviter", "key", "expires_ms", "uses")
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    INVITER_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    USES_FIELD_NUMBER: _ClassVar[int]
+    run_id: bytes
+    inviter: bytes
+    key: bytes
+    expires_ms: int
+    uses: int
+    def __init__(self, run_id: _Optional[bytes] = ..., inviter: _Optional[bytes] = ..., key: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ...) -> None: ...
+
+class SignedInvitation(_message.Message):
+    __slots__ = ("invitation", "signature")
+    INVITATION_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    invitation: Invitation
+    signature: bytes
+    def __init__(self, invitation: _Optional[_Union[Invitation, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class Ticket(_message.Message):
+    __slots__ = ("signed", "proof")
+    SIGNED_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
+    signed: SignedInvitation
+    proof: bytes
+    def __init__(self, signed: _Optional[_Union[SignedInvitation, _Mapping]] = ..., proof: _Optional[bytes] = ...) -> None: ...
+
+class Revocation(_message.Message):
+    __slots__ = ("signed",)
+    SIGNED_FIELD_NUMBER: _ClassVar[int]
+    signed: SignedInvitation
+    def __init__(self, signed: _Optional[_Union[SignedInvitation, _Mapping]] = ...) -> None: ...
+
 class Join(_message.Message):
-    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name", "protocol_version")
+    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name", "protocol_version", "ticket")
     ROLES_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +128,7 @@ class Join(_message.Message):
     NONCE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
     roles: _containers.RepeatedScalarFieldContainer[Role]
     tier: int
     capabilities: Capabilities
@@ -76,7 +138,8 @@ class Join(_message.Message):
     nonce: int
     name: str
     protocol_version: int
-    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ..., protocol_version: _Optional[int] = ...) -> None: ...
+    ticket: Ticket
+    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ..., protocol_version: _Optional[int] = ..., ticket: _Optional[_Union[Ticket, _Mapping]] = ...) -> None: ...
 
 class Withdraw(_message.Message):
     __slots__ = ("epoch", "reason", "nonce")

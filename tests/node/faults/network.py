@@ -26,12 +26,20 @@ from psyche_p2p.lab.wan.network import Wan
 
 ROOT = Path(__file__).parents[3]
 NANO = ROOT / "configs" / "nano.toml"
+OPEN_NANO = NANO.read_text().replace("[members]", "[members]\nopen = true")
 PEER = (str(Path(sys.executable).with_name("psyche-peer")),)
 LIAR = (sys.executable, "-m", "tests.node.faults.liar")
 PATIENCE_S = 180.0
 _POLL_S = 0.02
 _TAIL_LINES = 12
 EventT = TypeVar("EventT", bound=Event)
+
+
+def write_open_nano(folder: Path) -> Path:
+    """Write the nano configuration as an open run, which any peer can begin."""
+    path = folder / "open-nano.toml"
+    path.write_text(OPEN_NANO)
+    return path
 
 
 class Network:

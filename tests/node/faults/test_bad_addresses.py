@@ -14,7 +14,7 @@ import pytest
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import save_key
-from tests.node.faults.network import NANO
+from tests.node.faults.network import NANO, OPEN_NANO, write_open_nano
 from tests.node.faults.operator import NOBODY, ask, begin, read_until, refuse
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     """The address of the witness, which is still there at the end, and its invitation."""
     home = tmp_path_factory.mktemp("witness")
-    witness = begin(home, "witness", "--run-file", str(NANO))
+    witness = begin(home, "witness", "--run-file", str(write_open_nano(home)))
     try:
         address = read_until(witness, "bootstrap=").split("bootstrap=")[1].strip()
         yield address, read_until(witness, "psyche-peer join ").split()[-1]
@@ -76,7 +76,7 @@ def test_one_address_that_works_among_dead_ones_is_enough(bootstrap: str, tmp_pa
     """The network is reached: only it can say that the run file is not its run's."""
     dead = [f"/ip4/127.0.0.1/tcp/{port}/p2p/{NOBODY.peer_id}" for port in (1, 2, 3)]
     run_file = tmp_path / "run.toml"
-    run_file.write_text(NANO.read_text().replace("hidden_size = 128", "hidden_size = 256"))
+    run_file.write_text(OPEN_NANO.replace("hidden_size = 128", "hidden_size = 256"))
     words = [word for address in dead for word in ("--bootstrap", address)]
     words += ["--bootstrap", bootstrap, "--run-file", str(run_file)]
     code, line = refuse(tmp_path / "home", "witness", *words)
@@ -90,7 +90,7 @@ def test_a_peer_with_ipv6_alone_is_found_and_asked(tmp_path: Path) -> None:
             pass
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
-    words = ["--run-file", str(NANO), "--listen", "[::1]:0"]
+    words = ["--run-file", str(write_open_nano(tmp_path)), "--listen", "[::1]:0"]
     peer = begin(tmp_path / "six", "witness", *words)
     try:
         address = read_until(peer, "bootstrap=").split("bootstrap=")[1].strip()

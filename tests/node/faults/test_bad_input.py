@@ -24,7 +24,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
 from psyche_p2p.node.genesis import NOT_TOLD
-from tests.node.faults.network import NANO, PEER, ROOT, Network, liar
+from tests.node.faults.network import OPEN_NANO, PEER, ROOT, Network, liar
 from tests.node.faults.operator import begin, end, read_until, refuse
 from tests.node.faults.other_python import make_stdlib
 from tests.small_disk import small_disk
@@ -93,7 +93,7 @@ def founders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[subproce
     """Two who are to begin a run together, each on its own Python."""
     folder = tmp_path_factory.mktemp("founders")
     run_file = folder / "run.toml"
-    run_file.write_text(NANO.read_text().replace("[members]", "[members]\ninit_min_members = 2"))
+    run_file.write_text(OPEN_NANO.replace("[members]", "[members]\ninit_min_members = 2"))
     stdlib = make_stdlib(folder / "stdlib", "abc.py")
     trainer = shlex.join([sys.executable, "-m", "tests.node.faults.other_python", str(stdlib)])
     words = ["--tier", "2", "--threads", "1", "--run-file", str(run_file)]
@@ -119,7 +119,7 @@ def impatient(
     forger_home = host.folder / "forger"
     forger_home.mkdir()
     run_file = host.folder / "forged.toml"
-    run_file.write_text(NANO.read_text())
+    run_file.write_text(OPEN_NANO)
     helpers = [
         begin(forger_home, "witness", "--run-file", str(run_file), program=liar("other-config")),
         subprocess.Popen(
@@ -208,7 +208,7 @@ def test_data_that_differs(host: Host, tmp_path: Path) -> None:
 def test_too_little_memory(tmp_path: Path) -> None:
     run_file = tmp_path / "run.toml"
     # by its activations: whether the disk has room for the parameters is asked first
-    huge = NANO.read_text().replace("intermediate_size = 512", "intermediate_size = 65536")
+    huge = OPEN_NANO.replace("intermediate_size = 512", "intermediate_size = 65536")
     huge = re.sub("(max_seq_len|sequence_length) = 128", r"\1 = 65536", huge)
     run_file.write_text(huge.replace("max_tier = 2", "max_tier = 7"))
     code, line = refuse(tmp_path / "home", "start", "--run-file", str(run_file))

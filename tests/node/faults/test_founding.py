@@ -6,12 +6,14 @@ them of the run, and the only one that tells how it began.
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 
 import pytest
 
 from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.lab.localnet.plan import identity_of
 from tests.node.faults.network import Network
 
 pytestmark = pytest.mark.slow
@@ -46,7 +48,8 @@ def test_a_stranger_with_many_keys_founds_no_run_that_has_an_owner(tmp_path: Pat
     save_key(owner, ours / "owner.key")
     (ours / "run.toml").symlink_to(tmp_path / "run.toml")
     words = {1: ("--run-file", str(ours / "run.toml"))}
-    changes = (*TWO_FOUNDERS, f"run.owner={owner.peer_id}")
+    invited = json.dumps([identity_of(0, number).peer_id for number in (1, 2)])
+    changes = (*TWO_FOUNDERS, f"run.owner={owner.peer_id}", f"members.allow={invited}")
     programs = {0: stranger(keys=2)}
     with Network(tmp_path, (0, 0, 0), changes, programs, (1, 2), words=words) as network:
         network.rounds_pass()

@@ -8,12 +8,10 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.errors import ExitCode
-from tests.node.faults.network import NANO
+from tests.node.faults.network import write_open_nano
 from tests.node.faults.operator import WAIT_S, begin, read_until
 
 pytestmark = pytest.mark.slow
-
-_BEGIN = ("--run-file", str(NANO))
 
 
 def _stop_once_it_says(what: str, home: Path, command: str, *words: str) -> None:
@@ -31,7 +29,14 @@ def _stop_once_it_says(what: str, home: Path, command: str, *words: str) -> None
 
 
 def test_while_it_looks_for_a_run_that_nobody_has_begun(tmp_path: Path) -> None:
-    lonely = begin(tmp_path / "lonely", "witness", *_BEGIN, "--run", "nano")
+    lonely = begin(
+        tmp_path / "lonely",
+        "witness",
+        "--run-file",
+        str(write_open_nano(tmp_path)),
+        "--run",
+        "nano",
+    )
     try:
         address = read_until(lonely, "bootstrap=").split("bootstrap=")[1].strip()
         words = ("--bootstrap", address, "--run", "another")
@@ -44,4 +49,6 @@ def test_while_it_looks_for_a_run_that_nobody_has_begun(tmp_path: Path) -> None:
 @pytest.mark.parametrize("moment", ["starting the trainer", "listening", "bootstrap="])
 def test_while_its_trainer_loads(moment: str, tmp_path: Path) -> None:
     """The trainer ends without a word: nobody is left to hear that it is ready."""
-    _stop_once_it_says(moment, tmp_path / "home", "start", *_BEGIN)
+    _stop_once_it_says(
+        moment, tmp_path / "home", "start", "--run-file", str(write_open_nano(tmp_path))
+    )

@@ -1,0 +1,21 @@
+"""Invite codes as text, for tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from psyche_p2p.ids import RunId
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
+from psyche_p2p.node.invitation import format_invite_code, make_invite_code
+from psyche_p2p.node.options import KnownBlock
+
+
+def write_code(
+    run_id: RunId, addresses: Iterable[str], known: KnownBlock | None = None, **fields: Any
+) -> str:
+    """Return the code of a run at these addresses; `fields` add a voucher or a LAN token."""
+    code = make_invite_code(run_id, map(parse_multiaddr, addresses), known)
+    assert code is not None
+    return format_invite_code(replace(code, **fields))
