@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -48,11 +49,15 @@ def refuse(home: Path, command: str, *words: str) -> tuple[int, str]:
 def read_until(process: subprocess.Popen[str], what: str) -> str:
     """What a process says next with these words in it."""
     assert process.stderr is not None
-    said = []
-    for line in process.stderr:
-        said.append(line)
-        if what in line:
-            return line
+    said, watchdog = [], threading.Timer(2 * WAIT_S, process.kill)
+    watchdog.start()
+    try:
+        for line in process.stderr:
+            said.append(line)
+            if what in line:
+                return line
+    finally:
+        watchdog.cancel()
     raise AssertionError(f"never said {what}: {''.join(said)}")
 
 
