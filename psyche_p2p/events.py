@@ -241,7 +241,7 @@ class MemberChanged(Event):
 
     NAME: ClassVar[str] = "member"
     peer: PeerId
-    what: Literal["admitted", "dropped", "ejected", "withdrew"]
+    what: Literal["admitted", "dropped", "ejected", "withdrew", "on probation", "left probation"]
     reason: str
 
 

@@ -2,15 +2,18 @@
 
 Every choice follows from the round's seed and the members at the moment the round opens
 (docs/protocol.md, "Assignment"). Batches are neighbouring intervals in rendezvous order, so
-together they cover the round's samples once.
+together they cover the round's samples once. Untrusted trainers take turns in a few further slots,
+whose samples come on top: Sybil keys take no work from trusted trainers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from statistics import median_low
 
 from psyche_p2p.coordinator.committee import rank, select_committee
+from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.quorum import tolerated_liars
 from psyche_p2p.coordinator.rules import Rules
 from psyche_p2p.coordinator.schedule import (
@@ -102,25 +105,78 @@ def open_rounds(state: State, bits: Sequence[int], stretch: int) -> State:
 
 
 def _open_round(state: State, learning_rate_bits: int, stretch: int) -> State:
-    members, round_index = state.select_representatives(state.active_members), state.next_round
+    round_index = state.next_round
+    trusted = (member for member in state.active_members if state.is_trusted(member.peer))
+    members = state.select_representatives(trusted)
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
     end = state.data_index + stretch * compute_batch_size(state.rules, state.data_index)
     slots = assign_slots(state.rules, members, seed, range(state.data_index, end))
+    guests = _take_turns(state, seed, len(slots))
+    extra = tuple(_assign_untrusted(state, guests, members, slots, seed))
     opened = OpenRound(
         round=round_index,
         seed=seed,
         learning_rate_bits=learning_rate_bits,
         stretch=stretch,
-        slots=slots,
+        slots=(*slots, *extra),
         committee=select_committee(state.rules, state.voters, seed),
         fault_bound=compute_fault_bound(state, slots),
     )
     return replace(
-        state,
+        with_members(state, {guest.peer: guest for guest in guests}),
         open_rounds=(*state.open_rounds, opened),
         next_round=RoundIndex(round_index + 1),
-        data_index=end,
+        data_index=extra[-1].batch.end if extra else end,
     )
+
+
+def _take_turns(state: State, seed: bytes, trusted_slots: int) -> list[Member]:
+    """Select the untrusted trainers of the next round, each with the end of its turn.
+
+    They get fewer than a third of all slots, but at least one, so that probation is possible. A
+    turn lasts to the end of an optimizer window and is long enough for a probation audit. Then the
+    key that has waited longest is next, so a key that fails its audits cannot keep the slot.
+    """
+    round_index = state.next_round
+    waiting = {
+        member.peer: member
+        for member in trainers_of(state.active_members)
+        if not state.is_trusted(member.peer)
+    }
+    queue = sorted(
+        (waiting[peer] for peer in rank(waiting, seed, "turn")),
+        key=lambda member: (member.turn_end_round <= round_index, member.turn_end_round),
+    )
+    earliest_end = round_index + state.rules.min_probation_rounds
+    turn_end = earliest_end + -earliest_end % state.rules.memory_rounds
+    return [
+        member if member.turn_end_round > round_index else replace(member, turn_end_round=turn_end)
+        for member in queue[: max(1, (trusted_slots - 1) // 2) if trusted_slots else 0]
+    ]
+
+
+def _assign_untrusted(
+    state: State,
+    guests: Sequence[Member],
+    trusted: Sequence[Member],
+    slots: Sequence[Slot],
+    seed: bytes,
+) -> Iterator[Slot]:
+    """Yield slots after the trusted ones, none larger than the median trusted batch.
+
+    Coming last, a copy of a trusted trainer's update never displaces the original.
+    """
+    if not guests:
+        return
+    largest, start = median_low(slot.batch.size for slot in slots), slots[-1].batch.end
+    usual_speed = max(1, median_low(member.tokens_per_s for member in trainers_of(trusted)))
+    for guest in guests:
+        by_speed = largest * (guest.tokens_per_s or usual_speed) // usual_speed
+        size = largest if state.rules.has_equal_batches else max(1, largest // _CLIP, by_speed)
+        batch = BatchInterval(start, start + min(size, largest))
+        teacher = _select_teacher(state.rules, trusted, guest, seed)
+        yield Slot(batch, guest.peer, guest.join.tier, teacher, state.trust_of(guest.peer))
+        start = batch.end
 
 
 def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
@@ -128,7 +184,8 @@ def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
 
     The run assumes that fewer than a third of its voters are Byzantine, and all of those may be
     trainers while honest voters only witness. A trainer that does not vote yet counts as a voter.
-    No rule can tell the honest from the Byzantine half of a round, so f stays below half its slots.
+    No rule can tell the honest half of a round from the other, so f stays below half of `slots`,
+    which are the trusted ones.
     """
     trainers = {slot.trainer for slot in slots}
     assumed = tolerated_liars(len(trainers.union(voter.peer for voter in state.voters)))
@@ -146,7 +203,7 @@ def _require_near(given: Sequence[int], expected: Sequence[int]) -> None:
 def assign_slots(
     rules: Rules, members: Sequence[Member], seed: bytes, samples: range
 ) -> tuple[Slot, ...]:
-    """The round's slots, in the order of their batches."""
+    """Divide a round's samples among these trusted members; slots are in batch order."""
     able = trainers_of(members)
     students = [member for member in able if member.peer not in rules.teachers]
     by_peer = {member.peer: member for member in students or able}

@@ -4,6 +4,9 @@ What an honest trainer says follows from the log, window after window of its mem
 who was there can do its work again. Whose is done again is drawn after the work (docs/protocol.md,
 "Audits"). An accusation proves nothing by itself: others repeat the same work, and only a quorum of
 all who can proves it.
+
+Probation turns the burden of proof around: a new key's window is always audited, and its updates
+stay out of the model until the auditor's passing verdict is in the log.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank
-from psyche_p2p.coordinator.membership import eject, forfeit
+from psyche_p2p.coordinator.membership import eject, forfeit, with_members
 from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
 from psyche_p2p.coordinator.require import require_account, require_rising
 from psyche_p2p.coordinator.rules import Rules
@@ -21,7 +24,7 @@ from psyche_p2p.coordinator.state import State
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
-from psyche_p2p.wire.commands import Judge, PeerSignature
+from psyche_p2p.wire.commands import EndProbation, Judge, PeerSignature
 from psyche_p2p.wire.messages import Role, Verdict
 from psyche_p2p.wire.records import Audit, Member, MemberStatus, Search
 
@@ -46,7 +49,7 @@ def draw_audits(state: State) -> State:
         return state
     first = RoundIndex(max(last - window, state.epoch_since_round))
     oldest = last - AUDIT_WINDOWS * window
-    trusted = [one for one in _list_trainers(state.voters) if not _is_distrusted(state, one)]
+    trusted = _list_auditors(state)
     return replace(
         state,
         audits=(
@@ -69,13 +72,63 @@ def _draw(state: State, first: RoundIndex, most: int, trusted: Sequence[Member])
     lot = hash_parts("audit", state.seed)
     chance, length = (int.from_bytes(lot[at : at + 8], "little") for at in (0, 8))
     rounds = min(most, length & -length or most)
-    circle = rank((one.peer for one in state.members), state.seed, "audit")
-    for member in _list_auditable(state):
-        able = set(_select_others(state, trusted, member))
-        if able and chance % _ALWAYS < _count_chances(state, member, first):
+    members = _list_auditable(state)
+    drawn = [
+        member for member in members if chance % _ALWAYS < _count_chances(state, member, first)
+    ]
+    for peer, auditor in _pair_with_auditors(state, drawn, trusted):
+        yield Audit(peer, auditor, first, rounds, state.seed)
+
+
+def _pair_with_auditors(
+    state: State, audited: Iterable[Member], auditors: Sequence[Member]
+) -> Iterator[tuple[PeerId, PeerId]]:
+    """Pair each member with the next auditor in the drawn circle that holds its tier, if any."""
+    circle = rank((member.peer for member in state.members), state.seed, "audit")
+    for member in audited:
+        if able := set(_select_others(state, auditors, member)):
             place = circle.index(member.peer)
-            auditor = next(one for one in circle[place:] + circle[:place] if one in able)
-            yield Audit(member.peer, auditor, first, rounds, state.seed)
+            auditor = next(peer for peer in circle[place:] + circle[:place] if peer in able)
+            yield member.peer, auditor
+
+
+def draw_probation_audits(state: State) -> State:
+    """Order an audit of each probation window that the round just settled has completed.
+
+    A window also ends with its epoch. One with too few updates proves too little and is dropped.
+    """
+    window, end = state.rules.memory_rounds, state.closed_count
+    worked = [member for member in state.members if member.probation_rounds]
+    if not worked or (end % window and state.open_rounds):
+        return state
+    first = RoundIndex(max((end - 1) // window * window, state.epoch_since_round))
+    due = [
+        member
+        for member in worked
+        if member.probation_rounds >= state.rules.min_probation_rounds
+        and state.is_on_probation(member.peer)
+        and has_auditor(state, member)
+        and not _is_forgiven(state, member.peer, first)
+    ]
+    audits = (
+        Audit(peer, auditor, first, end - first, state.seed, is_probation=True)
+        for peer, auditor in _pair_with_auditors(state, due, _list_auditors(state))
+    )
+    reset = {member.peer: replace(member, probation_rounds=0) for member in worked}
+    return replace(with_members(state, reset), audits=(*state.audits, *audits))
+
+
+def _is_forgiven(state: State, peer: PeerId, first: RoundIndex) -> bool:
+    """Return True if this window began before the peer's conviction: it cannot fail twice in it."""
+    account = state.find_account(peer)
+    return account is not None and account.failed_round is not None and first < account.failed_round
+
+
+def has_auditor(state: State, member: Member) -> bool:
+    """Return True if some voter can audit this trainer. Without one its probation never ends."""
+    return state.rules.audit_permille > 0 and bool(
+        _select_others(state, _list_auditors(state), member)
+    )
 
 
 def _draw_search(state: State, first: RoundIndex, trusted: Sequence[Member]) -> tuple[Search, ...]:
@@ -102,8 +155,19 @@ def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
 
 
 def _list_auditable(state: State) -> list[Member]:
-    """Also who left or was dropped since: or a liar would go whenever somebody is drawn."""
-    return [one for one in _list_trainers(state.members) if one.status is not MemberStatus.EJECTED]
+    """Also who left or was dropped since: or a liar would go whenever somebody is drawn.
+
+    Trainers on probation have audits of their own.
+    """
+    return [
+        member
+        for member in _list_trainers(state.members)
+        if member.status is not MemberStatus.EJECTED and not state.is_on_probation(member.peer)
+    ]
+
+
+def _list_auditors(state: State) -> list[Member]:
+    return [voter for voter in _list_trainers(state.voters) if not _is_distrusted(state, voter)]
 
 
 def _is_distrusted(state: State, member: Member) -> bool:
@@ -214,7 +278,7 @@ def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
     return audit is not None and judge in list_judges(state, audit)
 
 
-def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[Judge]:
+def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[Judge | EndProbation]:
     """The commands that these verdicts prove, one an audit."""
     for about in sorted({(one.message.peer, one.message.first_round) for one in verdicts}):
         audit = find_audit(state, *about)
@@ -226,7 +290,11 @@ def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[Judg
             if (one.message.peer, one.message.first_round) == about
         }
         accusation = said.pop(audit.auditor, None)
-        if accusation is None or not accusation.message.is_other_work:
+        if accusation is None:
+            continue
+        if not accusation.message.is_other_work:
+            if audit.is_probation and audit.auditor in list_judges(state, audit):
+                yield EndProbation(*about, accusation.signature)
             continue
         for is_other_work in (True, False):
             judges = list_judges(state, audit).intersection(
@@ -288,6 +356,23 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
     return _note_false_accusation(settled, audit.auditor)
 
 
+def apply_end_probation(state: State, command: EndProbation, verify: Verify) -> State:
+    """End a trainer's probation on the passing verdict of the auditor that was drawn for it."""
+    verdict = Verdict(command.peer, command.first_round, is_other_work=False)
+    audit = require_audit(state, verdict)
+    if not audit.is_probation:
+        raise Rejected(f"this audit of {short_id(audit.peer)} is not a probation audit")
+    if audit.auditor not in list_judges(state, audit):
+        raise Rejected(f"{short_id(audit.auditor)} no longer audits {short_id(audit.peer)}")
+    require_signed(verify, state.genesis, audit.auditor, verdict, command.signature)
+    passed = replace(require_account(state, audit.peer), has_passed_probation=True)
+    return replace(
+        state,
+        accounts=state.accounts.updated({audit.peer: passed}),
+        audits=tuple(other for other in state.audits if other.peer != audit.peer),
+    )
+
+
 def _punish(state: State, peer: PeerId) -> State:
     """Record a failed audit in the principal's account: a new delegate is no fresh start."""
     account = require_account(state, state.principal_of(peer))
@@ -295,7 +380,8 @@ def _punish(state: State, peer: PeerId) -> State:
     settled = replace(state, audits=tuple(others))
     if account.failed_round is not None:
         return eject(settled, peer)
-    return forfeit(settled, replace(account, failed_round=state.next_round))
+    failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
+    return forfeit(settled, failed)
 
 
 def _note_false_accusation(state: State, peer: PeerId) -> State:

@@ -30,6 +30,7 @@ AnyCommand: TypeAlias = (
     | wire.EjectForCommitments
     | wire.Judge
     | wire.Enter
+    | wire.EndProbation
     | wire.Revoke
 )
 
@@ -45,6 +46,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
     CommandKind.JUDGE: wire.Judge,
     CommandKind.ENTER: wire.Enter,
+    CommandKind.END_PROBATION: wire.EndProbation,
     CommandKind.REVOKE: wire.Revoke,
 }
 _KINDS = {command_type: kind for kind, command_type in _TYPES.items()}

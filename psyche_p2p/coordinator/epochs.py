@@ -1,15 +1,15 @@
 """The life of an epoch: who enters, when training begins, and how it ends.
 
-Whoever is warm works; votes are given for accepted work, and to few at once. Trainers may also come
-while an epoch lasts, and then wait for the next one only to vote.
+Whoever is warm works; voting rights come after probation, and to few at once. Trainers may also
+come while an epoch lasts, and then wait for the next one only to vote.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from psyche_p2p.coordinator.assignment import open_rounds, require_learning_rates
+from psyche_p2p.coordinator.assignment import open_rounds, require_learning_rates, trainers_of
 from psyche_p2p.coordinator.committee import score, select_committee
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
@@ -109,7 +109,7 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
         raise Rejected("this epoch opens no more rounds")
     peers = [one.peer for one in command.ready]
     require_rising(peers, "ready peers")
-    able, room = list_late(state), count_late_places(state)
+    able, room = list_late(state), count_late_places(state, peers)
     if not 0 < len(peers) <= room:
         raise Rejected(f"{len(peers)} enter, there is room for {room}")
     entering = {}
@@ -149,9 +149,14 @@ def list_late(state: State) -> dict[PeerId, Applicant]:
     }
 
 
-def count_late_places(state: State) -> int:
-    """How many more may enter before those that did have delivered something."""
+def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
+    """Return how many of these peers may enter before earlier ones have delivered something.
+
+    If all of them are trusted, untrusted members do not count: Sybil keys cannot keep them out.
+    """
     active = state.select_representatives(state.active_members)
+    if all(map(state.is_trusted, entering)):
+        active = [member for member in active if state.is_trusted(member.peer)]
     unproven = sum(
         one.silent_rounds > 0 and not one.has_vote and one.peer not in state.rules.teachers
         for one in active
@@ -206,7 +211,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         param_round=state.closed_count,
         param_roots=command.param_roots,
         closing_committee=(),
-        audits=(),
+        audits=tuple(audit for audit in state.audits if audit.is_probation),
         searches=(),
     )
     return forget_strangers(closed)
@@ -232,6 +237,7 @@ def _select_entrants(state: State) -> tuple[Applicant, ...]:
         state.applicants,
         key=lambda one: (
             one.peer not in voters and one.peer not in state.rules.teachers,
+            state.trust_of(one.peer),
             state.is_delegate(one.peer),
             one.peer not in earned and not state.is_invited(one.peer),
             score(state.seed, "entrant", one.peer),
@@ -295,7 +301,7 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
 
 
 def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerId]:
-    """Who votes in the new epoch: everyone who did, and a few who have done accepted work.
+    """Who votes in the new epoch: everyone who did, and a few who have passed probation.
 
     To be warm takes no machine, only a key. And so few at once that those who voted before are
     still a quorum without them; a single voter takes a second, or no run would grow. Who had left
@@ -312,12 +318,10 @@ def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerI
         entrant for entrant in warm if state.principal_of(entrant.peer) not in represented
     )
     newcomers = frozenset(entrant.peer for entrant in state.select_representatives(candidates))
-    if state.rules.authorities:
-        return before | newcomers
     invited = frozenset(filter(state.is_invited, newcomers))
     earned = list_earned(state)
-    able = [peer for peer in newcomers - invited if peer in earned]
-    able.sort(key=lambda peer: (-earned[peer], score(state.seed, "vote", peer)))
+    able = [peer for peer in newcomers - invited if not state.is_on_probation(peer)]
+    able.sort(key=lambda peer: (-earned.get(peer, 0), score(state.seed, "vote", peer)))
     return before.union(invited, able[: max(1, (len(before) - 1) // 2)])
 
 
@@ -333,7 +337,7 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     return (
         len(working) >= state.rules.min_members
         and any(state.is_keeper(one.join) for one in working)
-        and any(one.has_vote for one in working)
+        and any(trainer.has_vote for trainer in trainers_of(working))
         and (not incumbents or len(staying) >= compute_quorum(len(incumbents)))
     )
 

@@ -224,11 +224,16 @@ def _with_latecomers(state: State, main: AnyCommand, heard: Statements) -> tuple
 
 
 def _enter(state: State, heard: Statements) -> wire.Enter | None:
-    """Those for whom there is room: first who has worked here, then by lot."""
+    """Those for whom there is room: by trust, then who has worked here, then by lot."""
     ready = _signatures(heard.warm, set(list_late(state)), ready_statement(state))
     order = rank((one.peer for one in ready), state.seed, "late")
-    order.sort(key=lambda peer: (state.is_stranger(peer), state.is_delegate(peer)))
-    chosen = order[: count_late_places(state)]
+    order.sort(
+        key=lambda peer: (state.trust_of(peer), state.is_stranger(peer), state.is_delegate(peer))
+    )
+    trusted = list(filter(state.is_trusted, order))
+    chosen = (
+        trusted[: count_late_places(state, trusted)] or order[: count_late_places(state, order)]
+    )
     if not chosen:
         return None
     return wire.Enter(state.epoch, tuple(one for one in ready if one.peer in chosen))

@@ -4,6 +4,8 @@ A contribution is delivered when a quorum of the round's committee holds it. Who
 two for one batch has delivered none. Of two with equal payloads the later slot's neither counts nor
 is paid; both were delivered, or a copier could have the author dropped. Nor does work count
 that builds on work which the log does not have: nobody could audit it.
+
+Only trusted trainers decide when a round may close. Work on probation is kept for its audit alone.
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ from psyche_p2p.coordinator.assignment import (
     choose_stretch,
     open_rounds,
     require_next_learning_rate,
+    trainers_of,
 )
-from psyche_p2p.coordinator.audits import draw_audits
+from psyche_p2p.coordinator.audits import draw_audits, draw_probation_audits
 from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
@@ -45,7 +48,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Phase
-from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus, OpenRound
+from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus, OpenRound, Trust
 
 WITNESS_PATIENCE = 4  # a silent witness is dropped after this many times max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
@@ -60,7 +63,8 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
     credited = _credit(state, opened, result)
     present = _drop_missing(_note_presence(credited, opened, result))
     settled = draw_audits(_settle(_eject_equivocators(present, result), opened, result))
-    return _continue(settled, command, choose_stretch(state, result.transfer_percent))
+    continued = _continue(settled, command, choose_stretch(state, result.transfer_percent))
+    return draw_probation_audits(continued)
 
 
 def require_closable(
@@ -112,7 +116,10 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 def list_expected(
     state: State, opened: OpenRound, excused: Collection[int]
 ) -> tuple[list[int], list[int]]:
-    """The slots whose batches can come, and those of them that a round waits for."""
+    """Return the trusted slots that can be delivered, and the slots that a round waits for.
+
+    An untrusted trainer is waited for, within the grace, only if it was heard of in its last round.
+    """
     members = {member.peer: member for member in state.active_members}
     possible = [
         index
@@ -120,7 +127,9 @@ def list_expected(
         if slot.trainer in members and index not in excused
     ]
     heard = [index for index in possible if members[opened.slots[index].trainer].silent_rounds == 0]
-    return possible, heard if 2 * len(heard) >= len(possible) else possible
+    trusted = [index for index in possible if opened.slots[index].trust is Trust.TRUSTED]
+    is_most_heard = 2 * len(set(heard).intersection(trusted)) >= len(trusted)
+    return trusted, heard if is_most_heard else sorted({*heard, *trusted})
 
 
 def grace_ms(state: State, pace_ms: int | None = None) -> int:
@@ -151,6 +160,8 @@ class RoundResult:
     """Those of them that count and are paid: of equal payloads the first."""
     copies: dict[int, Contribution]
     """The later ones of equal payloads."""
+    probation: dict[int, Contribution]
+    """Those of trainers on probation."""
     attested: Counter[PeerId]
     """How many accepted contributions each included witness holds."""
     equivocators: tuple[PeerId, ...]
@@ -191,11 +202,14 @@ def check_close_round(
         if votes[index] >= quorum and opened.slots[one.slot].trainer in able
     }
     auditable = _select_auditable(state, opened, delivered)
+    on_probation = [slot for slot in auditable if opened.slots[slot].trust is Trust.PROBATION]
+    probation = {slot: auditable.pop(slot) for slot in on_probation}
     accepted = _without_copies(auditable)
     return RoundResult(
         delivered=delivered,
         accepted=accepted,
         copies={slot: one for slot, one in auditable.items() if slot not in accepted},
+        probation=probation,
         attested=_attested(opened, command, accepted),
         equivocators=equivocators,
         param_roots=_agreed_roots(state, opened, command.witnessings, present),
@@ -368,8 +382,8 @@ def _find_median(measured: Iterable[int]) -> int | None:
 
 
 def count_awaited(opened: OpenRound) -> int:
-    """Return how many updates of a round arrive even if f trainers withhold theirs."""
-    return len(opened.slots) - opened.fault_bound
+    """Return how many trusted updates of a round arrive even if f trainers withhold theirs."""
+    return sum(slot.trust is Trust.TRUSTED for slot in opened.slots) - opened.fault_bound
 
 
 # What follows from it
@@ -412,6 +426,8 @@ def _after_round(
         member = replace(member, missed_rounds=0, tokens_per_s=speed)
     elif slots and (had_time or not is_heard):
         member = replace(member, missed_rounds=missed + 1)
+    if any(index in result.probation for index in mine):
+        member = replace(member, probation_rounds=member.probation_rounds + 1)
     if member.peer in result.refused:
         member = replace(member, missed_rounds=missed + 1)
     if is_heard:
@@ -439,6 +455,7 @@ def _drop_missing(state: State) -> State:
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
     keepers = {one.peer for one in state.active_members if state.is_keeper(one.join)}
+    keepers = set(filter(state.is_trusted, keepers)) or keepers
     if keepers <= gone.keys():
         gone = {peer: member for peer, member in gone.items() if peer not in keepers}
     return with_members(state, gone)
@@ -471,10 +488,12 @@ def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
 
 
 def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
-    accepted, copies = (
+    accepted, copies, probation = (
         tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
-        for by_slot in (result.accepted, result.copies)
+        for by_slot in (result.accepted, result.copies, result.probation)
     )
+    slots = (opened.slots[index] for index in sorted(result.accepted))
+    unproven = tuple(slot.trainer for slot in slots if slot.trust is Trust.UNPROVEN)
     return ClosedRound(
         opened.round,
         opened.learning_rate_bits,
@@ -482,6 +501,8 @@ def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
         accepted,
         copies,
         opened.fault_bound,
+        unproven,
+        probation,
     )
 
 
@@ -524,6 +545,7 @@ def _must_end(state: State) -> bool:
         state.is_pause_pending
         or len(state.active_members) < state.rules.min_members
         or not any(state.is_keeper(one.join) for one in state.active_members)
+        or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))
         or state.time_ms - state.epoch_since_ms >= state.rules.epoch_ms
         or state.closed_count - state.param_round >= MOST_UNSETTLED
     )

@@ -72,6 +72,11 @@ class Rules:
     def max_tier(self) -> Tier:
         return Tier(len(self.active_parameters) - 1)
 
+    @property
+    def min_probation_rounds(self) -> int:
+        """The fewest updates in one optimizer window that make up a probation audit."""
+        return (self.memory_rounds + 1) // 2
+
     def names(self, peer: PeerId) -> bool:
         """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
         is_listed = peer in self.allow or peer in self.authorities or peer in self.teachers

@@ -45,6 +45,7 @@ from psyche_p2p.wire.records import (
     MemberStatus,
     OpenRound,
     StateRecord,
+    Trust,
 )
 
 UNHELD = ParamRoot(bytes(DIGEST_BYTES))
@@ -207,6 +208,16 @@ class State(StateRecord):
         member = self.find_member(peer)
         return (member is not None and member.has_vote) or self.is_invited(peer)
 
+    def trust_of(self, peer: PeerId) -> Trust:
+        """Return how far the run relies on this peer's updates."""
+        if self.is_trusted(peer):
+            return Trust.TRUSTED
+        account = self.find_account(peer)
+        return Trust.UNPROVEN if account and account.has_passed_probation else Trust.PROBATION
+
+    def is_on_probation(self, peer: PeerId) -> bool:
+        return self.trust_of(peer) is Trust.PROBATION
+
     def is_stranger(self, peer: PeerId) -> bool:
         """Return True for a key that is not invited, not in this epoch, and has never worked."""
         is_known = self.find_member(peer) is not None or self.is_invited(peer)
@@ -260,7 +271,11 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         applicants=tuple(Applicant(peer, join) for peer, join in joins),
         entrants=(),
         accounts=Ledger.of(
-            replace(roster.accounts.find(peer) or new_account(peer), nonce=join.nonce)
+            replace(
+                roster.accounts.find(peer) or new_account(peer),
+                nonce=join.nonce,
+                has_passed_probation=True,
+            )
             for peer, join in joins
         ),
         next_round=rules.first_round,
@@ -296,11 +311,18 @@ def new_member(peer: PeerId, join: Join) -> Member:
 
 
 def note_enough(state: State) -> State:
-    """Remember since when there have been enough applicants for an epoch, a keeper among them."""
+    """Remember since when there have been enough applicants for an epoch.
+
+    Among them must be a keeper, and a trainer that is not on probation.
+    """
     is_enough = (
         state.phase is Phase.WAITING_FOR_MEMBERS
         and len(state.applicants) >= state.fewest_applicants
         and any(state.is_keeper(one.join) for one in state.applicants)
+        and any(
+            Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)
+            for applicant in state.applicants
+        )
     )
     if not is_enough:
         return state if state.enough_since_ms is None else replace(state, enough_since_ms=None)

@@ -84,8 +84,10 @@ class Audits:
         self._odd[event.first_round] = event.peer
 
     def on_repeated(self, event: WorkRepeated) -> None:
-        """The work was done again: accuse, or judge whom its auditor accuses."""
+        """The work was done again: accuse, judge an accusation, or pass a probation window."""
         key = (event.peer, event.first_round)
         audit = self._open.get(key)
-        if audit is not None and (event.is_other_work or audit.auditor != self._me):
+        if audit is not None and (
+            event.is_other_work or audit.is_probation or audit.auditor != self._me
+        ):
             self._said[key] = self._actions.say(Verdict(*key, event.is_other_work))

@@ -27,7 +27,7 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Roots
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Attestation, AttestedBlob, Commitment, Envelope
-from psyche_p2p.wire.records import OpenRound, Slot
+from psyche_p2p.wire.records import OpenRound, Slot, Trust
 
 PATIENCE_MS = 2000
 """A witness that still lacks blobs says after this long what it holds."""
@@ -85,11 +85,13 @@ class _Pace:
         self._agreements_ms: deque[int] = deque(maxlen=3)
         """How long it took to agree on each of the last complete rounds."""
 
-    def on_held(self, found: _Round, trainer: PeerId, now_ms: int) -> None:
-        """An update of the round is here."""
-        began_ms = max(found.opened_ms, self._done_ms.get(trainer, 0))
-        found.needed_ms.append(now_ms - began_ms)
-        found.held_ms = self._done_ms[trainer] = now_ms
+    def on_held(self, found: _Round, slot: Slot, now_ms: int) -> None:
+        """An update of the round is here. Only trusted trainers set the pace."""
+        found.held_ms = now_ms
+        if slot.trust is Trust.TRUSTED:
+            began_ms = max(found.opened_ms, self._done_ms.get(slot.trainer, 0))
+            found.needed_ms.append(now_ms - began_ms)
+            self._done_ms[slot.trainer] = now_ms
 
     def on_closed(self, found: _Round | None, now_ms: int) -> None:
         """The next round is the oldest open one now."""
@@ -316,9 +318,11 @@ class Rounds:
             return
         commitment: Commitment = signed.message
         found.held.setdefault((commitment.batch, signed.sender), signed)
-        tokens = commitment.batch.size * self._state.rules.sequence_length
-        found.came_s.append((fetched_s, tokens / max(1, commitment.tokens_per_s)))
-        self._pace.on_held(found, signed.sender, self._actions.now_ms)
+        slot = found.slots[commitment.batch, signed.sender]
+        if slot.trust is Trust.TRUSTED:
+            tokens = commitment.batch.size * self._state.rules.sequence_length
+            found.came_s.append((fetched_s, tokens / max(1, commitment.tokens_per_s)))
+        self._pace.on_held(found, slot, self._actions.now_ms)
         self._attest_if_complete(found)
 
     # What we say of a round

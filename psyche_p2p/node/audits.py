@@ -167,7 +167,8 @@ class Audits:
                 raise StorageError(f"no parameters of round {audit.first_round} are here any more")
             beginning = find_beginning(self._history, audit.peer, audit.first_round, offer)
             if not works:
-                self._tell(WorkRepeated(audit.peer, audit.first_round, is_other_work=False))
+                if asked.is_accused:  # an auditor's passing verdict would end a probation
+                    self._tell(WorkRepeated(audit.peer, audit.first_round, is_other_work=False))
                 return True
         work, is_last = works[len(self._found)], len(self._found) + 1 == len(works)
         await self._fetch_lesson(BlobHash(bytes.fromhex(work.said)), RoundIndex(work.round))

@@ -14,6 +14,7 @@ from typing import Any, Literal
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import has_auditor
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
@@ -26,7 +27,7 @@ from psyche_p2p.observe.chronicle import Course
 from psyche_p2p.observe.model_card import CARD_FILE, describe_model
 from psyche_p2p.text import show_duration
 from psyche_p2p.wire import Block, Phase, Role
-from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire.records import Member, MemberStatus
 from psyche_p2p.wire.requests import LossReport
 
 _What = Literal["admitted", "dropped", "ejected", "withdrew"]
@@ -94,6 +95,7 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
     yield from _membership(before, after)
+    yield from _probation(before, after)
     if after.phase is not before.phase:
         yield phase_event(after)
     # every so many rounds that it takes the same room a round in large runs and in small ones
@@ -106,13 +108,14 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
 def _round_closed(before: State, after: State) -> events.RoundClosed:
     closed, opened = after.closed_rounds[-1], before.open_rounds[0]
     accepted = tuple(one.trainer for one in closed.accepted)
+    delivered = {*accepted, *(update.trainer for update in closed.probation)}
     return events.RoundClosed(
         round=closed.round,
         height=after.height,
         accepted=len(accepted),
         slots=len(opened.slots),
         trainers=accepted,
-        missed=tuple(slot.trainer for slot in opened.slots if slot.trainer not in accepted),
+        missed=tuple(slot.trainer for slot in opened.slots if slot.trainer not in delivered),
     )
 
 
@@ -137,6 +140,28 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
         is_banned_now = earlier is None or not earlier.is_banned
         if is_banned_now and peer not in known and peer not in waiting:
             yield events.MemberChanged(peer, *_LEAVING[MemberStatus.EJECTED])
+
+
+def _probation(before: State, after: State) -> Iterator[events.MemberChanged]:
+    """Announce each active member that begins or ends its probation with this block."""
+    was_active = {member.peer for member in before.active_members}
+    for member in after.active_members:
+        was_on_probation = member.peer in was_active and before.is_on_probation(member.peer)
+        if after.is_on_probation(member.peer) and not was_on_probation:
+            yield events.MemberChanged(member.peer, "on probation", _probation_terms(after, member))
+        elif was_on_probation and not after.is_on_probation(member.peer):
+            reason = "invited" if after.is_trusted(member.peer) else "it passed its audit"
+            yield events.MemberChanged(member.peer, "left probation", reason)
+
+
+def _probation_terms(state: State, member: Member) -> str:
+    if Role.TRAINER in member.join.roles and has_auditor(state, member):
+        rounds = state.rules.min_probation_rounds
+        return f"its updates count once a voter has audited {rounds} or more rounds of its turn"
+    if state.rules.owner is None:
+        return "no voter can audit it, so its work will not count; it must be in members.allow"
+    invite = f"psyche-peer run invite {member.peer}"
+    return f"no voter can audit it, so its work counts only after the owner runs: {invite}"
 
 
 def say_event(event: events.Event, course: Course) -> None:
@@ -202,6 +227,8 @@ def what_is_missing(state: State, awaited: Sequence[PeerId]) -> str | None:
     if ready < needed:
         key = "min_members" if state.epoch else "init_min_members"
         return f"{ready} of {needed} peers are ready (members.{key})"
+    if any(state.is_keeper(applicant.join) for applicant in state.applicants):
+        return "every trainer here is on probation: the run waits for an invited or voting trainer"
     tier = state.largest_known_tier
     return f"nobody here trains tier {tier}, the largest model there is: start a peer with it"
 

@@ -366,6 +366,7 @@ def make_apply(closed: ClosedRound) -> Apply:
         closed.learning_rate_bits,
         closed.stretch,
         closed.fault_bound,
+        closed.unproven,
     )
 
 

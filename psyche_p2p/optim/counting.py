@@ -7,6 +7,9 @@ here may be fused by a library: a multiply-add in one instruction rounds once wh
 Public rules say which votes count in a round. They follow from the round's accepted updates alone,
 so that everybody leaves out the same ones. Without them one liar of three with well-formed votes
 destroys the model (docs/experiments.md), or writes what it likes for tokens that nobody else has.
+
+An untrusted contributor may be one of many Sybil keys. Its update is subject to these rules, has no
+say in them, and is aggregated only while untrusted updates are fewer than a third.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class Contribution(Generic[VotesT_co]):
     peer: PeerId | None = None
     distrusted: tuple[PeerId, ...] = ()
     """Whose votes this peer finds to do harm (`distrust.py`)."""
+    is_trusted: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +96,7 @@ class Tally:
     counted: tuple[bool, ...]
     """For each contribution, whether it counts."""
     tiers: tuple[Tier, ...]
-    """Of those that do."""
+    """Of the trusted ones that do."""
     sums: Iterable[tuple[Portion, NDArray[np.signedinteger]]]
     """Their votes for up less those for down, for each parameter that we hold; to be read once."""
 
@@ -142,17 +146,19 @@ class VoteCounter:
         for portion, said_pn in self._read(contributions):
             evidence.see(portion, said_pn)
             if has_room:
-                kept.append((portion, self._add_up(portion, said_pn)))
-        counted = evidence.find_counted(fault_bound)
+                kept.append((portion, self._add_up(portion, said_pn, contributions)))
+        counted = _cap_untrusted(contributions, evidence.find_counted(fault_bound))
         chosen = list(compress(contributions, counted))
-        again = ((portion, self._add_up(portion, said)) for portion, said in self._read(chosen))
-        tiers = tuple(one.tier for one in chosen)
+        again = (
+            (portion, self._add_up(portion, said, chosen)) for portion, said in self._read(chosen)
+        )
+        tiers = tuple(update.tier for update in chosen if update.is_trusted)
         return Tally(counted, tiers, kept if has_room and all(counted) else again)
 
     def apply(self, vector: Tensor, tally: Tally, unit: float) -> None:
         """Move every parameter by the mean of the votes, times a unit (`compute_step`)."""
         moved, tiers = vector.numpy(), {self._tier, *(max(one, self._tier) for one in tally.tiers)}
-        steps = {tier: compute_step(unit, tier, tally.tiers) for tier in sorted(tiers)}
+        steps = {tier: compute_step(unit, tier, tally) for tier in sorted(tiers)}
         for portion, sums_n in tally.sums:
             layout = portion.layouts[self._tier]
             sums, moves_n = layout.split(sums_n), np.empty(layout.size, np.float32)
@@ -172,8 +178,13 @@ class VoteCounter:
         tiers = {UNIVERSAL, self._tier, *(tier for tier, _ in sources)}
         return read_together({tier: self._layouts[tier] for tier in tiers}, sources)
 
-    def _add_up(self, portion: Portion, said_pn: NDArray[np.int8]) -> NDArray[np.signedinteger]:
-        """A portion's sums, but for those of tokens of which only one peer says anything.
+    def _add_up(
+        self,
+        portion: Portion,
+        said_pn: NDArray[np.int8],
+        contributions: Sequence[Contribution[VoteSource]],
+    ) -> NDArray[np.signedinteger]:
+        """A portion's sums, but for token rows that fewer than two trusted peers update.
 
         Honest peers have no gradient for the embedding of a token that is not in their data. A liar
         would decide alone there, round after round, until such a token makes the model say whatever
@@ -181,9 +192,12 @@ class VoteCounter:
         """
         layout, peers = portion.largest, len(said_pn)
         sums_n = said_pn.sum(0, np.int8 if peers <= np.iinfo(np.int8).max else np.int16)
-        for name in layout.shapes.keys() & TOKEN_TENSORS if peers >= MIN_JUDGED else ():
+        trusted_p = np.array([update.is_trusted for update in contributions], np.bool_)
+        for name in layout.shapes.keys() & TOKEN_TENSORS if trusted_p.sum() >= MIN_JUDGED else ():
             part, tokens = layout.parts[name], layout.shapes[name][0]
-            speakers_t = said_pn[:, part].reshape(peers, tokens, -1).any(2).sum(0)
+            speakers_t = (
+                said_pn[:, part].reshape(peers, tokens, -1).any(2).sum(0, where=trusted_p[:, None])
+            )
             sums_n[part].reshape(tokens, -1)[speakers_t < MIN_SPEAKERS] = 0
         return portion.narrow(sums_n, self._tier)
 
@@ -218,19 +232,20 @@ class _Evidence:
             self._see_one(peer, portion, said_n)
 
     def find_counted(self, fault_bound: int) -> tuple[bool, ...]:
-        """Return, for each update, whether it is aggregated."""
+        """Return, for each update, whether it passes the trusted contributors' checks."""
         peers = range(len(self._contributions))
-        if len(peers) < MIN_JUDGED:
+        trusted = [peer for peer in peers if self._contributions[peer].is_trusted]
+        if len(trusted) < MIN_JUDGED:
             return (True,) * len(peers)
-        return tuple(not self._is_excluded(peer, fault_bound) for peer in peers)
+        return tuple(not self._is_excluded(peer, trusted, fault_bound) for peer in peers)
 
-    def _is_excluded(self, peer: int, fault_bound: int) -> bool:
-        """Check an update against the objections and the reports of the other contributors.
+    def _is_excluded(self, peer: int, trusted: Sequence[int], fault_bound: int) -> bool:
+        """Check an update against the objections and reports of the other trusted contributors.
 
         Either takes a majority of them, and more than f. Honest trainers report each other by
         mistake now and then, so reports take f + 2 wherever that many contributors could report.
         """
-        judges = [judge for judge in range(len(self._contributions)) if judge != peer]
+        judges = [judge for judge in trusted if judge != peer]
         suspect = self._contributions[peer].peer
         objections = sum(self._objects(judge, peer) for judge in judges)
         reports = sum(suspect in self._contributions[judge].distrusted for judge in judges)
@@ -268,14 +283,40 @@ class _Evidence:
         return bool(is_loud or opposes or avoids or is_sharp)
 
 
-def compute_step(unit: float, tier: Tier, counted: Sequence[Tier]) -> float:
+def _cap_untrusted(
+    contributions: Sequence[Contribution[VoteSource]], passed: Sequence[bool]
+) -> tuple[bool, ...]:
+    """Keep the first untrusted updates that stay below a third of every parameter's holders.
+
+    The coordinator's slots alone do not ensure that: trusted updates may be missing or excluded.
+    """
+    trusted = [update.tier for update in compress(contributions, passed) if update.is_trusted]
+    kept: list[Tier] = []
+    counted = list(passed)
+    for index, update in enumerate(contributions):
+        if counted[index] and not update.is_trusted:
+            tiers = [*kept, update.tier]
+            counted[index] = all(
+                2 * _count_holders(tier, tiers) < _count_holders(tier, trusted) for tier in tiers
+            )
+            kept = tiers if counted[index] else kept
+    return tuple(counted)
+
+
+def _count_holders(tier: Tier, tiers: Sequence[Tier]) -> int:
+    return sum(held <= tier for held in tiers)
+
+
+def compute_step(unit: float, tier: Tier, tally: Tally) -> float:
     """What one vote moves a parameter by that this tier holds, and no smaller one.
 
     The mean of a few is noisier than that of all, so what only some hold moves less: by as much as
     makes noise move all parameters alike (docs/experiments.md).
+
+    Only trusted holders count. Untrusted updates thus leave the noise of the step as it is, and a
+    useless one shrinks the step by sqrt(t / n) instead of t / n, with t of n updates trusted.
     """
-    holders = sum(one <= tier for one in counted)
-    return unit / math.sqrt(holders * len(counted) or 1)
+    return unit / math.sqrt(_count_holders(tier, tally.tiers) * sum(tally.counted) or 1)
 
 
 def cut(size: int, device: torch.device) -> Iterator[slice]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import random
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field
 from statistics import median_low
 
@@ -234,16 +234,22 @@ class Distrust:
         self._caught.append(peer)
 
     def on_round(
-        self, index: int, ways: Mapping[PeerId, tuple[int, int]], drifts: Mapping[PeerId, float]
+        self,
+        index: int,
+        ways: Mapping[PeerId, tuple[int, int]],
+        drifts: Mapping[PeerId, float],
+        untrusted: Container[PeerId | None] = (),
     ) -> None:
-        """What a `Sighting` has found."""
+        """Take in what a `Sighting` has found. `untrusted` peers are judged, but set no norm."""
         for peer, (downhill, uphill) in ways.items():
             if downhill + uphill:
                 self._note_ways(self._note_seen(peer, index), downhill, uphill)
         for peer in (*ways, *drifts):
             self._note_seen(peer, index)
-        drifting = _find_outliers(drifts, FREE_DRIFT * MATRIX_SIZE / self._vote_size, MAX_DRIFT)
-        for peer in drifting | self._find_habitual(ways):
+        drifting = _find_outliers(
+            drifts, FREE_DRIFT * MATRIX_SIZE / self._vote_size, MAX_DRIFT, untrusted
+        )
+        for peer in drifting | self._find_habitual(ways, untrusted):
             self._note_seen(peer, index).distrust(index)
         while self._caught:
             self._note_seen(self._caught.popleft(), index).failed_until_round = index + MOST_ROUNDS
@@ -252,24 +258,35 @@ class Distrust:
         for peer in self._traces.keys() - recent:
             del self._traces[peer]
         self._records = records
-        self.peers = self._choose_names(index, drifts)
+        self.peers = self._choose_names(index, drifts, untrusted)
 
-    def _find_habitual(self, judged: Collection[PeerId]) -> set[PeerId]:
+    def _find_habitual(
+        self, judged: Collection[PeerId], untrusted: Container[PeerId | None]
+    ) -> set[PeerId]:
         habits = defaultdict[str, dict[PeerId, float]](dict)
         for peer in judged:
             for kind, size in self._watchlist.measure(self._traces[peer].means).items():
                 step = (MATRIX_SIZE if kind == _MATRICES else ROW_SIZE) / self._vote_size
                 habits[kind][peer] = size / step
-        return set().union(*(_find_outliers(one, FREE_HABIT, MAX_HABIT) for one in habits.values()))
+        return set().union(
+            *(_find_outliers(one, FREE_HABIT, MAX_HABIT, untrusted) for one in habits.values())
+        )
 
-    def _choose_names(self, index: int, speakers: Collection[PeerId]) -> tuple[PeerId, ...]:
-        """If most seem to do other work, it is rather our machine that computes otherwise."""
+    def _choose_names(
+        self, index: int, speakers: Collection[PeerId], untrusted: Container[PeerId | None]
+    ) -> tuple[PeerId, ...]:
+        """If most seem to do other work, it is rather our machine that computes otherwise.
+
+        This round's contributors come first, or discarded Sybil keys could fill the header.
+        """
+        trusted = {peer for peer in speakers if peer not in untrusted}
         records = self._records
         failed = {peer for peer, one in records.items() if index < one.failed_until_round}
-        if 2 * len(failed.intersection(speakers)) > len(speakers):
+        if 2 * len(failed.intersection(trusted)) > len(trusted):
             failed.clear()
         named = (k for k, v in records.items() if k in failed or index < v.until_round)
-        return tuple(sorted(named, key=lambda peer: records[peer].surplus)[:MAX_DISTRUSTED])
+        worst = sorted(named, key=lambda peer: (peer not in speakers, records[peer].surplus))
+        return tuple(worst[:MAX_DISTRUSTED])
 
     def _note_seen(self, peer: PeerId, index: int) -> _Record:
         record = self._records.setdefault(peer, _Record())
@@ -284,7 +301,10 @@ class Distrust:
             record.distrust(record.seen_round)
 
 
-def _find_outliers(found: Mapping[PeerId, float], free: float, times: float) -> set[PeerId]:
-    """Whose figure is above what is free, and above so many times the middle one."""
-    limit = max(free, times * median_low(found.values())) if found else free
+def _find_outliers(
+    found: Mapping[PeerId, float], free: float, times: float, untrusted: Container[PeerId | None]
+) -> set[PeerId]:
+    """Return the peers whose figure is above `free`, and above `times` the trusted median."""
+    usual = [figure for peer, figure in found.items() if peer not in untrusted]
+    limit = max(free, times * median_low(usual)) if usual else free
     return {peer for peer, one in found.items() if one > limit}

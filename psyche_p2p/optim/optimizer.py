@@ -272,7 +272,8 @@ class Optimizer:
             return self._counter.count(contributions, fault_bound=fault_bound)
         sighting = self.distrust.watch(sent.slope, self._tier)
         tally = self._counter.count(contributions, sighting, fault_bound=fault_bound)
-        self.distrust.on_round(round_index, sighting.ways, sighting.drifts)
+        untrusted = {update.peer for update in contributions if not update.is_trusted}
+        self.distrust.on_round(round_index, sighting.ways, sighting.drifts, untrusted)
         return tally
 
     def _compute_unit(self, learning_rate: float, stretch: int) -> float:

@@ -118,6 +118,8 @@ class Apply:
     stretch: int = 1
     fault_bound: int = 0
     """How many of the updates may be Byzantine, as the log recorded it for the round."""
+    unproven: tuple[str, ...] = ()
+    """The trainers among them that the run does not trust."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -359,6 +359,12 @@ def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[Vo
         open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in settled.blobs
     )
     return [
-        Contribution(one.header.tier, one.votes, one.header.producer, one.header.distrusted)
+        Contribution(
+            one.header.tier,
+            one.votes,
+            one.header.producer,
+            one.header.distrusted,
+            is_trusted=one.header.producer not in settled.unproven,
+        )
         for one in updates
     ]

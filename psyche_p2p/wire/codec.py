@@ -46,6 +46,7 @@ COMMANDS = (
     commands.EjectForCommitments,
     commands.Judge,
     commands.Enter,
+    commands.EndProbation,
     commands.Revoke,
 )
 

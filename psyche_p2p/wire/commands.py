@@ -36,6 +36,7 @@ class CommandKind(IntEnum):
     EJECT_FOR_COMMITMENTS = 9
     JUDGE = 10
     ENTER = 11
+    END_PROBATION = 12
     REVOKE = 13
 
 
@@ -226,3 +227,13 @@ class Judge:
     is_other_work: bool
     judges: tuple[PeerSignature, ...]
     """Over the same Verdict, or over the opposite one."""
+
+
+@dataclass(frozen=True, slots=True)
+class EndProbation:
+    """End a trainer's probation, because its auditor reproduced a window of its updates."""
+
+    peer: PeerId
+    first_round: RoundIndex
+    signature: Signature
+    """The auditor's, over its passing Verdict."""

@@ -31,6 +31,17 @@ class MemberStatus(IntEnum):
     EJECTED = 4
 
 
+class Trust(IntEnum):
+    """How far a run relies on a trainer (docs/protocol.md, "Untrusted keys")."""
+
+    TRUSTED = 1
+    """Invited, or has voting rights."""
+    UNPROVEN = 2
+    """Has passed probation: its updates are aggregated, but decide nothing about other updates."""
+    PROBATION = 3
+    """Its updates are only audited."""
+
+
 @dataclass(frozen=True, slots=True)
 class Applicant:
     """A peer that asked to take part in an epoch."""
@@ -52,6 +63,10 @@ class Member:
     tokens_per_s: int
     has_vote: bool
     """Newcomers work first. With `committee.authorities` everyone's parameters count at once."""
+    turn_end_round: int = 0
+    """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""
+    probation_rounds: int = 0
+    """Updates that it delivered on probation in the current optimizer window."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +90,8 @@ class Account:
     principal: PeerId | None = None
     """Of a delegate, the full member whose vote, slot, points and faults it shares."""
     delegate_count: int = 0
+    has_passed_probation: bool = False
+    """True for founders as well; a conviction takes it back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +113,7 @@ class Slot:
     trainer: PeerId
     tier: Tier
     teacher: PeerId | None
+    trust: Trust = Trust.TRUSTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,11 +143,15 @@ class ClosedRound:
     """Left out only for being equal to one of these, and perhaps the original."""
     fault_bound: int = 0
     """As recorded when the round opened: every replay aggregates with the same bound."""
+    unproven: tuple[PeerId, ...] = ()
+    """The trainers of accepted updates whose slots were `Trust.UNPROVEN`."""
+    probation: tuple[AttestedBlob, ...] = ()
+    """Updates delivered on probation: audited, but neither aggregated nor paid."""
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:
         """What trainers may build on, and are audited for."""
-        return (*self.accepted, *self.copies)
+        return (*self.accepted, *self.copies, *self.probation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +164,8 @@ class Audit:
     rounds: int
     seed: BlobHash
     """Of the block that drew it: who judges follows from it, too."""
+    is_probation: bool = False
+    """If True, the auditor's passing verdict ends the trainer's probation."""
 
 
 @dataclass(frozen=True, slots=True)

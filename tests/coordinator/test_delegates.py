@@ -73,7 +73,7 @@ def test_100_delegates_weigh_as_their_member() -> None:
         assert count_samples(state) == count_samples(alone.state)
         assert state.open_rounds[-1].fault_bound == alone.state.open_rounds[-1].fault_bound
         assert earned(state, MEMBER) == earned(alone.state, MEMBER)
-        assert count_late_places(state) == count_late_places(alone.state)
+        assert count_late_places(state, ()) == count_late_places(alone.state, ())
 
 
 def test_idle_delegates_do_not_keep_a_new_member_out() -> None:

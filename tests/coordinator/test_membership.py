@@ -15,6 +15,7 @@ from psyche_p2p.coordinator import (
     genesis_state,
     membership,
 )
+from psyche_p2p.coordinator.ledger import Ledger
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
@@ -243,9 +244,11 @@ def test_strangers_do_not_take_the_places_of_members(monkeypatch: pytest.MonkeyP
 
 
 def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
-    """Room for two, and only the first is a trainer. Under authorities all are strangers."""
+    """Room for two, and only the first is a trainer. It has passed probation, but has no points."""
     committee = {"authorities": [identity(50).peer_id]}
     world = World.start(make_config(committee=committee, members={"init_min_members": 2}), {})
+    passed = Account(waiting[0].peer_id, 0, 0, 0, False, has_passed_probation=True)
+    world.state = replace(world.state, accounts=Ledger.of([passed]))
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 2)
     for nonce, who in enumerate(waiting):
         role = Role.WITNESS if nonce else Role.TRAINER

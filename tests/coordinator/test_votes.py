@@ -1,4 +1,4 @@
-"""Who gets a vote, and when: whoever has done accepted work, and few at once."""
+"""Who gets a vote, and when: keys that have passed probation, and few at once."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import committee_at, compute_quorum
+from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state import UNHELD
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId
@@ -23,7 +24,8 @@ from tests.coordinator.world import (
     param_roots,
 )
 
-LONG = make_config(run={"total_rounds": 4000})
+SHORT_WINDOWS = {"memory_rounds": 2}
+LONG = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS)
 WITNESS = (Role.WITNESS,)
 
 
@@ -56,6 +58,24 @@ def begin_next_epoch(world: World) -> set[PeerId]:
     return set(committee_at(world.state))
 
 
+def finish_probation(world: World) -> None:
+    """Train until every active member has had its turn and its audit."""
+    while any(world.state.is_on_probation(member.peer) for member in world.state.active_members):
+        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
+        assert world.state.closed_count < 100
+
+
+def count_rounds_that_wait(world: World, rounds: int) -> int:
+    """Close so many rounds, and count those that lasted until the end of their grace."""
+    waits = 0
+    for _ in range(rounds):
+        if not world.step():
+            waits += 1
+            world.wait(grace_ms(world.state) / 1000)
+            assert world.step()
+    return waits
+
+
 def trainers(world: World) -> set[PeerId]:
     return {slot.trainer for slot in world.state.open_rounds[0].slots}
 
@@ -75,7 +95,7 @@ def test_keys_without_machines_never_vote(keys: int) -> None:
         assert begin_next_epoch(world) == honest
         assert {one.peer for one in world.state.active_members} == honest | fakes
     world.dead = fakes
-    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 10)
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 10, limit=2000)
 
 
 def test_a_newcomer_works_first_and_votes_once_its_work_counted() -> None:
@@ -100,6 +120,7 @@ def test_who_voted_before_decides_without_those_who_are_new() -> None:
     world = World.start(LONG, 4)
     join(world, range(5, 25))
     before = begin_next_epoch(world)
+    finish_probation(world)
     sizes = []
     for _ in range(5):
         voters = begin_next_epoch(world)
@@ -127,6 +148,8 @@ def test_who_has_done_most_is_first_to_vote() -> None:
     join(world, range(5, 9), tier=2)
     (largest,) = join(world, [9], tier=0)
     before = begin_next_epoch(world)
+    finish_probation(world)
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 20)  # two more turns each
     assert begin_next_epoch(world) - before == {largest}
 
 
@@ -176,23 +199,27 @@ def test_a_newcomer_leaves_when_it_wants_to() -> None:
 
 
 def test_keys_take_no_place_from_who_has_worked() -> None:
-    config = make_config(run={"total_rounds": 4000}, members={"max_members": 6})
+    config = make_config(
+        run={"total_rounds": 4000}, members={"max_members": 6}, optimizer=SHORT_WINDOWS
+    )
     world = World.start(config, 4)
     join(world, [5, 6])
     begin_next_epoch(world)
+    finish_probation(world)
     join(world, range(100, 140))
     begin_next_epoch(world)
     assert trainers(world) == peers(range(1, 7))
 
 
-def test_keys_without_machines_hold_up_a_few_rounds_of_an_epoch_at_most() -> None:
+def test_keys_without_machines_hold_up_one_round_each_and_are_dropped() -> None:
     world = World.start(LONG, 4)
     honest = begin_next_epoch(world)
     for first in range(100, 250, 10):
         world.busy |= join(world, range(first, first + 10))
     begin_next_epoch(world)
-    assert len(trainers(world)) > len(honest)
-    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)
+    assert len(trainers(world)) == len(honest) + 1
+    keys = len(world.state.active_members) - len(honest)
+    assert count_rounds_that_wait(world, 2 * keys + 2) <= keys
     left = {one.peer for one in world.state.active_members} - honest
     assert len(left) <= 1, "one at a time may try again, and nobody waits for it"
 
@@ -200,8 +227,14 @@ def test_keys_without_machines_hold_up_a_few_rounds_of_an_epoch_at_most() -> Non
 # A part of the model that no voter holds
 
 
-def test_a_newcomer_keeps_the_full_model_that_no_voter_holds() -> None:
-    world = World.start(LONG, {index: make_join(tier=1) for index in range(1, 5)})
+def founded_without_the_full_model(*allowed: int) -> World:
+    members = {"open": True, "allow": sorted(peers((1, 2, 3, 4, *allowed)))}
+    config = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS, members=members)
+    return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
+
+
+def test_an_invited_newcomer_keeps_the_full_model_that_no_founder_holds() -> None:
+    world = founded_without_the_full_model(5)
     join(world, [5])
     begin_next_epoch(world)
     begin_next_epoch(world)
@@ -220,14 +253,15 @@ def test_a_newcomer_that_did_nothing_vouches_for_nothing_and_stops_nobody() -> N
     assert world.state.param_roots == (*kept, UNHELD)
 
 
-def test_a_lost_part_of_the_model_comes_back_with_a_vote() -> None:
-    world = World.start(LONG, {index: make_join(tier=1) for index in range(1, 5)})
-    world.busy = join(world, [5])
-    begin_next_epoch(world)
-    begin_next_epoch(world)
+def test_a_lost_part_of_the_model_comes_back_only_with_an_invited_trainer() -> None:
+    """No voter can audit a trainer of a larger model, so an uninvited one stays on probation."""
+    world = founded_without_the_full_model(6)
+    (stranger,) = join(world, [5])
+    for _ in range(4):
+        assert stranger not in begin_next_epoch(world)
+    assert world.state.is_on_probation(stranger)
     assert world.state.param_root == UNHELD
-    world.busy = set()
+    join(world, [6])
     begin_next_epoch(world)
-    assert world.state.param_root == UNHELD, "its holder has worked, but had no vote yet"
     begin_next_epoch(world)
     assert world.state.param_roots == param_roots(world.state.param_round)

@@ -58,6 +58,7 @@ from psyche_p2p.wire import (
     Join,
     Phase,
     Role,
+    Verdict,
     Vote,
     open_envelope,
     seal,
@@ -205,6 +206,8 @@ class World:
     """Trainers that are not done with their batch yet, but witness."""
     bad_teachers: set[PeerId] = field(default_factory=set)
     """Tier-0 trainers whose targets are no good; everything else that they do is."""
+    cheats: set[PeerId] = field(default_factory=set)
+    """Trainers whose updates are delivered, but pass no probation audit."""
     pool: Statements = field(default_factory=Statements)
     most_held_ms: dict[RoundIndex, int] = field(default_factory=dict)
     """When all but as many updates of a round as may be late were seen first."""
@@ -268,6 +271,7 @@ class World:
             commitments=self.pool.commitments + self._commitments(),
             attestations=self.pool.attestations + self._attestations(),
             refusals=self.pool.refusals + self._refusals(),
+            verdicts=self.pool.verdicts + self._passing_verdicts(),
         )
 
     def step(self) -> bool:
@@ -288,6 +292,14 @@ class World:
 
     def _alive(self, peers: Iterable[PeerId]) -> list[PeerId]:
         return [peer for peer in peers if peer not in self.dead]
+
+    def _passing_verdicts(self) -> tuple[Signed, ...]:
+        return tuple(
+            self.say(audit.auditor, Verdict(audit.peer, audit.first_round, is_other_work=False))
+            for audit in self.state.audits
+            if audit.is_probation and audit.auditor not in self.dead
+            if audit.peer not in self.cheats
+        )
 
     def _warm(self) -> tuple[Signed, ...]:
         is_late = self.state.phase is Phase.TRAIN

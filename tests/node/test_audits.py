@@ -174,3 +174,9 @@ def test_who_did_nothing_did_no_other_work() -> None:
     (found,) = bench.play(RepeatWork(idle, is_accused=True), jobs=1)
     assert not found.is_other_work
     assert bench.asked == []
+
+
+def test_an_auditor_passes_no_probation_without_having_reproduced_work() -> None:
+    bench = Bench()
+    idle = Audit(identity(40).peer_id, bench.peers[0], RoundIndex(2), 2, SNAPSHOT.blob_hash, True)
+    assert bench.play(RepeatWork(idle, is_accused=False), jobs=1) == []

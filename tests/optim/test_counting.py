@@ -15,7 +15,7 @@ from torch import Tensor
 
 from psyche_p2p.codec import Votes, portions
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.optim.counting import Contribution, VoteCounter, cut
 from tests.codec.builders import InSegments
 from tests.model.configs import tiny_config
@@ -137,6 +137,53 @@ def test_f_objections_exclude_no_update_of_a_round_with_few_contributors() -> No
     contributions = [reverse(first), reverse(second), honest]
     assert not count(contributions, fault_bound=1)[-1]
     assert count(contributions, fault_bound=2)[-1]
+
+
+def untrusted(contributions: list[Contribution]) -> list[Contribution]:
+    return [replace(contribution, is_trusted=False) for contribution in contributions]
+
+
+def test_untrusted_updates_neither_object_to_nor_report_others() -> None:
+    updates = make_contributions([0] * 103, seed=2, share=0.5)
+    names = tuple(PeerId(str(index)) for index in range(3))
+    honest = [replace(update, peer=name) for update, name in zip(updates, names, strict=False)]
+    sybils = [replace(reverse(update), distrusted=names) for update in updates[3:]]
+    assert count([*honest, *untrusted(sybils)]) == (*[True] * 3, *[False] * 100)
+
+
+@pytest.mark.parametrize(("trusted", "kept"), [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
+def test_untrusted_updates_stay_below_a_third(trusted: int, kept: int) -> None:
+    updates = make_contributions([0] * (trusted + 4), seed=2)
+    mixed = [*updates[:trusted], *untrusted(updates[trusted:])]
+    assert count(mixed) == (*[True] * (trusted + kept), *[False] * (4 - kept))
+    assert torch.equal(apply(mixed), apply(mixed[: trusted + kept]))
+
+
+def test_an_untrusted_update_leaves_the_noise_of_the_step_as_it_is() -> None:
+    up = Contribution(Tier(0), Votes(np.array([7]), np.array([False])))
+    moved = apply([up] * 4 + untrusted([up]))
+    assert moved[7] == pytest.approx(5 * UNIT / math.sqrt(4 * 5), rel=1e-4)
+
+
+def test_an_excluded_trusted_update_makes_no_room_for_an_untrusted_one() -> None:
+    byzantine, first, second, guest = make_contributions([0] * 4, seed=2, share=0.5)
+    counted = count([reverse(byzantine), first, second, *untrusted([guest])])
+    assert counted == (False, True, True, False)
+
+
+def test_untrusted_updates_stay_below_a_third_of_every_tiers_holders() -> None:
+    *trusted, large, small = make_contributions([0, 1, 1, 1, 0, 1], seed=2)
+    assert count([*trusted, *untrusted([large, small])])[-2:] == (False, True)
+
+
+@pytest.mark.parametrize("trusted_writers", [0, 1])
+def test_untrusted_updates_do_not_unlock_a_token_row(trusted_writers: int) -> None:
+    updates = [drop(update, EMBEDDED) for update in make_contributions([0] * 7, seed=3)]
+    silent = 5 - trusted_writers
+    writers = [vote_up(update, EMBEDDED) for update in updates[silent:]]
+    mixed = [*updates[:silent], *writers[:-2], *untrusted(writers[-2:])]
+    assert all(count(mixed))
+    assert not apply(mixed)[EMBEDDED].any()
 
 
 def test_who_keeps_away_from_where_others_vote_does_not_count() -> None:

@@ -119,6 +119,22 @@ def test_who_drifts_faster_than_steps_and_than_others_is_named(
     assert found.peers == named
 
 
+def test_untrusted_peers_are_judged_but_do_not_move_the_median() -> None:
+    """Still Sybil keys would make honest peers seem to drift."""
+    sybils = dict.fromkeys(map(PeerId, "abc"), 0.0) | {LIAR: 4 * STEP}
+    found = Distrust(LAYOUT, VOTE_SIZE)
+    found.on_round(0, {}, {PeerId("we"): 1.5 * STEP, HONEST: 1.6 * STEP} | sybils, sybils)
+    assert found.peers == (LIAR,)
+
+
+def test_discarded_keys_do_not_crowd_a_contributor_out_of_the_reports() -> None:
+    found = Distrust(LAYOUT, VOTE_SIZE)
+    for key in range(MAX_DISTRUSTED):
+        found.on_other_work(PeerId(str(key)))
+    found.on_round(0, {LIAR: DOWNHILL}, {PeerId("we"): 0.0, HONEST: 0.0, LIAR: 4 * STEP})
+    assert LIAR in found.peers
+
+
 def find_named(pushed: str, push: float, usual: float, tier: int = 0) -> set[PeerId]:
     """Of three peers whose votes lead nowhere, and some of them go the same way in every round.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import median
+
 import pytest
 
 from psyche_p2p.coordinator import committee_at
@@ -9,6 +11,7 @@ from psyche_p2p.sim.duties import stub_param_roots
 from psyche_p2p.sim.network import LinkModel
 from psyche_p2p.sim.schedule import Lie, Schedule
 from psyche_p2p.sim.world import World
+from tests.sim.test_one_liar import list_durations_ms
 
 LIMIT_MS = 300_000
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)
@@ -32,6 +35,7 @@ def play(
         liars=tuple((index, lies) for index in range(founders, peers) if lies),
         tiers=tiers,
         newcomers=newcomers,
+        memory_rounds=4,
         epoch_s=10.0 if epochs > 1 else 1000.0,
     )
     world = World(schedule)
@@ -51,18 +55,37 @@ def test_keys_that_join_in_every_epoch_take_no_votes(keys: int) -> None:
 
 
 def test_a_founder_alone_is_one_voter_of_four_in_the_end() -> None:
-    world = play(1, 3, 60)
+    world = play(1, 3, 80)
     assert len(committee_at(world.peers[0].state)) == 4
 
 
-def test_a_newcomer_without_a_vote_keeps_the_full_model() -> None:
-    """The founders hold less: its word is needed when its first epoch ends."""
-    state = play(4, 1, 60, tiers=(1, 1, 1, 1, 0)).peers[0].state
-    assert state.param_roots == stub_param_roots(60)
+def test_a_newcomer_that_no_voter_can_audit_stays_on_probation() -> None:
+    """The founders hold a smaller model, and go on with it."""
+    world = play(4, 1, 60, tiers=(1, 1, 1, 1, 0))
+    assert world.peers[0].state.is_on_probation(world.peer_id(4))
+    assert world.peers[0].state.param_roots[:-1] == stub_param_roots(60)[:-1]
+
+
+@pytest.mark.parametrize("founders", [2, 4])
+def test_sybil_keys_that_fake_their_work_are_never_aggregated_and_never_vote(founders: int) -> None:
+    """Two founders are too few to convict a key, and need not: probation fails closed."""
+    world = play(founders, 6, 60, Lie.FALSE_WORK)
+    states, honest = world.peers[0].disk.states, set(map(world.peer_id, range(founders)))
+    closed = {settled for state in states for settled in state.closed_rounds}
+    assert len({update.trainer for settled in closed for update in settled.probation}) >= 4
+    assert all({update.trainer for update in settled.accepted} == honest for settled in closed)
+    assert {voter.peer for state in states for voter in state.voters} == honest
+
+
+def test_straggling_keys_at_most_double_the_round_time() -> None:
+    """Three founders tolerate no straggler of their own, so the keys must not set the pace."""
+    calm, slowed = (play(3, keys, 40, Lie.SLOTH, epochs=1) for keys in (0, 1))
+    calm_ms, slowed_ms = (median(list_durations_ms(world)[-10:]) for world in (calm, slowed))
+    assert calm_ms < slowed_ms <= 2 * calm_ms
 
 
 def test_latecomers_work_in_the_epoch_that_they_find() -> None:
-    world = play(4, 3, 40, epochs=1)
+    world = play(4, 3, 60, epochs=1)
     state = world.peers[0].state
     assert state.epoch == 1, "the run had one epoch"
     points = {one.peer: one.points for one in state.accounts}

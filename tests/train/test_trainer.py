@@ -254,3 +254,5 @@ def test_updates_say_whom_their_trainers_distrust_and_everybody_leaves_it_out(
     assert {one.header.distrusted for one in honest} == {(peers[-1],)}
     assert {(one.roots, one.uncounted) for one in applied} == {(applied[0].roots, (blobs[-1],))}
     assert trainers[0].apply(Apply(8, tuple(blobs), BITS, fault_bound=2)).uncounted == ()
+    with_unproven = Apply(9, tuple(blobs), BITS, unproven=(peers[0],))
+    assert trainers[0].apply(with_unproven).uncounted == (blobs[0],)

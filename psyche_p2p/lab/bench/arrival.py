@@ -2,9 +2,9 @@
 
     tools/bench arrival --wan 5ms,0,100mbit
 
-Two real peers train a model of 100 MB; a third comes, which has nothing but the run's id and an
-address. With `--check`, exit code 11 if it takes over 30 s, and as long as its line needs for the
-model besides.
+Two real peers train a model of 100 MB; a third comes, which is on the allowlist and has nothing but
+the run's id and an address. With `--check`, exit code 11 if it takes over 30 s, and as long as its
+line needs for the model besides.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _BAR_S = 30.0
 @click.option("--check", is_flag=True, help="Fail if the bar is missed.")
 def bench(path: Path, changes: tuple[str, ...], wan: str | None, check: bool) -> ExitCode:
     stop_on_signals()
-    plan = Plan(_TIERS)
+    plan = Plan(_TIERS, latecomers=1)
     told = (*ENDLESS, *_MODEL, *changes)
     config = make_run_config(load_run_config(path), plan, None, told)
     size_bytes = 4 * count_parameters(config.model)

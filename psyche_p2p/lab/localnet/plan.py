@@ -33,6 +33,8 @@ class Plan:
     witnesses: int = 0
     has_authority: bool = False
     """Whether the first peer alone decides."""
+    latecomers: int = 0
+    """How many peers may be added later without probation: their keys are on the allowlist."""
     seed: int = 0
     exit_after_s: float | None = None
     kill_every_s: float | None = None
@@ -80,9 +82,9 @@ def make_run_config(
     values["members"]["init_min_members"] = plan.peers if plan.has_authority else len(plan.tiers)
     if plan.has_authority:
         values["committee"]["authorities"] = (identity_of(plan.seed, 0).peer_id,)
-    elif plan.witnesses:  # they vote only where the configuration names them
-        peers = (identity_of(plan.seed, number).peer_id for number in range(plan.peers))
-        values["members"]["allow"] = tuple(peers)
+    if plan.has_authority or plan.witnesses or plan.latecomers:  # not every peer is a founder
+        numbers = range(plan.peers + plan.latecomers)
+        values["members"]["allow"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
     values["members"]["open"] = not values["members"]["allow"]  # it listens on this machine only
     for change in changes:
         apply_change(values, change)

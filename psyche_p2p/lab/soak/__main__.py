@@ -232,7 +232,7 @@ def soak(
     """
     stop_on_signals()
     tiers = tiers or tuple(int(number % 3 == 2) for number in range(peers))
-    plan = Plan(tiers, seed=seed, program=program)
+    plan = Plan(tiers, latecomers=joins, seed=seed, program=program)
     base = load_run_config(path)
     require_tiers(plan.tiers, base)
     # an epoch has to open without those who are away

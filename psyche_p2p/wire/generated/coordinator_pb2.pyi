@@ -25,6 +25,7 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_EJECT_FOR_COMMITMENTS: _ClassVar[CommandKind]
     COMMAND_KIND_JUDGE: _ClassVar[CommandKind]
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
+    COMMAND_KIND_END_PROBATION: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
 
 class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -34,6 +35,13 @@ class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MEMBER_STATUS_WITHDRAWN: _ClassVar[MemberStatus]
     MEMBER_STATUS_DROPPED: _ClassVar[MemberStatus]
     MEMBER_STATUS_EJECTED: _ClassVar[MemberStatus]
+
+class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TRUST_UNSPECIFIED: _ClassVar[Trust]
+    TRUST_TRUSTED: _ClassVar[Trust]
+    TRUST_UNPROVEN: _ClassVar[Trust]
+    TRUST_PROBATION: _ClassVar[Trust]
 COMMAND_KIND_UNSPECIFIED: CommandKind
 COMMAND_KIND_ADMIT: CommandKind
 COMMAND_KIND_RELEASE: CommandKind
@@ -46,12 +54,17 @@ COMMAND_KIND_EJECT_FOR_VOTES: CommandKind
 COMMAND_KIND_EJECT_FOR_COMMITMENTS: CommandKind
 COMMAND_KIND_JUDGE: CommandKind
 COMMAND_KIND_ENTER: CommandKind
+COMMAND_KIND_END_PROBATION: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
 MEMBER_STATUS_UNSPECIFIED: MemberStatus
 MEMBER_STATUS_ACTIVE: MemberStatus
 MEMBER_STATUS_WITHDRAWN: MemberStatus
 MEMBER_STATUS_DROPPED: MemberStatus
 MEMBER_STATUS_EJECTED: MemberStatus
+TRUST_UNSPECIFIED: Trust
+TRUST_TRUSTED: Trust
+TRUST_UNPROVEN: Trust
+TRUST_PROBATION: Trust
 
 class Admit(_message.Message):
     __slots__ = ("peer", "join", "signature")
@@ -269,6 +282,16 @@ class Judge(_message.Message):
     judges: _containers.RepeatedCompositeFieldContainer[PeerSignature]
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., accusation: _Optional[bytes] = ..., is_other_work: _Optional[bool] = ..., judges: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
+class EndProbation(_message.Message):
+    __slots__ = ("peer", "first_round", "signature")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    first_round: int
+    signature: bytes
+    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
 class Applicant(_message.Message):
     __slots__ = ("peer", "join")
     PEER_FIELD_NUMBER: _ClassVar[int]
@@ -278,7 +301,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_vote")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_vote", "turn_end_round", "probation_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -287,6 +310,8 @@ class Member(_message.Message):
     IS_LATE_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     HAS_VOTE_FIELD_NUMBER: _ClassVar[int]
+    TURN_END_ROUND_FIELD_NUMBER: _ClassVar[int]
+    PROBATION_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
     status: MemberStatus
@@ -295,10 +320,12 @@ class Member(_message.Message):
     is_late: bool
     tokens_per_s: int
     has_vote: bool
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_vote: _Optional[bool] = ...) -> None: ...
+    turn_end_round: int
+    probation_rounds: int
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_vote: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., probation_rounds: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -311,6 +338,7 @@ class Account(_message.Message):
     PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     DELEGATE_COUNT_FIELD_NUMBER: _ClassVar[int]
+    HAS_PASSED_PROBATION_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -323,7 +351,8 @@ class Account(_message.Message):
     pardon_round: int
     principal: bytes
     delegate_count: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ...) -> None: ...
+    has_passed_probation: bool
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
@@ -340,16 +369,18 @@ class InvitationRecord(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., inviter: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("batch", "trainer", "tier", "teacher")
+    __slots__ = ("batch", "trainer", "tier", "teacher", "trust")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     TEACHER_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
     batch: _common_pb2.BatchInterval
     trainer: bytes
     tier: int
     teacher: bytes
-    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ...) -> None: ...
+    trust: Trust
+    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
     __slots__ = ("round", "seed", "learning_rate_bits", "stretch", "slots", "committee", "fault_bound")
@@ -370,34 +401,40 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound")
+    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     STRETCH_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
+    UNPROVEN_FIELD_NUMBER: _ClassVar[int]
+    PROBATION_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     stretch: int
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     fault_bound: int
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ...) -> None: ...
+    unproven: _containers.RepeatedScalarFieldContainer[bytes]
+    probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ...) -> None: ...
 
 class Audit(_message.Message):
-    __slots__ = ("peer", "auditor", "first_round", "rounds", "seed")
+    __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "is_probation")
     PEER_FIELD_NUMBER: _ClassVar[int]
     AUDITOR_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
+    IS_PROBATION_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     auditor: bytes
     first_round: int
     rounds: int
     seed: bytes
-    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ...) -> None: ...
+    is_probation: bool
+    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., is_probation: _Optional[bool] = ...) -> None: ...
 
 class Search(_message.Message):
     __slots__ = ("auditor", "first_round", "seed")

@@ -1,4 +1,4 @@
-"""A trainer that comes long after the beginning: it gets the model, and takes part."""
+"""A trainer that comes long after the beginning: it gets the model, and passes probation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.events import Resynced
+from psyche_p2p.events import MemberChanged, Resynced
 from psyche_p2p.lab.localnet.peer import Peer
 from psyche_p2p.node.parameters import MOST_REPLAYED
 from psyche_p2p.node.snapshots import read_offers
@@ -45,6 +45,10 @@ def test_a_late_joiner_reaches_the_same_root_and_contributes(tmp_path: Path) -> 
         network.until("they are kept", lambda: find_newest(network.peers[0]) >= LATE)
         joiner = network.join(0)
         network.until("its work counts", lambda: has_worked(network, joiner))
+        changes = network.noted(joiner, MemberChanged)
+        assert "on probation" in [
+            event.what for event in changes if event.peer == joiner.tally.peer
+        ]
         network.until("it applied a round", lambda: bool(joiner.tally.roots))
         network.rounds_pass(2)
         network.require_equal_roots()
