@@ -21,6 +21,7 @@ BENCHMARKS = {
     "liars": "How long who does other work than it should stays, and what finding out costs.",
     "memory": "Memory of a training step, by tier, sliced and masked.",
     "race": "The same model and links, trained as people would: ours, data parallel, DiLoCo, ...",
+    "sybils": "What 100 uninvited keys cost the model of an open run.",
     "model": "A training step against Hugging Face's Llama.",
     "round": "What a round costs beside training.",
 }
