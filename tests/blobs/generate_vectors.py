@@ -1,13 +1,12 @@
 """Golden blobs that an implementation in another language could check itself against.
 
-    python -m tests.blobs.generate_vectors      # only when the protocol itself changes
+    python -m tests.vectors.regenerate      # only when the protocol itself changes
 
 Each value follows from the bytes beside it by docs/protocol.md, "Blobs", alone.
 """
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -76,7 +75,3 @@ def _manifests() -> list[dict[str, Any]]:
         {"zeros": size, "blob_hash": compute_blob_hash(compute_manifest([bytes(size)])).hex()}
         for size in sizes
     ]
-
-
-if __name__ == "__main__":
-    FILE.write_text(json.dumps(vectors(), indent=1) + "\n")

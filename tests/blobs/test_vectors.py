@@ -10,13 +10,14 @@ from psyche_p2p.blobs import Expectation, validate_blob
 from psyche_p2p.blobs.manifest import decode_manifest
 from psyche_p2p.ids import BlobHash
 from tests.blobs.generate_vectors import FILE, vectors
+from tests.vectors.pin import CHANGED
 
 STORED = json.loads(FILE.read_text())
 
 
 @pytest.mark.parametrize("part", sorted(STORED))
 def test_this_implementation_gives_the_stored_vectors(part: str) -> None:
-    assert vectors()[part] == STORED[part]
+    assert vectors()[part] == STORED[part], CHANGED
 
 
 @pytest.mark.parametrize("entry", STORED["blobs"], ids=lambda entry: entry["name"])

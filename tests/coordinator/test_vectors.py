@@ -12,6 +12,7 @@ from psyche_p2p.coordinator import apply, encode_state, genesis_state, state_roo
 from psyche_p2p.wire import Block, decode
 from psyche_p2p.wire.commands import Genesis
 from tests.coordinator.vectors import PATH, compute_vectors
+from tests.vectors.pin import CHANGED
 
 STORED: dict[str, Any] = json.loads(PATH.read_text())
 
@@ -23,7 +24,7 @@ def computed() -> Any:
 
 @pytest.mark.parametrize("name", list(STORED))
 def test_nothing_has_changed(name: str, computed: Any) -> None:
-    assert computed[name] == STORED[name]
+    assert computed[name] == STORED[name], CHANGED
 
 
 @pytest.mark.parametrize("name", ["run", "run_with_bad_targets"])

@@ -1,11 +1,10 @@
 """Golden vectors of coordination, in JSON that another implementation can use.
 
-python -m tests.coordinator.vectors      # write vectors.json again, after a change of protocol
+python -m tests.vectors.regenerate      # write vectors.json again, after a change of protocol
 """
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -162,7 +161,3 @@ def _run(world: World) -> dict[str, Any]:
         "blocks": blocks,
         "final_state": encode_state(world.state).hex(),
     }
-
-
-if __name__ == "__main__":
-    PATH.write_text(json.dumps(compute_vectors(), indent=1) + "\n")

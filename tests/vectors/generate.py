@@ -1,14 +1,14 @@
 """Golden vectors that an implementation in another language could check itself against.
 
-    python -m tests.vectors.generate      # only when the protocol itself changes
+    python -m tests.vectors.regenerate      # only when the protocol itself changes
 
 Each value follows from the inputs beside it by docs/protocol.md alone.
 """
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +35,12 @@ from psyche_p2p.node.invitation import open_voucher
 from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.wire import requests as bulk
 from psyche_p2p.wire.messages import Voucher
+from tests.coordinator.world import make_config
 from tests.node.codes import write_code
 
 FILE = Path(__file__).parent / "vectors.json"
 CONFIGS = Path(__file__).parents[2] / "configs"
+PROTO = Path(__file__).parents[2] / "proto" / "psyche" / "v1"
 RUN = RunId(b"\x11" * 32)
 
 
@@ -52,6 +54,7 @@ def vectors() -> dict[str, Any]:
         "certificates": [_certificate(identity) for identity in identities],
         "descriptions": _descriptions(identities[0]),
         "invitation": _invite_code(identities[0], identities[1]),
+        "message_layouts": _message_layouts(),
         "run_ids": {path.stem: _run(path) for path in sorted(CONFIGS.glob("*.toml"))},
     }
 
@@ -138,7 +141,7 @@ def _certificate(identity: Identity) -> dict[str, Any]:
 
 def _descriptions(identity: Identity) -> dict[str, Any]:
     """Of a run that has not begun, and of one with a genesis, two offers and two losses."""
-    config = canonical_bytes(load_run_config(CONFIGS / "nano.toml"))
+    config = canonical_bytes(make_config())
     signature = identity.sign("envelope", b"not over this genesis")
     signatures = (wire.VoteSignature(identity.peer_id, signature),)
     founding = wire.Certificate(Height(0), View(0), BlockHash(b"\x22" * 32), signatures)
@@ -175,10 +178,24 @@ def _invite_code(inviter: Identity, other: Identity) -> str:
     return write_code(RUN, addresses, known, voucher=replace(unsigned, signature=signature))
 
 
+def _message_layouts() -> list[str]:
+    """List field numbers and types of every message, since peers refuse unknown fields.
+
+    Names are left out: they do not travel.
+    """
+    layouts = []
+    for path in sorted(PROTO.glob("*.proto")):
+        file = import_module(f"psyche_p2p.wire.generated.{path.stem}_pb2").DESCRIPTOR
+        for message in file.message_types_by_name.values():
+            fields = sorted(
+                (field.number, field.type, field.is_repeated) for field in message.fields
+            )
+            layouts.append(
+                " ".join(f"{number}:{kind}{'*' * many}" for number, kind, many in fields)
+            )
+    return sorted(layouts)
+
+
 def _run(path: Path) -> dict[str, str]:
     config = load_run_config(path)
     return {"canonical": canonical_bytes(config).decode(), "run_id": run_id(config).hex()}
-
-
-if __name__ == "__main__":
-    FILE.write_text(json.dumps(vectors(), indent=1) + "\n")

@@ -8,13 +8,14 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from tests.vectors.generate import FILE, vectors
+from tests.vectors.pin import CHANGED, COMMAND
 
 STORED = json.loads(FILE.read_text())
 
 
 @pytest.mark.parametrize("part", sorted(STORED))
 def test_this_implementation_gives_the_stored_vectors(part: str) -> None:
-    assert vectors()[part] == STORED[part]
+    assert vectors()[part] == STORED[part], f"run: {COMMAND}" if part == "run_ids" else CHANGED
 
 
 def test_the_stored_signatures_hold_without_any_code_of_ours() -> None:
