@@ -187,8 +187,9 @@ def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
     No rule can tell the honest half of a round from the other, so f stays below half of `slots`,
     which are the trusted ones.
     """
-    trainers = {slot.trainer for slot in slots}
-    assumed = tolerated_liars(len(trainers.union(voter.peer for voter in state.voters)))
+    trainers = {state.principal_of(slot.trainer) for slot in slots}
+    voters = {state.principal_of(voter.peer) for voter in state.voters}
+    assumed = tolerated_liars(len(trainers | voters))
     return min(assumed, max(0, len(trainers) - 1) // 2)
 
 

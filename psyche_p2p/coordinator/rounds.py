@@ -48,7 +48,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Phase
-from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus, OpenRound, Trust
+from psyche_p2p.wire.records import ClosedRound, Delegation, Member, MemberStatus, OpenRound, Trust
 
 WITNESS_PATIENCE = 4  # a silent witness is dropped after this many times max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
@@ -472,7 +472,7 @@ def _eject_equivocators(state: State, result: RoundResult) -> State:
 
 def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
     """Close the head round and note what is known of the parameters and of the pace."""
-    closed = (*state.closed_rounds, _closed_round(opened, result))
+    closed = (*state.closed_rounds, _closed_round(state, opened, result))
     param_round, param_roots = state.param_round, state.param_roots
     if result.param_roots is not None and result.param_roots[0] > param_round:
         param_round, param_roots = result.param_roots
@@ -487,13 +487,14 @@ def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
     )
 
 
-def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
+def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> ClosedRound:
     accepted, copies, probation = (
         tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
         for by_slot in (result.accepted, result.copies, result.probation)
     )
     slots = (opened.slots[index] for index in sorted(result.accepted))
     unproven = tuple(slot.trainer for slot in slots if slot.trust is Trust.UNPROVEN)
+    delegates = filter(state.is_delegate, (slot.trainer for slot in opened.slots))
     return ClosedRound(
         opened.round,
         opened.learning_rate_bits,
@@ -503,6 +504,7 @@ def _closed_round(opened: OpenRound, result: RoundResult) -> ClosedRound:
         opened.fault_bound,
         unproven,
         probation,
+        tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
     )
 
 

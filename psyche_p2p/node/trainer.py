@@ -367,6 +367,7 @@ def make_apply(closed: ClosedRound) -> Apply:
         closed.stretch,
         closed.fault_bound,
         closed.unproven,
+        tuple((pair.delegate, pair.principal) for pair in closed.delegations),
     )
 
 

@@ -71,7 +71,8 @@ class Audits:
             raise ModelError(f"round {command.work.round} cannot be repeated without a beginning")
         found = self._auditor.repeat(command.work)
         if found.is_same is False:
-            culprit = read_layout(store.read(_hash(command.work.said))).header.producer
+            producer = read_layout(store.read(_hash(command.work.said))).header.producer
+            culprit = command.work.settled.principal_of(producer)
             assert culprit is not None, "the log has no update without its trainer"
             self._state.optimizer.distrust.on_other_work(culprit)
         if command.is_last or not found.is_same:

@@ -15,6 +15,7 @@ from typing_extensions import Self
 
 from psyche_p2p.distill.stats import AnswerStats, DistillationStats
 from psyche_p2p.errors import PsycheError
+from psyche_p2p.ids import PeerId
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +121,12 @@ class Apply:
     """How many of the updates may be Byzantine, as the log recorded it for the round."""
     unproven: tuple[str, ...] = ()
     """The trainers among them that the run does not trust."""
+    principals: tuple[tuple[str, str], ...] = ()
+    """Each delegate among the trainers, with its principal."""
+
+    def principal_of(self, trainer: PeerId | None) -> PeerId | None:
+        """Return the name under which a trainer is reported, so a new delegate clears no record."""
+        return next((PeerId(member) for key, member in self.principals if key == trainer), trainer)
 
 
 @dataclass(frozen=True, slots=True)

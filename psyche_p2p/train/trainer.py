@@ -362,7 +362,7 @@ def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[Vo
         Contribution(
             one.header.tier,
             one.votes,
-            one.header.producer,
+            settled.principal_of(one.header.producer),
             one.header.distrusted,
             is_trusted=one.header.producer not in settled.unproven,
         )

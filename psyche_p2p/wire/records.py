@@ -132,6 +132,14 @@ class OpenRound:
 
 
 @dataclass(frozen=True, slots=True)
+class Delegation:
+    """A delegate that had a slot, and the member under whose name its update is reported."""
+
+    delegate: PeerId
+    principal: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class ClosedRound:
     """What is still needed of a settled round. Its update is the sum of what was accepted."""
 
@@ -147,6 +155,7 @@ class ClosedRound:
     """The trainers of accepted updates whose slots were `Trust.UNPROVEN`."""
     probation: tuple[AttestedBlob, ...] = ()
     """Updates delivered on probation: audited, but neither aggregated nor paid."""
+    delegations: tuple[Delegation, ...] = ()
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:

@@ -16,7 +16,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.commands import Judge, PeerSignature, Release
 from psyche_p2p.wire.messages import OwnerAction, Verdict, Withdraw
-from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire.records import Delegation, MemberStatus
 from tests.coordinator.invited import (
     FOUNDERS,
     MEMBER,
@@ -108,6 +108,20 @@ def test_the_machine_with_the_largest_model_gets_the_slot() -> None:
     begin_next_epoch(world)
     trainers = {slot.trainer for slot in world.state.open_rounds[-1].slots}
     assert trainers & {GUEST.peer_id, SERVER.peer_id} == {SERVER.peer_id}
+    close_rounds(world, 1)
+    assert world.state.closed_rounds[-1].delegations == (Delegation(SERVER.peer_id, GUEST.peer_id),)
+
+
+def test_delegate_with_the_slot_and_member_with_the_vote_count_once_in_the_fault_bound() -> None:
+    world = start_invited()
+    for salt, key in enumerate((GUEST, identity(13))):
+        join_with(world, key, make_code(world.run_id, salt=salt), tier=1)
+    begin_next_epoch(world)
+    join_with(world, SERVER, make_code(world.run_id, GUEST, salt=2), tier=0)
+    close_rounds(world, 3)
+    opened = world.state.open_rounds[-1]
+    assert SERVER.peer_id in {slot.trainer for slot in opened.slots}
+    assert (len(opened.slots), opened.fault_bound) == (6, 1), "seven keys would make it 2"
 
 
 def test_delegate_cannot_invite() -> None:

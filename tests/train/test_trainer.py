@@ -256,3 +256,9 @@ def test_updates_say_whom_their_trainers_distrust_and_everybody_leaves_it_out(
     assert trainers[0].apply(Apply(8, tuple(blobs), BITS, fault_bound=2)).uncounted == ()
     with_unproven = Apply(9, tuple(blobs), BITS, unproven=(peers[0],))
     assert trainers[0].apply(with_unproven).uncounted == (blobs[0],)
+    new_key = Identity.generate().peer_id
+    delegate = Trainer(open_training_state(make_setup(tmp_path, config, 0, peer=new_key)), print)
+    blobs[-1] = store.add(delegate.seal(commands[-1], lie, 1, 1.0)).hex()
+    assert trainers[0].apply(Apply(10, tuple(blobs), BITS)).uncounted == ()
+    as_delegate = Apply(11, tuple(blobs), BITS, principals=((new_key, peers[-1]),))
+    assert trainers[0].apply(as_delegate).uncounted == (blobs[-1],), "reports follow the member"

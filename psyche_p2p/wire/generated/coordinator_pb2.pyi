@@ -401,7 +401,7 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation")
+    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     STRETCH_FIELD_NUMBER: _ClassVar[int]
@@ -410,6 +410,7 @@ class ClosedRound(_message.Message):
     FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
     UNPROVEN_FIELD_NUMBER: _ClassVar[int]
     PROBATION_FIELD_NUMBER: _ClassVar[int]
+    DELEGATIONS_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     stretch: int
@@ -418,7 +419,16 @@ class ClosedRound(_message.Message):
     fault_bound: int
     unproven: _containers.RepeatedScalarFieldContainer[bytes]
     probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ...) -> None: ...
+    delegations: _containers.RepeatedCompositeFieldContainer[Delegation]
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ...) -> None: ...
+
+class Delegation(_message.Message):
+    __slots__ = ("delegate", "principal")
+    DELEGATE_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    delegate: bytes
+    principal: bytes
+    def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
 
 class Audit(_message.Message):
     __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "is_probation")
