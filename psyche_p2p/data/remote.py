@@ -50,6 +50,7 @@ from psyche_p2p.hashing import DIGEST_BYTES
 
 _AT_ONCE = 8
 _LATER_S = 30.0
+_MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
 _FREE_PATHS, _BYTES_PER_PATH = 4096, 1 << 20
 """A download may create this many files and directories, and one more per MiB of its size."""
 
@@ -188,8 +189,8 @@ def open_remote_tokens(
         manifest = _fetch_manifest(mirrors, place.manifest)
     if stored not in (None, manifest):
         raise DataError(f"{str(folder)!r} holds other data than the run's", "move it away")
-    _require_token_files(manifest, place.token_bytes)
     _require_within_bounds(manifest, place.size_bytes or manifest.size_bytes)
+    _require_token_files(manifest, place.token_bytes)
     _require_no_links(manifest, folder)
     if stored is None:
         try:
@@ -234,6 +235,8 @@ def _require_within_bounds(manifest: Manifest, size_bytes: int) -> None:
     if path_count > _FREE_PATHS + size_bytes // _BYTES_PER_PATH:
         cause = f"the manifest lists {path_count} files and directories for {size_bytes} bytes"
         raise DataError(cause, f"{cure}, with larger shards")
+    if any(len(entry.name.encode()) > _MAX_NAME_BYTES for entry in manifest.entries):
+        raise DataError(f"the manifest has a file name of more than {_MAX_NAME_BYTES} bytes", cure)
 
 
 def _require_no_links(manifest: Manifest, folder: Path) -> None:
@@ -248,7 +251,7 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
     """The names become paths here, so they must stay below the folder."""
     expected = encoding_of(token_bytes)
     if manifest.encoding != expected:
-        cause = f"the mirrors' data is {manifest.encoding}, the run's is {expected}"
+        cause = f"the mirrors' data is {manifest.encoding[:40]}, the run's is {expected}"
         raise DataError(cause, "correct data.token_bytes")
     if not manifest.entries:
         raise DataError("the mirrors' manifest names no files", "prepare the data again")

@@ -31,6 +31,7 @@ from psyche_p2p.log import get_logger
 CONNECT_S = 10.0
 ANSWER_S = 20.0
 _MAX_REDIRECTS = 4
+_NAMED_MIRRORS = 4  # in an error message
 _TRY_AGAIN_LATER = frozenset({408, 425, 429})
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18}|\*)")
 _PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
@@ -246,7 +247,10 @@ class Mirrors:
         all_refused = all(name in one.refused for one in self._records)
         for one in self._records:
             reasons.setdefault(one.mirror.address, one.refused.get(name, ""))
-        listed = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
+        named = list(reasons.items())[:_NAMED_MIRRORS]
+        listed = "; ".join(f"{address}: {reason}" for address, reason in named)
+        if len(reasons) > len(named):
+            listed += f"; and {len(reasons) - len(named)} more"
         cause = f"no mirror gives {what} ({listed})"
         if all_refused:
             return DataError(cause, "ask whoever made the run for the right files and mirrors")
