@@ -25,6 +25,7 @@ else:
 SHIPPED = Path(__file__).with_name("shipped")
 """The configurations that come with the package, each under its name and `.toml`."""
 MAX_CONFIG_BYTES = 1 << 20
+_MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
 SomeSection = TypeVar("SomeSection", bound=Section)
 _FIXED_WORDING = {
     "missing": "is required",
@@ -142,7 +143,7 @@ def _validate(kind: type[SomeSection], values: Mapping[str, Any], source: str) -
         details = sorted(
             error.errors(include_url=False), key=lambda detail: detail["type"] != "extra_forbidden"
         )
-        problems = [_problem(detail, kind) for detail in details]
+        problems = [_problem(detail, kind) for detail in details[:_MAX_PROBLEMS]]
         raise InvalidConfigError(source, problems) from error
 
 
