@@ -10,6 +10,7 @@ from typing import Any
 
 from psyche_p2p.config.families import UnsupportedModel, describe_pretrained, parse_pretrained
 from psyche_p2p.config.schema import (
+    CUSTOM_PREFIX,
     AnswersConfig,
     DataConfig,
     DataPartConfig,
@@ -20,6 +21,7 @@ from psyche_p2p.errors import ConfigError
 
 _MAX_SHOWN = 60
 _MAX_TOKENIZER_BYTES = 128 << 20
+_MAX_EXPERTS = 1 << 15  # of all layers: a peer lists their tensors before it asks for consent
 _RECREATE = "create the run again with psyche-peer run create --from"
 _FEED_FORWARD = ".mlp."
 _WITH_UNITS = {f"model.layers.*.mlp.{one}_proj.weight" for one in ("gate", "up", "down")}
@@ -91,7 +93,7 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         allowed = "needs model.adapter.files, which psyche-peer run create --adapter writes"
         yield Problem("model.adapter.rank", model.adapter.rank, allowed)
     yield from _experts(model)
-    yield from _pretrained(model)
+    yield from _custom(model) if model.architecture == "custom" else _pretrained(model)
     yield from _tokenizer_files(model.imported.files)
     if model.architecture in ("transformers", "custom"):
         if not model.imported.tensors:
@@ -114,7 +116,7 @@ def _pretrained(model: ModelConfig) -> Iterator[Problem]:
     """Check a pretrained model against the allowlist, and the declared sizes against its own."""
     imported = model.imported
     if not imported.config and model.architecture != "transformers":
-        if imported.tensors and model.architecture != "custom":
+        if imported.tensors:
             yield Problem("model.imported.tensors", None, "must be empty for this architecture")
         return
     if not (imported.config or imported.tensors):
@@ -133,6 +135,17 @@ def _pretrained(model: ModelConfig) -> Iterator[Problem]:
     if imported.tensors != tensors:
         allowed = f"must be the tensors of model.imported.config; {_RECREATE}"
         yield Problem("model.imported.tensors", None, allowed)
+
+
+def _custom(model: ModelConfig) -> Iterator[Problem]:
+    """Check that a user-defined model is a plain list of tensors."""
+    if model.imported.config or model.adapter.rank:
+        allowed = "must not be custom with model.imported.config or model.adapter"
+        yield Problem("model.architecture", model.architecture, allowed)
+    for line in model.imported.tensors:
+        if not line.startswith(CUSTOM_PREFIX) or "*" in line:
+            allowed = f"must begin with {CUSTOM_PREFIX} and name one tensor"
+            yield Problem("model.imported.tensors", line, allowed)
 
 
 def _tokenizer_files(lines: tuple[str, ...]) -> Iterator[Problem]:
@@ -172,6 +185,9 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
         yield Problem("model.num_experts", count, "must be 0 unless model.architecture is llama")
     if count and model.adapter.rank:
         yield Problem("model.num_experts", count, "must be 0 where adapters are trained")
+    if count * model.num_layers > _MAX_EXPERTS:
+        allowed = f"must be at most {_MAX_EXPERTS // model.num_layers} with so many layers"
+        yield Problem("model.num_experts", count, allowed)
     if count and count < max(2, used):
         allowed = f"must be 0, or at least 2 and model.experts_per_token ({used})"
         yield Problem("model.num_experts", count, allowed)

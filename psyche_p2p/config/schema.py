@@ -19,6 +19,8 @@ from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
 MAX_BLOB_BYTES = 1 << 40
+CUSTOM_PREFIX = "custom.layers."
+"""Begins the name of every tensor of a user-defined model."""
 
 
 def _require_peer_id(value: str) -> str:

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.rules import has_tiers
+from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import MAX_TIER, ParamRoot, Tier
 from psyche_p2p.log import get_logger
@@ -38,7 +39,7 @@ from psyche_p2p.model.naming import with_our_names
 from psyche_p2p.model.param_root import ParamTree
 from psyche_p2p.model.schema import Schema, model_schema, parameter_shapes
 from psyche_p2p.model.tensor_file import StoredDtype, StoredTensor, find_tensors, read_tensor
-from psyche_p2p.model.tiers import CUSTOM_PREFIX, UNIVERSAL, matformer_prefix_dim, tier_width
+from psyche_p2p.model.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 from psyche_p2p.model.transformer import Transformer, model_from_state
 
 _FIRST_MLP, _FIRST_GATE = "model.layers.0.mlp.", "gate_proj.weight"

@@ -13,9 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from psyche_p2p.config import ImportedConfig, ModelConfig
+from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.schema import describe_schema_difference, model_schema, parameter_shapes
-from psyche_p2p.model.tiers import CUSTOM_PREFIX, UNIVERSAL
+from psyche_p2p.model.tiers import UNIVERSAL
 from psyche_p2p.model.transformer import Transformer
 
 
@@ -48,11 +49,17 @@ class ParametersOnly(Trainable):
         for name, shape in self._shapes.items():
             *path, last = name.removeprefix(CUSTOM_PREFIX).split(".")
             place = root
-            for part in path:
-                if not hasattr(place, part):
-                    place.add_module(part, nn.Module())
-                place = place.get_submodule(part)
-            place.register_parameter(last, nn.Parameter(torch.zeros(shape)))
+            try:
+                for part in path:
+                    if not hasattr(place, part):
+                        place.add_module(part, nn.Module())
+                    place = place.get_submodule(part)
+                place.register_parameter(last, nn.Parameter(torch.zeros(shape)))
+            except (KeyError, AttributeError) as error:
+                raise ModelError(
+                    f"the run lists a tensor {name!r}, which no torch module can have",
+                    "its founder must create the run from the model's program",
+                ) from error
         return root
 
     def compute_loss(self, _model: nn.Module, _samples: Sequence[int]) -> Tensor:

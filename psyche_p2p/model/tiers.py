@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 
@@ -19,8 +20,6 @@ if TYPE_CHECKING:  # the peer beside the trainer uses this without torch
 
 UNIVERSAL = Tier(0)
 """The tier of a full model, and of a checkpoint that every other tier can be cut from."""
-CUSTOM_PREFIX = "custom.layers."
-"""What the names of all parameters begin with that are of somebody's own module."""
 _FEED_FORWARD = ".mlp."
 _UNIT_DIMENSIONS = {"gate_proj.weight": 0, "up_proj.weight": 0, "down_proj.weight": 1}
 

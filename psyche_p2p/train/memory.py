@@ -39,6 +39,10 @@ _WORKER_COPIES = 2
 # masters, momentum and what is not said, before and after a round, in both precisions
 _AUDIT_COPIES = 12
 _PROCESS_BYTES = 300 << 20  # torch itself
+_TENSOR_BYTES = (
+    24 << 10
+)  # Python objects and autograd nodes of one tensor, however small (measured)
+_TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
 _CARD_SHARE = 0.8  # of what is free; the estimate may be wrong
 _EXPERT_COPIES = 3  # of what comes to an expert, and what it says
 _HIDDEN_COPIES, _FFN_COPIES = 12, 4  # of a block's activations that autograd keeps
@@ -53,6 +57,32 @@ def estimate_bytes(
     fixed = _PROCESS_BYTES + count * copies * _FLOAT_BYTES + _passing_bytes(config, tier, device)
     sums = count if _has_masters(device) and count <= MOST_KEPT else 0
     return fixed + sums + micro_batch * _sample_bytes(config, tier, device)
+
+
+def _overhead_bytes(config: RunConfig) -> int:
+    """Return the host memory that grows with the number of tensors and with the batch size.
+
+    It is negligible in an honest run, but a founder chooses both numbers.
+    """
+    tensors = len(parameter_shapes(without_adapter(config.model)))
+    tensors += len(parameter_shapes(config.model)) if config.model.adapter.rank else 0
+    sample = (config.data.sequence_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
+    return tensors * _TENSOR_BYTES + config.rounds.global_batch_size_end * sample
+
+
+def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) -> None:
+    """Raise ResourceError if the run's overhead does not fit, or the weights that a recount needs.
+
+    The checks of a training device do not cover host memory, and a recount has no such device.
+    """
+    weights = count_parameters(config.model, tier) * (_COPIES + 1) * _FLOAT_BYTES
+    need = _PROCESS_BYTES + _overhead_bytes(config) + weights * only_applies
+    if need > (have := available_bytes(_CPU)):
+        raise ResourceError(
+            f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
+            f"batches, and {_gigabytes(have)} are free",
+            "use a machine with more memory",
+        )
 
 
 def _has_masters(device: torch.device) -> bool:

@@ -55,7 +55,7 @@ from psyche_p2p.train.adapters import FrozenBase, load_adapted, open_frozen_base
 from psyche_p2p.train.device import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.train.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.train.gradients import compile_blocks
-from psyche_p2p.train.memory import choose_offload, largest_micro_batch
+from psyche_p2p.train.memory import choose_offload, largest_micro_batch, require_host_memory
 from psyche_p2p.train.messages import Setup
 from psyche_p2p.train.offload import GradientSums, leave_optimizer, share_out
 from psyche_p2p.train.teaching import RunTeacher, open_run_teacher
@@ -123,6 +123,7 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         base = open_frozen_base(config, setup, devices)
     elif not setup.only_applies:
         is_apart = choose_offload(config, tier, devices, setup.offload)
+    require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.adapter.rank:
         model = load_adapted(config, checkpoint, base, device)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.errors import ConfigError, ModelError, ResourceError
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint_writer import write_checkpoint
@@ -124,3 +124,48 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
         (directory / "config.json").write_text(json.dumps(values))
         with pytest.raises(ModelError, match=r"_attn_implementation_internal .* not a supported"):
             start(directory)
+
+
+@pytest.mark.parametrize(
+    ("sections", "only_applies"),
+    [
+        ({"model": {"hidden_size": 8, "intermediate_size": 8, "num_layers": 1024}}, False),
+        ({"rounds": {"global_batch_size_end": 1 << 40}, "model": {"num_layers": 1}}, False),
+        ({"model": {"vocab_size": 1 << 16}}, True),
+    ],
+    ids=["tensors", "batch", "recount"],
+)
+def test_run_that_exceeds_host_memory_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sections: dict[str, Any], only_applies: bool
+) -> None:
+    monkeypatch.setattr("psyche_p2p.train.memory._free_on_machine", lambda: 450 << 20)
+    setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
+    with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
+        open_training_state(setup)
+
+
+@pytest.mark.parametrize(
+    ("tensor", "message"),
+    [
+        ("custom.layers.*.weight 4", "name one tensor"),
+        ("model.layers.0.mlp.down_proj.weight 4", "must begin with custom.layers."),
+        ("custom.layers.forward 4", "which no torch module can have"),
+    ],
+)
+def test_custom_model_with_impossible_tensors_is_refused(
+    tmp_path: Path, tensor: str, message: str
+) -> None:
+    model = {
+        "architecture": "custom",
+        "max_tier": 0,
+        "imported": {"tensors": ["custom.layers.a 1"]},
+    }
+    config = make_config(model=model, data={"provider": "custom"})
+    config = with_model(config, "imported", tensors=(tensor,))
+    with pytest.raises((ConfigError, ModelError), match=message):
+        open_training_state(make_setup(tmp_path, config, 0, only_applies=True))
+
+
+def test_too_many_experts_are_refused_before_their_tensors_are_listed() -> None:
+    with pytest.raises(ConfigError, match="num_experts = 256: must be at most 32 with so many"):
+        make_config(model={"num_experts": 256, "num_layers": 1024})
