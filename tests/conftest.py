@@ -65,6 +65,7 @@ _LONGEST = (
     "node/faults/test_faults.py",
     "sim/test_one_liar.py",
     "sim/test_defects.py",
+    "node/hostile",
     "node/faults",
     "test_trainable.py",
     "lab",
