@@ -275,17 +275,18 @@ def _matches(
     folder: Path, root: Path, pattern: str, suffixes: tuple[str, ...]
 ) -> Iterator[tuple[str, Path]]:
     """Links may lead anywhere inside the folder and nowhere else."""
+    parts = Path(pattern).parts
     try:
+        for depth in range(1, len(parts)):  # level by level, so that glob lists nothing outside
+            for parent in filter(Path.is_dir, folder.glob("/".join(parts[:depth]))):
+                _resolve_inside(folder, root, parent)
         paths = [path for path in folder.glob(pattern) if not path.is_dir()]
     except (ValueError, IndexError, AttributeError) as error:  # pathlib's, by Python's version
         raise DataError(f"{pattern!r} is not a file pattern", "correct data.files") from error
     except OSError as error:
         raise storage_error(f"cannot look for {pattern!r} in", folder, error) from error
     for path in paths:
-        name, target = path.relative_to(folder).as_posix(), _resolve(path)
-        if not target.is_relative_to(root):
-            cause = f"{name} is a link to {str(target)!r}, outside the data folder"
-            raise DataError(cause, "copy the file, or choose a --data-dir that holds both")
+        name, target = path.relative_to(folder).as_posix(), _resolve_inside(folder, root, path)
         if not is_printable(name):  # not UTF-8, or with a line break in it
             raise DataError(f"the file name {name!r} cannot be printed", "rename the file")
         if not name.endswith(suffixes):
@@ -293,6 +294,16 @@ def _matches(
             cause = f"{pattern!r} also names {name}, which is {kinds}"
             raise DataError(cause, "use a narrower pattern in data.files")
         yield name, target
+
+
+def _resolve_inside(folder: Path, root: Path, path: Path) -> Path:
+    """Resolve the links in a path; raise DataError if they lead out of the data directory."""
+    target = _resolve(path)
+    if not target.is_relative_to(root):
+        name = path.relative_to(folder).as_posix()
+        cause = f"{name} is a link to {str(target)!r}, outside the data folder"
+        raise DataError(cause, "copy the file, or choose a --data-dir that holds both")
+    return target
 
 
 def _resolve(path: Path) -> Path:

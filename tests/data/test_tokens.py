@@ -16,7 +16,7 @@ from psyche_p2p.config import DataConfig, RunConfig, load_run_config
 from psyche_p2p.data import tokens as token_file
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import TokenSamples
-from psyche_p2p.data.tokens import READ_ONLY, JoinedTokens, open_token_files
+from psyche_p2p.data.tokens import READ_ONLY, JoinedTokens, find_files, open_token_files
 from psyche_p2p.errors import DataError
 from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.ids import BatchInterval
@@ -197,7 +197,7 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
         (save(np.array([{"a": 1}], dtype=object)), "*.npy", r"holds \|O"),
         (save(np.zeros((2, 2), dtype="<u2")), "*.npy", "has 2 dimensions"),
         (make_escape, "*.bin", "a.bin is a link to .* outside the data folder; copy the file"),
-        (make_folder_escape, "sub/*.bin", "sub/a.bin is a link to .* outside the data folder"),
+        (make_folder_escape, "sub/*.bin", "sub is a link to .* outside the data folder"),
         (make_circle, "*.bin", "a.bin' is a link that leads nowhere"),
         (make_dangling, "*.bin", "a.bin' is a link that leads nowhere"),
         (make_pipe, "*.bin", "is not a regular file"),
@@ -268,3 +268,14 @@ def test_a_large_file_is_mapped_and_not_read_into_memory(tmp_path: Path) -> None
     assert len(tokens) == 128 << 20
     assert seen == 256 << 20
     assert peak_bytes < 32 << 20
+
+
+@pytest.mark.parametrize("pattern", ["linked/*.bin", "*/*.bin", "**/linked/*/*.bin"])
+def test_linked_directory_outside_is_refused_before_it_is_listed(
+    tmp_path: Path, pattern: str
+) -> None:
+    for name in ("data", "private"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "data" / "linked").symlink_to(tmp_path / "private")
+    with pytest.raises(DataError, match=r"^linked is a link to .* outside the data folder"):
+        find_files(tmp_path / "data", [pattern], (".bin",))
