@@ -10,6 +10,7 @@ import pytest
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.events import Continued, Resynced, RootAgreed, RoundClosed, RunFound, Trained
+from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.node.home import EVENTS, Home
 from psyche_p2p.observe.event_log import EventLog
@@ -18,12 +19,15 @@ from tests.coordinator.recorded import Recorded
 from tests.node.living import living, make_config
 
 LIMIT_S = 300.0
+JOINER = Identity.from_seed(b"j" * 32)
 
 
 @pytest.mark.long
 def test_a_run_goes_on_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) -> None:
     short = {"epoch_s": 12.0, "warmup_s": 11.0, "max_round_train_s": 11.0, "cooldown_s": 0.5}
-    config = make_config(run={"total_rounds": 100_000, "seed": 5}, rounds=short)
+    config = make_config(
+        run={"total_rounds": 100_000, "seed": 5}, rounds=short, members={"allow": (JOINER.peer_id,)}
+    )
     old = Home(tmp_path / "a").run_folder(run_id(config))
     old.checkpoints.mkdir()
     data = BlobHash(load_samples(config).manifest.digest)
@@ -46,7 +50,7 @@ async def _go_on(folder: Path, taken: Path) -> None:
         assert trained is not None
         assert trained.batch_start == 288
         address = await founder.address()
-        async with living(folder / "b", bootstrap=(address,)) as joiner:
+        async with living(folder / "b", JOINER, bootstrap=(address,)) as joiner:
             await joiner.until(Resynced)
             both = await joiner.until(RoundClosed, lambda event: len(event.trainers) == 2)
             ours, theirs = [

@@ -8,6 +8,7 @@ import pytest
 
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.events import RootAgreed, RoundClosed
+from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Tier
 from tests.model.known_models import make_known_run
 from tests.node.living import living, write_run_file
@@ -17,6 +18,8 @@ from tests.node.living import living, write_run_file
 async def test_who_joins_gets_the_model_with_its_tokenizer(tmp_path: Path) -> None:
     values = make_known_run(tmp_path, "qwen3").model_dump()
     values["run"]["total_rounds"] = 100_000
+    joiner = Identity.generate()
+    values["members"] |= {"open": True, "allow": (joiner.peer_id,)}
     values["checkpoint"]["every_rounds"] = 1
     values["rounds"] |= {"epoch_s": 31.0, "warmup_s": 30.0, "max_round_train_s": 30.0}
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
@@ -30,7 +33,9 @@ async def test_who_joins_gets_the_model_with_its_tokenizer(tmp_path: Path) -> No
     ) as founder:
         await founder.until(RoundClosed)
         address = await founder.address()
-        async with living(tmp_path / "b", data_dir=data, bootstrap=(address,), tier=Tier(1)) as new:
+        async with living(
+            tmp_path / "b", joiner, data_dir=data, bootstrap=(address,), tier=Tier(1)
+        ) as new:
             both = await new.until(RoundClosed, lambda event: len(event.trainers) == 2)
             agreed = await new.until(RootAgreed, lambda one: one.param_round > both.round + 1)
             await founder.until(RootAgreed, lambda one: one == agreed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
@@ -20,7 +21,7 @@ from psyche_p2p.ids import PeerId
 from psyche_p2p.lab.localnet.network import LocalNetwork
 from psyche_p2p.lab.localnet.outcome import find_differences
 from psyche_p2p.lab.localnet.peer import Peer, end_all
-from psyche_p2p.lab.localnet.plan import Plan, make_run_config
+from psyche_p2p.lab.localnet.plan import Plan, identity_of, make_run_config
 from psyche_p2p.lab.processes import children
 from psyche_p2p.lab.wan.network import Wan
 
@@ -67,12 +68,15 @@ class Network:
             data_dir=data_dir,
             program=PEER,
         )
+        self._honest = range(len(tiers)) if is_honest is None else is_honest
+        # an honest peer that starts too late for genesis is spared probation; the run stays open
+        allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in self._honest])
+        changes = (f"members.allow={allowed}", *changes)
         # more rounds than there will be time for
         endless = ["run.total_rounds=100000", "schedule.warmup_rounds=4", *changes]
         config = make_run_config(load_run_config(NANO), plan, None, endless)
         self._cast = LocalNetwork(plan, config, folder, wan, programs, words)
         self.peers: list[Peer] = []
-        self._honest = range(len(tiers)) if is_honest is None else is_honest
         self._expected_ends = set(expected_ends)
 
     def __enter__(self) -> Self:
