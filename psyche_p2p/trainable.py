@@ -22,13 +22,12 @@ import click
 
 from psyche_p2p.cli.main import cli, run_command
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.run_folder import add_owner, make_run_folder, pin_beginning, write_run_file
 from psyche_p2p.config import DataConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.samples import NumberedSamples
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.custom import (
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.custom import (
     Trainable,
     describe_module,
     fill_module,
@@ -36,6 +35,7 @@ from psyche_p2p.model.custom import (
     require_same_buffers,
 )
 from psyche_p2p.node.options import CHECKPOINT_FOLDER
+from psyche_p2p.runs.folder import add_owner, make_run_folder, pin_beginning, write_run_file
 from psyche_p2p.train.__main__ import run_trainer
 
 __all__ = ["Trainable", "load_trained", "main"]

@@ -13,16 +13,17 @@ import pytest
 from psyche_p2p.cli.main import cli
 from psyche_p2p.consensus import height
 from psyche_p2p.coordinator.membership import MAX_ACCOUNTS, MAX_APPLICANTS
-from psyche_p2p.coordinator.rules import JOIN_LIFE_MS
-from psyche_p2p.net import statement_pool
-from psyche_p2p.net.bulk.protocol import MAX_DESCRIPTION_PIECES, MIB
+from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.net.bulk.server import ServerLimits
-from psyche_p2p.net.dht_storage import MAX_ENTRIES, MAX_KEYS
-from psyche_p2p.net.gossip import GossipLimits
+from psyche_p2p.net.dht.storage import MAX_ENTRIES, MAX_KEYS
+from psyche_p2p.net.gossip import statement_pool
+from psyche_p2p.net.gossip.pubsub import GossipLimits
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.relay.registry import RelayLimits
-from psyche_p2p.node import bulk_endpoint, genesis
-from psyche_p2p.node.peer_directory import MAX_STRANGERS
+from psyche_p2p.net.transport.protocol import MAX_DESCRIPTION_PIECES, MIB
+from psyche_p2p.node.network import bulk_endpoint
+from psyche_p2p.node.network.peer_directory import MAX_STRANGERS
+from psyche_p2p.node.sync import genesis
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -17,7 +17,7 @@ from torch import nn
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.custom import (
+from psyche_p2p.model.nn.custom import (
     CustomModel,
     ParametersOnly,
     Trainable,
@@ -25,9 +25,9 @@ from psyche_p2p.model.custom import (
     read_module,
     require_same_buffers,
 )
-from psyche_p2p.model.inference import evaluate
+from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.train.gradients import compile_blocks
-from psyche_p2p.train.messages import Setup
+from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.trainable import load_trained
 

@@ -19,14 +19,14 @@ from psyche_p2p.coordinator.log_format import LOG_MAGIC
 from psyche_p2p.errors import ExitCode, Rejected, VersionError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Height, RunId
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.bulk import services
-from psyche_p2p.net.bulk.protocol import Misbehaviour
-from psyche_p2p.node import invitation
-from psyche_p2p.node.find_run import describe
-from psyche_p2p.node.home import Home
-from psyche_p2p.node.invitation import choose_run, meet_neighbours, parse_invitation
+from psyche_p2p.net.transport.protocol import Misbehaviour
+from psyche_p2p.node.network import invite_code as invitation
+from psyche_p2p.node.network.find_run import describe
+from psyche_p2p.node.network.invite_code import choose_run, meet_neighbours, parse_invitation
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame
 from psyche_p2p.wire.requests import RunDescription

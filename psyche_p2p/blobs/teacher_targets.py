@@ -35,7 +35,7 @@ from psyche_p2p.blobs.layout import (
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.codec import TopLogits, decode_top_logits, encode_top_logits, max_top_logits_bytes
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.schedule import has_answers
+from psyche_p2p.coordinator.state.schedule import has_answers
 from psyche_p2p.errors import WireError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry

@@ -26,7 +26,7 @@ from psyche_p2p.net.libp2p.multiaddr import (
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS
 
 if TYPE_CHECKING:
-    from psyche_p2p.net.discovery import Discovery
+    from psyche_p2p.net.dht.discovery import Discovery
 
 REPORT_S = 60.0
 _log = get_logger(__name__)
@@ -109,7 +109,7 @@ async def _serve(
     config: DaemonConfig, peers: tuple[Multiaddr, ...], relay_port: int, as_json: bool
 ) -> None:
     # hivemind takes a moment to import: --help and mistakes do not wait for it
-    from psyche_p2p.net.discovery import Discovery
+    from psyche_p2p.net.dht.discovery import Discovery
 
     allow_open_files()
     async with AsyncExitStack() as stack:

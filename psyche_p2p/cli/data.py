@@ -13,15 +13,15 @@ import click
 from psyche_p2p.cli.options import PATH, allow_host_option
 from psyche_p2p.cli.terminal import show_progress, show_reading, tell_left_out
 from psyche_p2p.config import load_run_config
-from psyche_p2p.data.conversations import open_conversations
-from psyche_p2p.data.documents import TEXT_FIELD
-from psyche_p2p.data.encoders import ByteEncoder, Encoder, load_encoder
 from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
-from psyche_p2p.data.megatron import write_megatron
 from psyche_p2p.data.parquet import describe_parquet
-from psyche_p2p.data.prepare import DEFAULT_SHARD_BYTES, MEGATRON, plan_preparation, prepare
-from psyche_p2p.data.synth import plan_synth
+from psyche_p2p.data.prepare.conversations import open_conversations
+from psyche_p2p.data.prepare.documents import TEXT_FIELD
+from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, load_encoder
+from psyche_p2p.data.prepare.megatron import write_megatron
+from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, MEGATRON, plan_preparation, prepare
+from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.tokens import (
     About,
     describe_skipped,

@@ -30,54 +30,58 @@ _COMMANDS = {
         "Try it: a whole network on this machine, watched and judged.",
     ),
     "inspect-blob": LazyCommand(
-        "psyche_p2p.cli.inspect_blob:inspect_blob",
+        "psyche_p2p.cli.inspection.blob:inspect_blob",
         "Show what is in a blob, and whether it is valid.",
     ),
     "audit": LazyCommand(
-        "psyche_p2p.cli.audit:audit", "Do again what others say they trained, and compare."
+        "psyche_p2p.cli.inspection.audit:audit",
+        "Do again what others say they trained, and compare.",
     ),
     "keys": LazyCommand("psyche_p2p.cli.keys:keys", "Make and show a peer's identity."),
     "log": LazyCommand(
-        "psyche_p2p.cli.log:log", "Show a run's stored log, and verify it from its beginning."
+        "psyche_p2p.cli.inspection.log:log",
+        "Show a run's stored log, and verify it from its beginning.",
     ),
     "run": LazyCommand(
-        "psyche_p2p.cli.run:run",
+        "psyche_p2p.cli.run.group:run",
         "Make a run, look at it, pause and resume it; check its configuration.",
     ),
     "store": LazyCommand(
-        "psyche_p2p.cli.store:store", "Check the blobs that a peer keeps, and mend them."
+        "psyche_p2p.cli.inspection.store:store", "Check the blobs that a peer keeps, and mend them."
     ),
     "checkpoint": LazyCommand(
-        "psyche_p2p.cli.checkpoint:checkpoint", "Make, cut, join, show and check checkpoints."
+        "psyche_p2p.cli.model.checkpoint:checkpoint", "Make, cut, join, show and check checkpoints."
     ),
     "print-schema-hash": LazyCommand(
-        "psyche_p2p.cli.checkpoint:print_schema_hash",
+        "psyche_p2p.cli.model.checkpoint:print_schema_hash",
         "Print what peers compare before they train together.",
     ),
     "schema-diff": LazyCommand(
-        "psyche_p2p.cli.checkpoint:schema_diff", "Say which field of two models differs."
+        "psyche_p2p.cli.model.checkpoint:schema_diff", "Say which field of two models differs."
     ),
     "eval": LazyCommand(
-        "psyche_p2p.cli.inference:evaluate_checkpoint",
+        "psyche_p2p.cli.model.inference:evaluate_checkpoint",
         "Measure a checkpoint's held-out loss at every tier.",
     ),
     "generate": LazyCommand(
-        "psyche_p2p.cli.inference:generate_text", "Continue a text with a checkpoint."
+        "psyche_p2p.cli.model.inference:generate_text", "Continue a text with a checkpoint."
     ),
     "data": LazyCommand(
         "psyche_p2p.cli.data:data", "Make training data, show it and compare it with others'."
     ),
     "teacher": LazyCommand(
-        "psyche_p2p.cli.teacher:teacher",
+        "psyche_p2p.cli.model.teacher:teacher",
         "Have a large model judge what a small one is to learn.",
     ),
     "distill": LazyCommand(
-        "psyche_p2p.cli.distill:distill", "Teach a small model what a large one knows."
+        "psyche_p2p.cli.model.distill:distill", "Teach a small model what a large one knows."
     ),
     "bootstrap": LazyCommand(
         "psyche_p2p.cli.bootstrap:bootstrap", "Run a peer that others find the network through."
     ),
-    "observe": LazyCommand("psyche_p2p.cli.observe:observe", "Look at a run without taking part."),
+    "observe": LazyCommand(
+        "psyche_p2p.cli.inspection.observe:observe", "Look at a run without taking part."
+    ),
 }
 
 

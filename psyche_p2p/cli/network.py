@@ -15,9 +15,9 @@ from psyche_p2p.cli.options import PATH, Option
 from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
-from psyche_p2p.net.neighbours import ask_neighbours
-from psyche_p2p.node.home import DEFAULT_HOME, EVENTS, Home
-from psyche_p2p.node.invitation import SCHEME, addresses_of, choose_run, parse_invitation
+from psyche_p2p.net.mdns import ask_neighbours
+from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invitation
+from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
 
 _log = get_logger(__name__)

@@ -31,9 +31,13 @@ from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.ids import MAX_TIER
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.adapters import BasePrecision
-from psyche_p2p.node.home import EVENTS, Home
-from psyche_p2p.node.invitation import SCHEME, addresses_of, known_block_of, parse_invitation
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.node.network.invite_code import (
+    SCHEME,
+    addresses_of,
+    known_block_of,
+    parse_invitation,
+)
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
@@ -45,8 +49,9 @@ from psyche_p2p.node.options import (
     parse_name,
     parse_reach,
 )
+from psyche_p2p.node.storage.home import EVENTS, Home
+from psyche_p2p.observe.dashboard import Page
 from psyche_p2p.observe.event_log import EventLog, follow_events
-from psyche_p2p.observe.page import Page
 from psyche_p2p.observe.tracking import Tracking, find_tracker
 
 

@@ -1,15 +1,6 @@
 """Votes on parameters and a teacher's logits: to tight bytes and back. No torch, no IO."""
 
-from psyche_p2p.codec.portions import Portion, count_common, pack_votes, read_together
-from psyche_p2p.codec.top_logits import (
-    TopLogits,
-    decode_top_logits,
-    encode_top_logits,
-    index_bound_bits,
-    max_top_logits_bytes,
-)
-from psyche_p2p.codec.vector import VectorLayout, map_positions, take_corner
-from psyche_p2p.codec.votes import (
+from psyche_p2p.codec.signs import (
     BLOCK,
     Votes,
     VoteSource,
@@ -20,6 +11,15 @@ from psyche_p2p.codec.votes import (
     iterate_votes,
     join_votes,
 )
+from psyche_p2p.codec.stripes import Portion, count_common, pack_votes, read_together
+from psyche_p2p.codec.top_logits import (
+    TopLogits,
+    decode_top_logits,
+    encode_top_logits,
+    index_bound_bits,
+    max_top_logits_bytes,
+)
+from psyche_p2p.codec.vector import VectorLayout, map_positions, take_corner
 
 __all__ = [
     "VectorLayout",

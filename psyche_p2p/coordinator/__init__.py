@@ -16,16 +16,13 @@ from psyche_p2p.coordinator.final_roots import (
     list_closers,
     recount_statement,
 )
-from psyche_p2p.coordinator.invitations import Roster
 from psyche_p2p.coordinator.mempool import Mempool, Statements
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.owner import apply_obey
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms, order_blobs
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
-from psyche_p2p.coordinator.rules import Rules, rules_of
-from psyche_p2p.coordinator.schedule import learning_rate_from_bits
-from psyche_p2p.coordinator.signed import Sign, Signed, Verify, as_signed
-from psyche_p2p.coordinator.state import (
+from psyche_p2p.coordinator.state.invitations import Roster
+from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
     State,
     decode_state,
@@ -34,6 +31,9 @@ from psyche_p2p.coordinator.state import (
     genesis_state,
     state_root,
 )
+from psyche_p2p.coordinator.state.rules import Rules, rules_of
+from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
+from psyche_p2p.coordinator.state.signed import Sign, Signed, Verify, as_signed
 from psyche_p2p.coordinator.transition import apply
 
 __all__ = [

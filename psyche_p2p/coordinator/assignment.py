@@ -14,14 +14,14 @@ from statistics import median_low
 
 from psyche_p2p.coordinator.committee import rank, select_committee
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.coordinator.quorum import tolerated_liars
-from psyche_p2p.coordinator.rules import Rules
-from psyche_p2p.coordinator.schedule import (
+from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.coordinator.state.schedule import (
     compute_batch_size,
     compute_learning_rate_bits,
     is_acceptable_learning_rate,
 )
-from psyche_p2p.coordinator.state import State
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex

@@ -16,11 +16,11 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.membership import eject, forfeit, with_members
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
-from psyche_p2p.coordinator.require import require_account, require_rising
-from psyche_p2p.coordinator.rules import Rules
-from psyche_p2p.coordinator.signed import Signed, Verify, require_signed
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.require import require_account, require_rising
+from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RoundIndex, short_id

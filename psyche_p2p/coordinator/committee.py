@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
-from psyche_p2p.coordinator.quorum import tolerated_liars
-from psyche_p2p.coordinator.rules import Rules
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, View, public_key_from_peer_id
 from psyche_p2p.wire.codec import cached_by_identity

@@ -18,16 +18,16 @@ from psyche_p2p.coordinator.membership import (
     settle_points,
     with_applicants,
 )
-from psyche_p2p.coordinator.quorum import compute_quorum
-from psyche_p2p.coordinator.require import (
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.replicated import State, new_member
+from psyche_p2p.coordinator.state.require import (
     require_elapsed,
     require_epoch,
     require_phase,
     require_rising,
 )
-from psyche_p2p.coordinator.schedule import compute_batch_size
-from psyche_p2p.coordinator.signed import Verify, require_signed
-from psyche_p2p.coordinator.state import State, new_member
+from psyche_p2p.coordinator.state.schedule import compute_batch_size
+from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id

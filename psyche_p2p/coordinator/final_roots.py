@@ -16,16 +16,16 @@ from collections.abc import Iterable
 
 from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.membership import list_earned
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
-from psyche_p2p.coordinator.require import require_rising
-from psyche_p2p.coordinator.signed import Signed, Verify, latest_by_sender, require_signed
-from psyche_p2p.coordinator.state import (
+from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
     State,
     count_known,
     find_agreed,
     require_whole_vector,
 )
+from psyche_p2p.coordinator.state.require import require_rising
+from psyche_p2p.coordinator.state.signed import Signed, Verify, latest_by_sender, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.wire.commands import CloseEpoch, PeerSignature

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
-from psyche_p2p.coordinator.signed import Verify
-from psyche_p2p.coordinator.state import State, genesis_state
+from psyche_p2p.coordinator.state.replicated import State, genesis_state
+from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireError
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes

@@ -14,23 +14,23 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.coordinator.blocks import AnyCommand
-from psyche_p2p.coordinator.invitations import MAX_DELEGATES, is_authentic, new_account
-from psyche_p2p.coordinator.require import (
+from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.require import (
     is_last_voter,
     require_account,
     require_epoch,
     require_other_voter,
     require_phase,
 )
-from psyche_p2p.coordinator.rules import (
+from psyche_p2p.coordinator.state.rules import (
     JOIN_LIFE_MS,
     Rules,
     require_admissible,
     require_made,
     require_timely,
 )
-from psyche_p2p.coordinator.signed import Verify, require_signed
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, Tier, short_id
 from psyche_p2p.wire.commands import Admit, Release, Revoke

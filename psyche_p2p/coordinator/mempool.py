@@ -16,9 +16,9 @@ from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import list_expected
-from psyche_p2p.coordinator.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
-from psyche_p2p.coordinator.signed import Signed, as_signed, trust
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
+from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex

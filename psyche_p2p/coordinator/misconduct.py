@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from psyche_p2p.coordinator.audits import find_audit
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
-from psyche_p2p.coordinator.signed import Signed, Verify, require_signed
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import Accused
 from psyche_p2p.ids import short_id

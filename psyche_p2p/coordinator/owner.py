@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
-from psyche_p2p.coordinator.require import require_phase
-from psyche_p2p.coordinator.signed import Verify, require_signed
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.require import require_phase
+from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.wire.commands import Obey
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase

@@ -34,9 +34,13 @@ from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
     require_closable,
 )
-from psyche_p2p.coordinator.rules import MAX_CONTRIBUTIONS, MAX_TRANSFER_PERCENT, find_size_fault
-from psyche_p2p.coordinator.signed import Sign, Signed, latest_by_sender, trust
-from psyche_p2p.coordinator.state import State, state_root
+from psyche_p2p.coordinator.state.replicated import State, state_root
+from psyche_p2p.coordinator.state.rules import (
+    MAX_CONTRIBUTIONS,
+    MAX_TRANSFER_PERCENT,
+    find_size_fault,
+)
+from psyche_p2p.coordinator.state.signed import Sign, Signed, latest_by_sender, trust
 from psyche_p2p.coordinator.transition import apply_command, run_block
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES

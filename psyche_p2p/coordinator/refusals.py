@@ -11,10 +11,10 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from psyche_p2p.coordinator.committee import get_present
-from psyche_p2p.coordinator.quorum import compute_quorum
-from psyche_p2p.coordinator.require import require_rising
-from psyche_p2p.coordinator.signed import Signed, Verify, require_signed
-from psyche_p2p.coordinator.state import State
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.require import require_rising
+from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import EpochIndex, PeerId, Signature, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, RefusedTargets, WitnessSignature

@@ -33,17 +33,17 @@ from psyche_p2p.coordinator.membership import (
     eject,
     with_members,
 )
-from psyche_p2p.coordinator.quorum import compute_quorum
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
-from psyche_p2p.coordinator.require import (
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
+from psyche_p2p.coordinator.state.require import (
     is_last_voter,
     require_epoch,
     require_phase,
     require_rising,
 )
-from psyche_p2p.coordinator.rules import MAX_TRANSFER_PERCENT, find_size_fault
-from psyche_p2p.coordinator.signed import Verify, require_signed, trust
-from psyche_p2p.coordinator.state import State, count_known, find_agreed
+from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
+from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing

@@ -31,8 +31,8 @@ from psyche_p2p.coordinator.misconduct import (
 )
 from psyche_p2p.coordinator.owner import apply_obey
 from psyche_p2p.coordinator.rounds import apply_close_round
-from psyche_p2p.coordinator.signed import Verify
-from psyche_p2p.coordinator.state import State, note_enough, state_root
+from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
+from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.identity import verify as verify_signature

@@ -13,9 +13,10 @@ from pathlib import Path
 
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
 from psyche_p2p.data.hosts import HostPolicy
+from psyche_p2p.data.http import Mirrors
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.parquet import RowSamples, open_parquet_files
-from psyche_p2p.data.remote import open_remote_tokens
+from psyche_p2p.data.remote_tokens import open_remote_tokens
 from psyche_p2p.data.samples import (
     MixedSamples,
     Part,
@@ -24,7 +25,6 @@ from psyche_p2p.data.samples import (
     load_builtin_samples,
 )
 from psyche_p2p.data.tokens import Progress, open_token_files
-from psyche_p2p.data.web import Mirrors
 from psyche_p2p.errors import DataError
 
 BYTE_VALUES = 256

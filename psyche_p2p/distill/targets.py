@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.model.feed_forward import FfnView
-from psyche_p2p.model.gradients import Precision
-from psyche_p2p.model.loss import split_tokens
-from psyche_p2p.model.transformer import Transformer
+from psyche_p2p.model.nn.feed_forward import FfnView
+from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.transformer import Transformer
 
 _POSITIONS_AT_ONCE = 128
 

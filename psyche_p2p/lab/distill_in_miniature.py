@@ -23,18 +23,18 @@ import numpy as np
 import torch
 
 from psyche_p2p.cli.main import run_command
-from psyche_p2p.data.conversations import Conversations, open_conversations
-from psyche_p2p.data.encoders import Ids
-from psyche_p2p.data.harmony import ANSWER, MODES, START
-from psyche_p2p.data.prepare import prepare
-from psyche_p2p.data.synth import plan_synth
-from psyche_p2p.distill.plan import OnPolicy, Rescored, StagedPlan, WarmStart
+from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
+from psyche_p2p.data.prepare.encoders import Ids
+from psyche_p2p.data.prepare.harmony import ANSWER, MODES, START
+from psyche_p2p.data.prepare.shards import prepare
+from psyche_p2p.data.prepare.synth import plan_synth
+from psyche_p2p.distill.rollouts import draw_by, draw_replies
 from psyche_p2p.distill.teachers import ModelTeacher
 from psyche_p2p.errors import require_library
-from psyche_p2p.train.lessons import Lessons
-from psyche_p2p.train.rescoring import Scoring, score_conversations
-from psyche_p2p.train.rollouts import draw_by, draw_replies
-from psyche_p2p.train.stages import Course
+from psyche_p2p.offline_distill.batches import Lessons
+from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
+from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
+from psyche_p2p.offline_distill.stages import Course
 
 _CAPITALS = {
     "France": "Paris",

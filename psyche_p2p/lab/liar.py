@@ -43,7 +43,7 @@ from psyche_p2p.member.inputs import (
     Roots,
     UpdateTrained,
 )
-from psyche_p2p.model.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node import peer as node_peer
 from psyche_p2p.wire import BlobHeader, Commitment, Join
 from psyche_p2p.wire.messages import Warm

@@ -18,9 +18,9 @@ from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.lab.lie import Lie, read_lie
 from psyche_p2p.lab.lying_votes import LIES
-from psyche_p2p.model.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train.messages import Setup, Train
+from psyche_p2p.train.ipc.messages import Setup, Train
 from psyche_p2p.train.state import TrainingState, open_training_state
 from psyche_p2p.train.trainer import Trainer
 

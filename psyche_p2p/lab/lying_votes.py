@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import VectorLayout, Votes, read_together
-from psyche_p2p.model.adapters import INSIDE_BLOCKS
-from psyche_p2p.optim.counting import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
-from psyche_p2p.optim.sharpness import count_by_chance, find_strips
+from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
+from psyche_p2p.optim.aggregation import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
+from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")

@@ -36,8 +36,8 @@ from psyche_p2p.config import (
     ScheduleConfig,
     load_run_config,
 )
-from psyche_p2p.coordinator.quorum import tolerated_liars
-from psyche_p2p.coordinator.schedule import (
+from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_learning_rate,
     learning_rate_from_bits,
@@ -45,21 +45,21 @@ from psyche_p2p.coordinator.schedule import (
 )
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource, load_builtin_samples
+from psyche_p2p.distill.loss import StudentLoss, compute_gate, plan_distillation
 from psyche_p2p.distill.stats import DistillationStats
-from psyche_p2p.distill.student import StudentLoss, compute_gate, plan_distillation
 from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError
 from psyche_p2p.ids import BatchInterval, PeerId, Tier
 from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.lab.options import config_option
 from psyche_p2p.lab.race.racer import clip_and_step, make_optimizer, set_learning_rate
-from psyche_p2p.model.gradients import accumulate_gradients, best_precision, compute_loss
-from psyche_p2p.model.mixture import measure_loads
-from psyche_p2p.model.param_root import param_root
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.model.tiers import slice_state, tier_width
-from psyche_p2p.model.transformer import Transformer, initial_model, model_from_state
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision, compute_loss
+from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.optimizer import Optimizer
 
 _LOGITS_AT_ONCE = 1 << 22

@@ -18,7 +18,7 @@ from psyche_p2p.config import DistillationConfig
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.refusals import refusal_of
-from psyche_p2p.coordinator.schedule import needs_targets
+from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import CompareTargets, FetchTargets, Report, Train

@@ -8,7 +8,7 @@ from typing import Any
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.committee import get_present
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound

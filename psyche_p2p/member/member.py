@@ -18,7 +18,7 @@ from psyche_p2p.consensus import Agreement, Memory, SignatureChecker, Signer, Ti
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.signed import as_signed
+from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions

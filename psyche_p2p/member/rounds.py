@@ -12,8 +12,8 @@ from psyche_p2p import events
 from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
-from psyche_p2p.coordinator.rules import MAX_TRANSFER_PERCENT, find_size_fault
-from psyche_p2p.coordinator.signed import as_signed
+from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
+from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.distillation import Distillation

@@ -11,11 +11,11 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ConfigError, StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.adapters import without_adapter
-from psyche_p2p.model.schema import count_parameters
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.footprint import Footprint, compute_footprint
-from psyche_p2p.node.home import Home, RunFolder
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.text import round_off
 
 Confirm: TypeAlias = Callable[[str], Awaitable[bool]]

@@ -14,10 +14,10 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.model.adapters import BasePrecision, estimate_base_bytes, without_adapter
-from psyche_p2p.model.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.lora import BasePrecision, estimate_base_bytes, without_adapter
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.snapshots import choose_store_bytes
+from psyche_p2p.node.training.snapshots import choose_store_bytes
 
 _FLOAT_BYTES = 4
 _TRAINING_BYTES = 20  # per parameter: master and working weights, gradient, momentum, residual

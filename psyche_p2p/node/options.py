@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from psyche_p2p.coordinator.rules import MAX_NAME_CHARACTERS
+from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import BlockHash, Height, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
-from psyche_p2p.net.relay.address import (
+from psyche_p2p.net.transport.relay_address import (
     RelayAddress,
     is_relay_address,
     join_host_port,

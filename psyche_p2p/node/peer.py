@@ -47,42 +47,26 @@ from psyche_p2p.member.inputs import (
     TimerFired,
 )
 from psyche_p2p.member.member import Member, Setting, Written
-from psyche_p2p.model.schema import schema_hash
+from psyche_p2p.model.spec.schema import schema_hash
 from psyche_p2p.net.allocator import keep_freed_memory
-from psyche_p2p.net.anti_entropy import AntiEntropy, Reconciler
-from psyche_p2p.net.bulk.auth import MemberTrust
-from psyche_p2p.net.gossip import Gossip, Validation, ignore, validate_sender
+from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender
+from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
-from psyche_p2p.net.neighbours import telling_neighbours
+from psyche_p2p.net.mdns import telling_neighbours
 from psyche_p2p.net.relay.client import RelayUser
-from psyche_p2p.net.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.node.admission import Inviter, Joiner, find_ticket, require_may_begin
-from psyche_p2p.node.block_log import BlockLog
-from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
-from psyche_p2p.node.catch_up import (
-    BlockPuller,
-    compare_later,
-    follow_one_log,
-    replay_own,
-)
-from psyche_p2p.node.checkpoints import is_beginning
+from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.consent import Confirm, count_pending_bytes, obtain_consent
-from psyche_p2p.node.contributions import Contributions
-from psyche_p2p.node.genesis import (
-    Founder,
-    OtherPeers,
-    find_beginnings,
-    require_same_beginning,
-)
-from psyche_p2p.node.home import Home, RunFolder
-from psyche_p2p.node.invitation import (
+from psyche_p2p.node.network.admission import Inviter, Joiner, find_ticket, require_may_begin
+from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.network.invite_code import (
     describe_voucher,
     format_invite_code,
     make_invite_code,
     meet_neighbours,
 )
-from psyche_p2p.node.join import (
+from psyche_p2p.node.network.join import (
     announce,
     enter_network,
     find_config,
@@ -94,11 +78,10 @@ from psyche_p2p.node.join import (
     require_own_run,
     seek_admission,
 )
-from psyche_p2p.node.local_model import LocalModel
+from psyche_p2p.node.network.outbox import Outbox
+from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.network.reachability import reaching
 from psyche_p2p.node.options import KnownBlock, PeerOptions, Reached
-from psyche_p2p.node.outbox import Outbox
-from psyche_p2p.node.peer_directory import PeerDirectory
-from psyche_p2p.node.reachability import reaching
 from psyche_p2p.node.reporting import (
     phase_event,
     report_step,
@@ -106,13 +89,30 @@ from psyche_p2p.node.reporting import (
     say_event,
     standing_event,
 )
-from psyche_p2p.node.snapshots import limit_to_disk
+from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
+from psyche_p2p.node.sync.catch_up import (
+    BlockPuller,
+    compare_later,
+    follow_one_log,
+    replay_own,
+)
+from psyche_p2p.node.sync.genesis import (
+    Founder,
+    OtherPeers,
+    find_beginnings,
+    require_same_beginning,
+)
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
-from psyche_p2p.node.trainer import TRAINER, Trainer
-from psyche_p2p.node.wal import CommitmentFile, FileWal, open_wal
-from psyche_p2p.observe.chronicle import Chronicle
+from psyche_p2p.node.training.checkpoints import is_beginning
+from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.node.training.local_model import LocalModel
+from psyche_p2p.node.training.snapshots import limit_to_disk
+from psyche_p2p.node.training.trainer_client import TRAINER, Trainer
 from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.train.messages import Ready
+from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.train.ipc.messages import Ready
 from psyche_p2p.wire import Envelope, Join, PeerRecord, Phase, Vote
 from psyche_p2p.wire.messages import Ticket
 

@@ -20,11 +20,11 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.companions import are_for_chats, read_companions
+from psyche_p2p.model.spec.tokenizer_files import are_for_chats, read_companions
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.traffic import TrafficMeter
-from psyche_p2p.observe.chronicle import Course
 from psyche_p2p.observe.model_card import CARD_FILE, describe_model
+from psyche_p2p.observe.run_history import Course
 from psyche_p2p.text import show_duration
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus

@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import short_id
-from psyche_p2p.observe.chronicle import Course, Curve
+from psyche_p2p.observe.run_history import Course, Curve
 
 CARD_FILE = "README.md"
 _ROWS, _CONTRIBUTORS = 10, 100

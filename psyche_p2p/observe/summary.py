@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from psyche_p2p.events import Answered, Taught
 from psyche_p2p.ids import PeerId
-from psyche_p2p.observe.chronicle import Chronicle, ClosedRound, Course, Happening, Point
+from psyche_p2p.observe.run_history import Chronicle, ClosedRound, Course, Happening, Point
 
 _SILENT_MS = 15_000
 """Who runs says something every 5 s."""

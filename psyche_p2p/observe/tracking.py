@@ -28,7 +28,7 @@ from psyche_p2p.events import (
     Taught,
 )
 from psyche_p2p.log import get_logger
-from psyche_p2p.observe.chronicle import Chronicle
+from psyche_p2p.observe.run_history import Chronicle
 
 PROJECT = "psyche-p2p"
 _GOODBYE_S = 20.0

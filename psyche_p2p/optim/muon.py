@@ -15,8 +15,8 @@ from collections.abc import Collection, Mapping
 import torch
 from torch import Tensor
 
-from psyche_p2p.model.adapters import INSIDE_BLOCKS
-from psyche_p2p.model.gradients import is_bfloat16_fast, may_use_bfloat16
+from psyche_p2p.model.nn.gradients import is_bfloat16_fast, may_use_bfloat16
+from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
 
 _NARROW = 256
 _POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))

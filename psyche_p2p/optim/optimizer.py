@@ -19,10 +19,10 @@ from psyche_p2p.codec import Votes, VoteSource, join_votes
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.optim.counting import VECTOR_UNIT, Contribution, Tally, VoteCounter, cut
-from psyche_p2p.optim.distrust import Distrust, Slope
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import VECTOR_UNIT, Contribution, Tally, VoteCounter, cut
 from psyche_p2p.optim.muon import turn_into_steps
+from psyche_p2p.optim.reputation import Distrust, Slope
 
 _EXPERT = ".experts."
 _OWN_SHARE = 2 / 3

@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import (
     next_seed,
 )
 from psyche_p2p.coordinator.rounds import encode_held, grace_ms
-from psyche_p2p.coordinator.rules import MAX_TRANSFER_PERCENT
+from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View

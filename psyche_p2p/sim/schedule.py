@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from psyche_p2p.coordinator.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
 from psyche_p2p.sim.network import LinkModel
 
 

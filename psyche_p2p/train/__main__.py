@@ -22,13 +22,13 @@ from typing import NoReturn
 
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
-from psyche_p2p.model.custom import Trainable
+from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audit import Audits
 from psyche_p2p.train.data_parallel import start_workers
-from psyche_p2p.train.device import find_unused_card
-from psyche_p2p.train.lanes import Lanes
-from psyche_p2p.train.messages import Failed, Setup, Warned
-from psyche_p2p.train.pipe import MessagePipe, die_with_parent
+from psyche_p2p.train.devices.select import find_unused_card
+from psyche_p2p.train.dispatcher import Lanes
+from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
+from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
 

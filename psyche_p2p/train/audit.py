@@ -24,18 +24,18 @@ import torch
 
 from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout, read_update
 from psyche_p2p.codec import Votes
-from psyche_p2p.coordinator.schedule import learning_rate_from_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, BlobHash, Tier
-from psyche_p2p.model.adapters import BasePrecision
-from psyche_p2p.model.gradients import Precision, may_use_bfloat16
-from psyche_p2p.model.tiers import slice_state, tier_width
+from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.optimizer import Moment
-from psyche_p2p.train.distillation import load_lesson
+from psyche_p2p.train.devices.memory import require_audit_memory, return_freed_memory
 from psyche_p2p.train.gradients import GradientMaker
-from psyche_p2p.train.memory import require_audit_memory, return_freed_memory
-from psyche_p2p.train.messages import Apply, Beginning, Repeat, Repeated, Train, Work
+from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Train, Work
 from psyche_p2p.train.state import TrainingState, open_beside
+from psyche_p2p.train.targets_io import load_lesson
 from psyche_p2p.train.trainer import Trainer, open_contributions
 
 SAME = 0.01

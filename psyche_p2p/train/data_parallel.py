@@ -21,14 +21,14 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import Self
 
-from psyche_p2p.distill.student import StudentLoss
+from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import ExitCode, LocalError, local_error
-from psyche_p2p.model.loss import count_predicted
-from psyche_p2p.model.transformer import Transformer
-from psyche_p2p.train.device import choose_devices, count_on_cpu
+from psyche_p2p.model.nn.loss import count_predicted
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
 from psyche_p2p.train.gradients import Emit, GradientMaker
-from psyche_p2p.train.messages import (
+from psyche_p2p.train.ipc.messages import (
     Failed,
     Setup,
     Step,
@@ -38,7 +38,7 @@ from psyche_p2p.train.messages import (
     WorkerReady,
     WorkerSetup,
 )
-from psyche_p2p.train.pipe import MessagePipe, start_child
+from psyche_p2p.train.ipc.pipe import MessagePipe, start_child
 from psyche_p2p.train.state import TrainingState
 
 WORKER = (sys.executable, "-m", "psyche_p2p.train.worker")

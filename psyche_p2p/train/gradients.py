@@ -8,15 +8,15 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.distill.student import StudentLoss, compute_gate
+from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.custom import CustomModel
-from psyche_p2p.model.gradients import Precision, accumulate_gradients, best_precision
-from psyche_p2p.model.transformer import Transformer
-from psyche_p2p.train.memory import return_freed_memory
-from psyche_p2p.train.messages import Warned
-from psyche_p2p.train.offload import GradientSums
+from psyche_p2p.model.nn.custom import CustomModel
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients, best_precision
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.train.devices.memory import return_freed_memory
+from psyche_p2p.train.devices.offload import GradientSums
+from psyche_p2p.train.ipc.messages import Warned
 
 Emit = Callable[[object], None]
 _FIRST_PATIENCE = 32

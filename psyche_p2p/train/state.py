@@ -36,29 +36,29 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
-from psyche_p2p.model.adapters import BaseForm, BasePrecision
-from psyche_p2p.model.checkpoint import Checkpoint, load_model, open_checkpoint, plan_load
-from psyche_p2p.model.companions import (
+from psyche_p2p.model.checkpoint.reader import Checkpoint, load_model, open_checkpoint, plan_load
+from psyche_p2p.model.nn.custom import CustomModel, ParametersOnly, Trainable, fill_module
+from psyche_p2p.model.nn.gradients import Precision, best_precision, refuse_tf32
+from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
+from psyche_p2p.model.spec.tiers import tier_width, view_slice
+from psyche_p2p.model.spec.tokenizer_files import (
     pack_companions,
     read_companions,
     split_companions,
     travelling_files,
 )
-from psyche_p2p.model.custom import CustomModel, ParametersOnly, Trainable, fill_module
-from psyche_p2p.model.gradients import Precision, best_precision, refuse_tf32
-from psyche_p2p.model.schema import count_parameters, model_schema, schema_hash
-from psyche_p2p.model.tiers import tier_width, view_slice
-from psyche_p2p.model.tokenizer_settings import require_sanitized
-from psyche_p2p.model.transformer import Transformer, initial_model
+from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.optim.optimizer import Optimizer
-from psyche_p2p.train.adapters import FrozenBase, load_adapted, open_frozen_base
-from psyche_p2p.train.device import choose_devices, count_on_cpu, set_threads
-from psyche_p2p.train.formats import ANY_EPOCH, expect_parameters, require_possible_size
+from psyche_p2p.train.devices.memory import choose_offload, largest_micro_batch, require_host_memory
+from psyche_p2p.train.devices.offload import GradientSums, leave_optimizer, share_out
+from psyche_p2p.train.devices.select import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.train.gradients import compile_blocks
-from psyche_p2p.train.memory import choose_offload, largest_micro_batch, require_host_memory
-from psyche_p2p.train.messages import Setup
-from psyche_p2p.train.offload import GradientSums, leave_optimizer, share_out
-from psyche_p2p.train.teaching import RunTeacher, open_run_teacher
+from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
+from psyche_p2p.train.ipc.messages import Setup
+from psyche_p2p.train.lora_base import FrozenBase, load_adapted, open_frozen_base
+from psyche_p2p.train.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
 

@@ -26,30 +26,28 @@ from psyche_p2p.blobs import (
 from psyche_p2p.codec import VectorLayout, Votes, VoteSource
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.distill.student import StudentLoss, compute_gate
+from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Tier
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.feed_forward import SuffixGate
-from psyche_p2p.model.inference import evaluate
-from psyche_p2p.model.mixture import measure_loads
-from psyche_p2p.model.param_root import ParamTree
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.optim.counting import Contribution
-from psyche_p2p.train.adapters import save_adapters
-from psyche_p2p.train.device import describe_devices
-from psyche_p2p.train.distillation import doubt_answers, load_lesson, read_lesson, seal_targets
-from psyche_p2p.train.gradients import Emit, GradientMaker
-from psyche_p2p.train.memory import (
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import Contribution
+from psyche_p2p.train.devices.memory import (
     available_bytes,
     estimate_adapter_bytes,
     estimate_bytes,
     estimate_offloaded_bytes,
     estimate_worker_bytes,
 )
-from psyche_p2p.train.messages import (
+from psyche_p2p.train.devices.select import describe_devices
+from psyche_p2p.train.gradients import Emit, GradientMaker
+from psyche_p2p.train.ipc.messages import (
     Applied,
     Apply,
     Compare,
@@ -69,7 +67,9 @@ from psyche_p2p.train.messages import (
     Train,
     Trained,
 )
+from psyche_p2p.train.lora_base import save_adapters
 from psyche_p2p.train.state import TrainingState, load_parameters, seal_parameters
+from psyche_p2p.train.targets_io import doubt_answers, load_lesson, read_lesson, seal_targets
 from psyche_p2p.wire import SignedCommitment, decode
 
 _EVALUATED_AT_ONCE = 8

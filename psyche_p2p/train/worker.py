@@ -15,19 +15,19 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.distill.student import StudentLoss, plan_round
+from psyche_p2p.distill.loss import StudentLoss, plan_round
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.gradients import refuse_tf32
-from psyche_p2p.model.schema import count_parameters
-from psyche_p2p.model.transformer import Transformer, unfilled_model
+from psyche_p2p.model.nn.gradients import refuse_tf32
+from psyche_p2p.model.nn.transformer import Transformer, unfilled_model
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train.data_parallel import ProcessGroup, gradients_of, share_of, tensors_of
-from psyche_p2p.train.device import choose_device, set_threads
+from psyche_p2p.train.devices.memory import largest_micro_batch, require_memory
+from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.gradients import GradientMaker, compile_blocks
-from psyche_p2p.train.memory import largest_micro_batch, require_memory
-from psyche_p2p.train.messages import Failed, Step, StepDone, WorkerReady, WorkerSetup
-from psyche_p2p.train.pipe import MessagePipe, die_with_parent, is_child_of
+from psyche_p2p.train.ipc.messages import Failed, Step, StepDone, WorkerReady, WorkerSetup
+from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent, is_child_of
 
 
 class Worker:

@@ -7,8 +7,8 @@ import pytest
 from numpy.typing import NDArray
 
 from psyche_p2p.blobs import Origin, Update
+from psyche_p2p.blobs.anomaly_score import find_oddest
 from psyche_p2p.blobs.layout import draft_header
-from psyche_p2p.blobs.oddness import find_oddest
 from psyche_p2p.codec import VectorLayout, Votes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, PeerId, RoundIndex, RunId, SchemaHash, Tier

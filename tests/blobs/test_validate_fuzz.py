@@ -24,7 +24,7 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.codec import BLOCK, TopLogits, encode_top_logits, encode_votes
 from psyche_p2p.ids import Tier
-from psyche_p2p.optim.counting import Contribution, VoteCounter
+from psyche_p2p.optim.aggregation import Contribution, VoteCounter
 from psyche_p2p.wire import BlobHeader, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.blobs.builders import (
     ORIGIN,

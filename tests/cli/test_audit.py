@@ -8,7 +8,7 @@ import pytest
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import RunId
-from psyche_p2p.node.home import Home
+from psyche_p2p.node.storage.home import Home
 from tests.cli import shell
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.net.libp2p.multiaddr import require_peer_address
-from psyche_p2p.net.relay.address import parse_relay_address
+from psyche_p2p.net.transport.relay_address import parse_relay_address
 from tests.cli.test_main import refused
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import load_run_config
-from psyche_p2p.data.encoders import load_tokenizer
+from psyche_p2p.data.prepare.encoders import load_tokenizer
 from tests.cli.shell import run
 from tests.data.tokenizers_here import TEXT, write_tokenizer
 

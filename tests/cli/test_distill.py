@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from psyche_p2p.cli.main import _exit_code, cli
-from psyche_p2p.data.harmony import VOCAB_SIZE
+from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Answered, Judged, Learned, Scored
 from psyche_p2p.observe.event_log import read_events

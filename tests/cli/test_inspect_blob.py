@@ -21,8 +21,8 @@ from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from tests.blobs.builders import (
     ORIGIN,
     make_compact_targets,

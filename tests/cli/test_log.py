@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from psyche_p2p.cli.log import log
+from psyche_p2p.cli.inspection.log import log
 from psyche_p2p.coordinator import (
     apply,
     compute_block_hash,

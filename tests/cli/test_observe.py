@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p import wire
-from psyche_p2p.cli.observe import ObservedRun
+from psyche_p2p.cli.inspection.observe import ObservedRun
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, RunId, View
 from tests import strategies as our

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.cli.proposal import describe_proposal
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.tokens import About
+from psyche_p2p.runs.defaults import describe_proposal
 from tests.config.test_families import make_run
 
 SMOLLM2_135M = {

@@ -13,11 +13,11 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, RoundIndex, Tier
-from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE, CheckpointOrigin
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.initial_values import initial_roots
-from psyche_p2p.model.transformer import initial_state
-from psyche_p2p.node.checkpoints import is_beginning
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.node.training.checkpoints import is_beginning
 from psyche_p2p.wire.messages import OwnerAction
 from tests.cli import shell
 from tests.coordinator.recorded import JOINS, Recorded, certify_last

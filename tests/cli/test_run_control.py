@@ -13,11 +13,11 @@ import pytest
 
 from psyche_p2p.cli import network
 from psyche_p2p.cli.network import find_near_run, find_run
-from psyche_p2p.cli.run_report import report_run, run_sheets
+from psyche_p2p.cli.run.report import report_run, run_sheets
 from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.events import Evaluated, Invited, Stopped
 from psyche_p2p.ids import Height, RunId
-from psyche_p2p.node.home import Home
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.wire import Phase
 from tests.cli import shell
@@ -28,7 +28,7 @@ from tests.node.codes import write_code
 _PEER = """
 import signal, sys
 from pathlib import Path
-from psyche_p2p.node.home import Home
+from psyche_p2p.node.storage.home import Home
 with Home(Path(sys.argv[1])).locked():
     print("in", flush=True)
     print(signal.sigwait({signal.SIGINT}).name, flush=True)

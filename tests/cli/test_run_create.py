@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from psyche_p2p.cli.run import run
+from psyche_p2p.cli.run.group import run
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.identity import load_key
-from psyche_p2p.model.checkpoint import open_checkpoint
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 
 NANO = str(Path(__file__).parents[2] / "configs" / "nano.toml")
 

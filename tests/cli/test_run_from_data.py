@@ -12,17 +12,17 @@ import pytest
 from click.testing import CliRunner, Result
 from torch import Tensor
 
-from psyche_p2p.cli import run_create
 from psyche_p2p.cli.main import cli
-from psyche_p2p.cli.run import run
+from psyche_p2p.cli.run import create as run_create
+from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import _add_files_beside
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import DataError, ModelError, ResourceError, StorageError
 from psyche_p2p.identity import load_key
-from psyche_p2p.model import checkpoint
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.tensor_file import StoredTensor, read_tensor
+from psyche_p2p.model.checkpoint import reader as checkpoint
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
 from tests.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 from tests.data.tokenizers_here import TEXT

@@ -11,7 +11,7 @@ import pytest
 from psyche_p2p.blobs import CHUNK_BYTES, BlobStore
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import RoundIndex, RunId
-from psyche_p2p.node.home import Home
+from psyche_p2p.node.storage.home import Home
 from tests.blobs.builders import make_large, make_update
 from tests.cli import shell
 

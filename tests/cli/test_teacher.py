@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from psyche_p2p.cli.main import _exit_code, cli
-from psyche_p2p.data.harmony import VOCAB_SIZE
+from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.errors import ExitCode
 from tests.data.synth_rows import write_synth
 from tests.distill.teacher_server import serve

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from psyche_p2p.codec import Votes, count_common, pack_votes, portions, read_together
+from psyche_p2p.codec import Votes, count_common, pack_votes, read_together
+from psyche_p2p.codec import stripes as portions
 from psyche_p2p.errors import ModelError
 from tests.codec.builders import InSegments, make_layout, make_votes
 

@@ -15,10 +15,10 @@ from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
 from psyche_p2p.config.families import FAMILIES
 from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.hf_config import check_config, to_hugging_face
-from psyche_p2p.model.library_decoder import build_library_model
-from psyche_p2p.model.naming import with_library_names
-from psyche_p2p.model.schema import parameter_shapes
+from psyche_p2p.model.nn.hf_config import check_config, to_hugging_face
+from psyche_p2p.model.nn.hf_decoder import build_library_model
+from psyche_p2p.model.spec.hf_names import with_library_names
+from psyche_p2p.model.spec.schema import parameter_shapes
 from tests.coordinator.world import make_config
 from tests.model import known_models
 

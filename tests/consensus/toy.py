@@ -20,7 +20,7 @@ from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker
 from psyche_p2p.consensus.timeouts import Timeouts
 from psyche_p2p.consensus.wal import Memory
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.coordinator.quorum import compute_quorum
+from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import (
     BlobHash,

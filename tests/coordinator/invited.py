@@ -7,7 +7,7 @@ from typing import Any
 
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State, Statements
-from psyche_p2p.coordinator.invitations import make_ticket, sign_invitation
+from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RunId
 from psyche_p2p.wire import Phase

@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS
+from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify

@@ -15,11 +15,11 @@ from psyche_p2p.coordinator.assignment import (
     clip_speeds,
     compute_batch_sizes,
 )
-from psyche_p2p.coordinator.rules import rules_of
-from psyche_p2p.coordinator.state import new_member
+from psyche_p2p.coordinator.state.replicated import new_member
+from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId
-from psyche_p2p.node.trainer import make_apply
+from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member
 from tests.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic

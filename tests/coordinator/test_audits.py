@@ -20,7 +20,7 @@ from psyche_p2p.coordinator.audits import (
     make_judgements,
 )
 from psyche_p2p.coordinator.misconduct import find_misconduct
-from psyche_p2p.coordinator.state import new_member
+from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex

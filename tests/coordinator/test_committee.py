@@ -17,8 +17,8 @@ from psyche_p2p.coordinator import (
     tolerated_liars,
 )
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE, select_committee
-from psyche_p2p.coordinator.rules import rules_of
-from psyche_p2p.coordinator.state import new_member
+from psyche_p2p.coordinator.state.replicated import new_member
+from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, View
 from psyche_p2p.wire import Role

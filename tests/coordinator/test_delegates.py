@@ -9,8 +9,8 @@ import pytest
 from psyche_p2p.coordinator import State, committee_at
 from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.epochs import count_late_places
-from psyche_p2p.coordinator.invitations import MAX_DELEGATES
 from psyche_p2p.coordinator.membership import eject
+from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId

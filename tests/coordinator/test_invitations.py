@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Mempool, Statements, committee_at, due_commands, genesis_state
-from psyche_p2p.coordinator.invitations import MAX_DELEGATES, make_ticket, sign_invitation
+from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, make_ticket, sign_invitation
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RunId

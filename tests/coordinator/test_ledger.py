@@ -9,8 +9,8 @@ import pytest
 
 from psyche_p2p.coordinator import State, apply, due_commands, membership
 from psyche_p2p.coordinator.membership import forget_strangers
-from psyche_p2p.coordinator.rules import JOIN_LIFE_MS
-from psyche_p2p.coordinator.signed import trust
+from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
+from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes

@@ -15,8 +15,8 @@ from psyche_p2p.coordinator import (
     genesis_state,
     membership,
 )
-from psyche_p2p.coordinator.ledger import Ledger
 from psyche_p2p.coordinator.membership import eject
+from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, PeerId, RunId, SchemaHash, Tier

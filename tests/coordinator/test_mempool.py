@@ -22,8 +22,8 @@ from psyche_p2p.coordinator.blocks import encode_command
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
-from psyche_p2p.coordinator.signed import as_signed
+from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
+from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, SchemaHash
 from psyche_p2p.wire import (

@@ -15,7 +15,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.events import MemberChanged
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.reporting import report_step
-from psyche_p2p.node.trainer import make_apply
+from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.wire import Phase, Verdict
 from psyche_p2p.wire.commands import EndProbation
 from psyche_p2p.wire.records import Audit, ClosedRound, Trust

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator.assignment import MAX_STRETCH
-from psyche_p2p.coordinator.rules import MAX_TRANSFER_PERCENT
+from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
 from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import OpenRound

@@ -14,7 +14,7 @@ from psyche_p2p.coordinator import (
     proposer_order,
 )
 from psyche_p2p.coordinator.membership import contribution_points
-from psyche_p2p.coordinator.signed import trust
+from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, View

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.coordinator.rules import Rules, rules_of
-from psyche_p2p.coordinator.schedule import (
+from psyche_p2p.coordinator.state.rules import Rules, rules_of
+from psyche_p2p.coordinator.state.schedule import (
     compute_batch_size,
     compute_learning_rate_bits,
     is_acceptable_learning_rate,

@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.coordinator import committee_at, compute_quorum
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.coordinator.state import UNHELD
+from psyche_p2p.coordinator.state.replicated import UNHELD
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Join, Phase, Role, Withdraw

@@ -21,8 +21,8 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.epochs import warm_statement
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.rules import rules_of
-from psyche_p2p.coordinator.schedule import compute_learning_rate_bits
+from psyche_p2p.coordinator.state.rules import rules_of
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify

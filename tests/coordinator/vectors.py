@@ -12,9 +12,9 @@ from psyche_p2p.config import canonical_bytes
 from psyche_p2p.coordinator import compute_quorum, encode_state, proposer_order, state_root
 from psyche_p2p.coordinator.assignment import assign_slots, compute_batch_sizes
 from psyche_p2p.coordinator.committee import score, select_committee
-from psyche_p2p.coordinator.rules import Rules, rules_of
-from psyche_p2p.coordinator.schedule import compute_batch_size, compute_learning_rate_bits
-from psyche_p2p.coordinator.state import new_member
+from psyche_p2p.coordinator.state.replicated import new_member
+from psyche_p2p.coordinator.state.rules import Rules, rules_of
+from psyche_p2p.coordinator.state.schedule import compute_batch_size, compute_learning_rate_bits
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId, public_key_from_peer_id
 from psyche_p2p.wire import Role, encode

@@ -16,9 +16,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from psyche_p2p.data.conversations import Conversations, open_conversations
-from psyche_p2p.data.prepare import prepare
-from psyche_p2p.data.synth import plan_synth
+from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
+from psyche_p2p.data.prepare.shards import prepare
+from psyche_p2p.data.prepare.synth import plan_synth
 from tests.data.synth_rows import write_synth
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from psyche_p2p.data import prepare as module
-from psyche_p2p.data.documents import find_sources
-from psyche_p2p.data.encoders import load_encoder
-from psyche_p2p.data.prepare import Plan, prepare
+from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare.documents import find_sources
+from psyche_p2p.data.prepare.encoders import load_encoder
+from psyche_p2p.data.prepare.shards import Plan, prepare
 from tests.manual_clock import ManualClock
 
 SHARD_BYTES = 100_000

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.data import documents
-from psyche_p2p.data.documents import Cursor, Piece, find_sources, read_pieces, split_text
+from psyche_p2p.data.prepare import documents
+from psyche_p2p.data.prepare.documents import Cursor, Piece, find_sources, read_pieces, split_text
 from psyche_p2p.errors import DataError, StorageError
 
 

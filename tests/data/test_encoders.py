@@ -11,10 +11,15 @@ import fsspec
 import pytest
 
 from psyche_p2p.config import DataConfig, load_run_config
-from psyche_p2p.data.documents import Cursor, find_sources, holds_chats, read_pieces
-from psyche_p2p.data.encoders import ByteEncoder, find_answer_end, load_encoder, load_tokenizer
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare import Plan, prepare
+from psyche_p2p.data.prepare.documents import Cursor, find_sources, holds_chats, read_pieces
+from psyche_p2p.data.prepare.encoders import (
+    ByteEncoder,
+    find_answer_end,
+    load_encoder,
+    load_tokenizer,
+)
+from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.data.tokens import read_about
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval

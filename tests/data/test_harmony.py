@@ -6,8 +6,8 @@ import json
 
 import numpy as np
 
-from psyche_p2p.data.documents import Piece
-from psyche_p2p.data.harmony import (
+from psyche_p2p.data.prepare.documents import Piece
+from psyche_p2p.data.prepare.harmony import (
     ANSWER,
     MODES,
     READ,

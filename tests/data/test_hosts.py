@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.data.hosts import HostPolicy, HostRefused, is_global
-from psyche_p2p.data.web import Mirror, MirrorFailed
+from psyche_p2p.data.http import Mirror, MirrorFailed
 from tests.data.web_server import WebServer
 
 PUBLIC = "93.184.216.34"

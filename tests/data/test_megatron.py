@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from psyche_p2p.data.megatron import write_megatron, write_megatron_scores
+from psyche_p2p.data.prepare.megatron import write_megatron, write_megatron_scores
 from tests.data.megatron_files import digests_of, make_conversations, make_scores
 
 MEGATRON_CORE = {

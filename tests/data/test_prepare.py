@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 from psyche_p2p.config import DataConfig, load_run_config
-from psyche_p2p.data import prepare as module
-from psyche_p2p.data.documents import Piece, find_sources
-from psyche_p2p.data.encoders import ByteEncoder, load_encoder
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare import NOTE, Plan, prepare
+from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare.documents import Piece, find_sources
+from psyche_p2p.data.prepare.encoders import ByteEncoder, load_encoder
+from psyche_p2p.data.prepare.shards import NOTE, Plan, prepare
 from psyche_p2p.data.tokens import find_bad_shards, read_about, read_manifest
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BatchInterval

@@ -12,15 +12,15 @@ import pytest
 
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
 from psyche_p2p.config.schema import DataPlace
-from psyche_p2p.data import web
-from psyche_p2p.data.documents import find_sources
-from psyche_p2p.data.encoders import ByteEncoder
+from psyche_p2p.data import http as web
 from psyche_p2p.data.hosts import HostPolicy, host_of
+from psyche_p2p.data.http import Mirrors
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, ManifestEntry, encode_manifest
-from psyche_p2p.data.prepare import Plan, prepare
-from psyche_p2p.data.remote import RemoteTokens, open_remote_tokens
-from psyche_p2p.data.web import Mirrors
+from psyche_p2p.data.prepare.documents import find_sources
+from psyche_p2p.data.prepare.encoders import ByteEncoder
+from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.remote_tokens import RemoteTokens, open_remote_tokens
 from psyche_p2p.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.ids import BatchInterval
 from tests.data.web_server import Behaviour, Request, WebServer

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, decode_manifest, digest_of_blocks
-from psyche_p2p.data.shelf import PIECE_BYTES, BaseShelf, DataShelf
+from psyche_p2p.data.serving import PIECE_BYTES, BaseShelf, DataShelf
 from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.errors import DataError
 from psyche_p2p.hashing import hash_bytes

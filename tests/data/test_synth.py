@@ -12,18 +12,18 @@ import torch
 
 from psyche_p2p.config import DataConfig
 from psyche_p2p.config.schema import AnswersConfig
-from psyche_p2p.data import prepare as module
-from psyche_p2p.data import synth
-from psyche_p2p.data.conversations import open_conversations
-from psyche_p2p.data.documents import Cursor, find_sources
-from psyche_p2p.data.encoders import load_encoder
-from psyche_p2p.data.harmony import MODES, gpt_oss_dialect, load_vocabulary
-from psyche_p2p.data.megatron import write_megatron
-from psyche_p2p.data.prepare import Plan, prepare
+from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare import synth
+from psyche_p2p.data.prepare.conversations import open_conversations
+from psyche_p2p.data.prepare.documents import Cursor, find_sources
+from psyche_p2p.data.prepare.encoders import load_encoder
+from psyche_p2p.data.prepare.harmony import MODES, gpt_oss_dialect, load_vocabulary
+from psyche_p2p.data.prepare.megatron import write_megatron
+from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
-from psyche_p2p.data.synth import plan_synth, read_synth
 from psyche_p2p.data.tokens import open_token_files, read_about
-from psyche_p2p.distill.answers import pose_questions
+from psyche_p2p.distill.on_policy import pose_questions
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 from tests.data.prepare_worker import ImpatientClock

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.data.encoders import ChatTemplate
+from psyche_p2p.data.prepare.encoders import ChatTemplate
 from psyche_p2p.errors import DataError
 from tests.data.test_encoders import CHAT, PLAIN, write_chat_model
 

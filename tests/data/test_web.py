@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from psyche_p2p.data import web
+from psyche_p2p.data import http as web
 from psyche_p2p.data.hosts import HostPolicy
-from psyche_p2p.data.web import Mirror, MirrorFailed
+from psyche_p2p.data.http import Mirror, MirrorFailed
 from tests.data.web_server import Request, WebServer
 
 DATA = bytes(range(256)) * 8

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from psyche_p2p.config.schema import AnswersConfig
-from psyche_p2p.distill.answers import (
+from psyche_p2p.distill.on_policy import (
     Doubt,
     choose_tokens,
     draw_numbers,

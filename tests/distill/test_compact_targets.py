@@ -17,10 +17,10 @@ from psyche_p2p.blobs import (
     seal_teacher_targets,
     validate_blob,
 )
-from psyche_p2p.distill.student import DistilledLoss, LossWeights
+from psyche_p2p.distill.loss import DistilledLoss, LossWeights
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.model.loss import linear_loss
+from psyche_p2p.model.nn.loss import linear_loss
 from tests.blobs.builders import ORIGIN, expect
 
 VOCAB, K, SAMPLES, POSITIONS = 32_000, 64, 4, 64

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.distill.lesson import (
+from psyche_p2p.distill.token_losses import (
     Lesson,
     cross_entropy,
     learn,

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from psyche_p2p.distill.student import DistilledLoss, LossWeights
+from psyche_p2p.distill.loss import DistilledLoss, LossWeights
 from psyche_p2p.distill.targets import TeacherTargets
-from psyche_p2p.model import loss as loss_module
-from psyche_p2p.model.loss import IGNORED, linear_loss
+from psyche_p2p.model.nn import loss as loss_module
+from psyche_p2p.model.nn.loss import IGNORED, linear_loss
 
 VOCAB, HIDDEN, SAMPLES, POSITIONS = 29, 12, 3, 7
 

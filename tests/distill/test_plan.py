@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from psyche_p2p.distill.plan import StagedPlan
+from psyche_p2p.offline_distill.config import StagedPlan
 
 
 def test_most_is_learned_from_answers_and_never_without_plain_data() -> None:

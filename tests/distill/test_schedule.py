@@ -9,14 +9,14 @@ import pytest
 
 from psyche_p2p.config import DistillationConfig, SuffixGateConfig, SynergyConfig
 from psyche_p2p.config.schema import AnswersConfig
-from psyche_p2p.coordinator.schedule import (
+from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_gate_openness,
     has_answers,
     needs_targets,
 )
-from psyche_p2p.distill.student import compute_gate
-from psyche_p2p.model.feed_forward import SuffixGate
+from psyche_p2p.distill.loss import compute_gate
+from psyche_p2p.model.nn.feed_forward import SuffixGate
 from tests.model.configs import tiny_config
 
 MODEL = tiny_config()

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.distill.student import StudentLoss, plan_distillation
+from psyche_p2p.distill.loss import StudentLoss, plan_distillation
 from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.gradients import Precision, accumulate_gradients, compute_loss
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients, compute_loss
+from psyche_p2p.model.nn.transformer import initial_model
 from tests.model.configs import tiny_config
 
 CONFIG = tiny_config(init_std=0.3)  # so that teacher and student are not both uniform

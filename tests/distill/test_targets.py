@@ -12,8 +12,8 @@ from psyche_p2p.config import DistillationConfig
 from psyche_p2p.distill import targets as targets_module
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.feed_forward import SuffixGate
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.transformer import initial_model
 from tests.model.configs import tiny_config
 
 CONFIG = tiny_config()

@@ -17,7 +17,7 @@ import pytest
 from psyche_p2p import wire
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import BlockHash, Height, PeerId, RunId, View, peer_id_to_bytes
-from psyche_p2p.net.gossip import ACCEPTED, Gossip
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
 from psyche_p2p.wire.control import decode_answer

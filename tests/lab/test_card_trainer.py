@@ -13,11 +13,11 @@ from torch import Tensor
 
 from psyche_p2p.lab.bench import card_trainer
 from psyche_p2p.lab.bench.card_trainer import CardArithmetic
-from psyche_p2p.model.gradients import Precision, accumulate_gradients
-from psyche_p2p.model.transformer import initial_model
-from psyche_p2p.node.trainer import TrainerProcess
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.node.training.trainer_client import TrainerProcess
 from psyche_p2p.optim.muon import orthogonalize
-from psyche_p2p.train.messages import Train, Trained
+from psyche_p2p.train.ipc.messages import Train, Trained
 from tests.model.configs import tiny_config
 from tests.node.test_trainer import BITS, result_of, setup_in
 

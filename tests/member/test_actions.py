@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.signed import as_signed
+from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.ids import EpochIndex, RunId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import ApplyRounds, Send, SetTimer

@@ -9,7 +9,7 @@ from psyche_p2p.coordinator import Statements
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RememberedWork, RoundHistory
-from psyche_p2p.node.audits import list_work
+from psyche_p2p.node.training.audit_runner import list_work
 from psyche_p2p.wire import Commitment, Phase
 from tests.coordinator.closing import commitments_of, head, holding
 from tests.coordinator.world import World, make_commitment, make_config

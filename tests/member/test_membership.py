@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.coordinator import UNHELD, recount_statement
-from psyche_p2p.coordinator.rules import JOIN_AHEAD_MS
+from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, PeerId, Tier, View, short_id

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from click.testing import CliRunner
 
-from psyche_p2p.cli.run import run
+from psyche_p2p.cli.run.group import run
 from psyche_p2p.config import RunConfig, load_run_config
 
 _SIZES: dict[str, Any] = {

@@ -12,14 +12,19 @@ from torch import Tensor
 
 from psyche_p2p.config import AdapterConfig, ModelConfig, OptimizerConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.adapted import adapted_model
-from psyche_p2p.model.adapters import BasePrecision, choose_alpha
-from psyche_p2p.model.frozen import FrozenMatrix
-from psyche_p2p.model.gradients import compute_loss
-from psyche_p2p.model.known_model import order_units
-from psyche_p2p.model.tiers import slice_state, tier_width
-from psyche_p2p.model.transformer import Transformer, initial_model, initial_state, model_from_state
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.model.checkpoint.pretrained import order_units
+from psyche_p2p.model.nn.gradients import compute_loss
+from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.quantized import FrozenMatrix
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    initial_model,
+    initial_state,
+    model_from_state,
+)
+from psyche_p2p.model.spec.lora import BasePrecision, choose_alpha
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.optimizer import Optimizer
 from tests.model.configs import tiny_config
 

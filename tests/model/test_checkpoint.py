@@ -13,13 +13,13 @@ from torch import Tensor
 
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.companions import read_companions
-from psyche_p2p.model.param_root import param_root
-from psyche_p2p.model.schema import model_schema, schema_hash
-from psyche_p2p.model.tiers import merge_prefix, slice_state, tier_width
-from psyche_p2p.model.transformer import initial_state, model_from_state
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state, model_from_state
+from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
+from psyche_p2p.model.spec.tiers import merge_prefix, slice_state, tier_width
+from psyche_p2p.model.spec.tokenizer_files import read_companions
 from tests.model.configs import tiny_config
 from tests.model.test_transformer import random_tokens, shaken_model
 

@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.errors import ModelError, PsycheError
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.tensor_file import MAX_HEADER_BYTES, read_header
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.safetensors import MAX_HEADER_BYTES, read_header
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from tests.model.configs import tiny_config
 
 CONFIG = tiny_config()
@@ -235,7 +235,7 @@ def test_a_huge_header_that_is_really_there_is_not_read(tmp_path: Path) -> None:
         "import resource, sys\n"
         "from pathlib import Path\n"
         "from psyche_p2p.errors import ModelError\n"
-        "from psyche_p2p.model.tensor_file import read_header\n"
+        "from psyche_p2p.model.checkpoint.safetensors import read_header\n"
         "before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss\n"
         "try:\n"
         "    read_header(Path(sys.argv[1]))\n"

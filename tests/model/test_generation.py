@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.inference import Sampling, choose_token, generate, keep_top_k, keep_top_p
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.inference import Sampling, choose_token, generate, keep_top_k, keep_top_p
+from psyche_p2p.model.nn.transformer import initial_model
 from tests.model.configs import tiny_config
 
 LOGITS = torch.tensor([0.1, 0.5, 0.05, 0.35]).log()

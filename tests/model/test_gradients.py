@@ -6,8 +6,8 @@ import time
 
 import torch
 
-from psyche_p2p.model.gradients import accumulate_gradients, is_bfloat16_fast
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.gradients import accumulate_gradients, is_bfloat16_fast
+from psyche_p2p.model.nn.transformer import initial_model
 from tests.model.configs import tiny_config
 
 

@@ -8,8 +8,8 @@ import torch
 
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.tiers import slice_state
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.tiers import slice_state
 from tests.model.configs import tiny_config
 
 EMBEDDING = "model.embed_tokens.weight"

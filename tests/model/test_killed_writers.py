@@ -14,9 +14,9 @@ import torch
 from psyche_p2p import files
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import new_folder
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from tests.model.configs import tiny_config
 
 CONFIG = tiny_config()
@@ -51,8 +51,8 @@ _KILLED_CHECKPOINT_WRITER = """
 import os, shutil, signal, sys
 from pathlib import Path
 from psyche_p2p import files
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from tests.model.configs import tiny_config
 
 place = {"exchange": (files, "_exchange"), "rmtree": (shutil, "rmtree")}[sys.argv[2]]

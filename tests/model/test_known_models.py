@@ -16,20 +16,25 @@ from psyche_p2p.config import DataConfig, ModelConfig
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, Tier
-from psyche_p2p.model import hf_config
-from psyche_p2p.model.checkpoint import load_model, open_checkpoint, plan_load
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.companions import read_companions
-from psyche_p2p.model.gradients import compute_loss
-from psyche_p2p.model.known_model import (
+from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
     order_units,
     require_same_loss,
     take_first_layers,
 )
-from psyche_p2p.model.naming import with_library_names
-from psyche_p2p.model.tiers import slice_state, tier_width
-from psyche_p2p.model.transformer import Transformer, empty_model, initial_model, model_from_state
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn import hf_config
+from psyche_p2p.model.nn.gradients import compute_loss
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    empty_model,
+    initial_model,
+    model_from_state,
+)
+from psyche_p2p.model.spec.hf_names import with_library_names
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.model.spec.tokenizer_files import read_companions
 from tests.data.web_server import WebServer
 from tests.model.configs import tiny_config
 from tests.model.known_models import FAMILIES, WHOLE_FAMILIES, store_known_model
@@ -225,7 +230,7 @@ def test_a_loss_that_differs_is_noticed_even_where_no_key_says_so(
     def read_with_cap(model: ModelConfig) -> dict[str, Any]:
         return hf_config.read_pretrained(model) | {"final_logit_softcapping": 0.5}
 
-    monkeypatch.setattr("psyche_p2p.model.library_decoder.read_pretrained", read_with_cap)
+    monkeypatch.setattr("psyche_p2p.model.nn.hf_decoder.read_pretrained", read_with_cap)
     store_known_model(tmp_path / "c", "gemma3_text", num_hidden_layers=3)
     for model in (load(tmp_path / "c"), load_first_layers(tmp_path / "c")):
         with pytest.raises(ModelError, match=r"loss is .* in transformers and would be .* here"):

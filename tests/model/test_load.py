@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.cli.inference import summarize_load
+from psyche_p2p.cli.model.inference import summarize_load
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint import (
+from psyche_p2p.model.checkpoint.reader import (
     LoadPlan,
     LoadStrategy,
     load_model,
     open_checkpoint,
     plan_load,
 )
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from tests.model.configs import tiny_config
 from tests.model.test_transformer import random_tokens
 

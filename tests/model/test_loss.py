@@ -8,8 +8,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from psyche_p2p.model import loss as loss_module
-from psyche_p2p.model.loss import IGNORED, linear_cross_entropy
+from psyche_p2p.model.nn import loss as loss_module
+from psyche_p2p.model.nn.loss import IGNORED, linear_cross_entropy
 
 
 def inputs(

@@ -8,12 +8,12 @@ import pytest
 import torch
 
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.mixture import Router, measure_loads
-from psyche_p2p.model.tiers import slice_state, tier_width
-from psyche_p2p.model.transformer import Transformer, initial_model, initial_state
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.moe import Router, measure_loads
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.optimizer import without_idle_experts
 from tests.model.configs import tiny_config
 

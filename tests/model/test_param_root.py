@@ -10,10 +10,16 @@ import torch
 from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
-from psyche_p2p.model import param_root as param_root_module
-from psyche_p2p.model.param_root import ParamTree, extend_root, leaf_span, merkle_root, param_root
-from psyche_p2p.model.tiers import matformer_prefix_dim, slice_state, tier_width
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec import param_root as param_root_module
+from psyche_p2p.model.spec.param_root import (
+    ParamTree,
+    extend_root,
+    leaf_span,
+    merkle_root,
+    param_root,
+)
+from psyche_p2p.model.spec.tiers import matformer_prefix_dim, slice_state, tier_width
 from tests.model.configs import tiny_config
 from tests.model.test_tiers import DOWN, GATE
 

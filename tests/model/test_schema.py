@@ -7,8 +7,13 @@ from typing import Any
 import pytest
 
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.schema import model_schema, parameter_shapes, schema_differences, schema_hash
-from psyche_p2p.model.transformer import empty_model
+from psyche_p2p.model.nn.transformer import empty_model
+from psyche_p2p.model.spec.schema import (
+    model_schema,
+    parameter_shapes,
+    schema_differences,
+    schema_hash,
+)
 from tests.model.configs import tiny_config
 
 BASE = schema_hash(model_schema(tiny_config()))

@@ -11,13 +11,13 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint import load_model, open_checkpoint, plan_load
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.feed_forward import SuffixGate, fold_gate
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.inference import evaluate
-from psyche_p2p.model.tiers import matformer_prefix_dim
-from psyche_p2p.model.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.feed_forward import SuffixGate, fold_gate
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.spec.tiers import matformer_prefix_dim
 from tests.model.configs import tiny_config
 
 CONFIG = tiny_config()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from psyche_p2p.model.gradients import accumulate_gradients, compute_loss
-from psyche_p2p.model.loss import IGNORED, count_predicted, split_tokens
-from psyche_p2p.model.transformer import Transformer, initial_model
+from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
+from psyche_p2p.model.nn.loss import IGNORED, count_predicted, split_tokens
+from psyche_p2p.model.nn.transformer import Transformer, initial_model
 from tests.model.configs import tiny_config
 
 TINY = tiny_config()

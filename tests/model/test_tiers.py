@@ -7,11 +7,11 @@ import torch
 
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.feed_forward import PrefixView
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.model.tiers import matformer_prefix_dim, slice_state, tier_width
-from psyche_p2p.model.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.nn.feed_forward import PrefixView
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import matformer_prefix_dim, slice_state, tier_width
 from tests.model.configs import tiny_config
 from tests.model.test_transformer import gradients, random_tokens, shaken_model
 

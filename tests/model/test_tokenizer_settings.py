@@ -10,10 +10,10 @@ import pytest
 
 from psyche_p2p.config import AdapterConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.adapter_folder import write_adapter
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.tokenizer_settings import require_sanitized, sanitize_settings
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.peft import write_adapter
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.tokenizer_settings import require_sanitized, sanitize_settings
 from tests.model.configs import tiny_config
 
 SETTINGS, TOKENS, GENERATION = (

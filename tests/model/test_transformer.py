@@ -9,8 +9,8 @@ import torch
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.gradients import accumulate_gradients, compute_loss
-from psyche_p2p.model.transformer import (
+from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
+from psyche_p2p.model.nn.transformer import (
     Transformer,
     initial_model,
     initial_state,

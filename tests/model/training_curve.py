@@ -17,8 +17,8 @@ import torch
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.transformer import initial_model
 
 CONFIG = Path(__file__).parents[2] / "configs" / "nano.toml"
 STORED = Path(__file__).parent / "curves" / "nano-adamw.json"

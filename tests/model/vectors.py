@@ -9,9 +9,9 @@ from typing import Any
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.data.samples import Permutation
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.param_root import ParamTree
-from psyche_p2p.model.schema import model_schema, schema_hash
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
 
 FILE = Path(__file__).parent / "vectors.json"
 

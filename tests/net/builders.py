@@ -16,15 +16,6 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, Tier, View
-from psyche_p2p.net.bulk.auth import (
-    AddressGate,
-    MemberGate,
-    MemberTrust,
-    PinnedCertificate,
-    joiner_server_credentials,
-    member_server_credentials,
-    pin_certificate,
-)
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact, Patience
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
@@ -37,8 +28,17 @@ from psyche_p2p.net.bulk.services import (
     joiner_service,
     member_service,
 )
+from psyche_p2p.net.dial_back import JoinedServices
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.reachability import JoinedServices
+from psyche_p2p.net.transport.auth import (
+    AddressGate,
+    MemberGate,
+    MemberTrust,
+    PinnedCertificate,
+    joiner_server_credentials,
+    member_server_credentials,
+    pin_certificate,
+)
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest, RunDescription
 from tests.blobs.builders import make_large

@@ -19,8 +19,8 @@ from psyche_p2p.ids import (
     RoundIndex,
     View,
 )
-from psyche_p2p.net.anti_entropy import AntiEntropy
-from psyche_p2p.net.statement_pool import Frontier, StatementPool
+from psyche_p2p.net.gossip.anti_entropy import AntiEntropy
+from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.wire import (
     AntiEntropyDigest,
     Attestation,

@@ -12,9 +12,9 @@ import pytest
 
 from psyche_p2p.certificate import TLS_SERVER_NAME, make_certificate
 from psyche_p2p.errors import PsycheError, RemoteError
-from psyche_p2p.net.bulk.auth import MemberTrust, pin_certificate
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.bulk.protocol import (
+from psyche_p2p.net.transport.auth import MemberTrust, pin_certificate
+from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
     MEMBER_SERVICE,
     NotAdmitted,

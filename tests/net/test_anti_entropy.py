@@ -18,8 +18,8 @@ from psyche_p2p.ids import (
     PeerId,
     RoundIndex,
 )
-from psyche_p2p.net.anti_entropy import MAX_BLOCKS_AT_ONCE, AntiEntropy
-from psyche_p2p.net.statement_pool import Frontier, StatementPool
+from psyche_p2p.net.gossip.anti_entropy import MAX_BLOCKS_AT_ONCE, AntiEntropy
+from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.wire import Attestation, AttestedBlob, Envelope, Refusal, open_envelope, seal
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.net.builders import RUN, make_person

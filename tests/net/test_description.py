@@ -16,7 +16,6 @@ from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, View, short_id
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.bulk.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.net.bulk.services import Described
 from psyche_p2p.net.sync.run_description import (
     Description,
@@ -24,6 +23,7 @@ from psyche_p2p.net.sync.run_description import (
     most_described,
     typical_losses,
 )
+from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import Certificate, Vote, VoteSignature, VoteStep, encode
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription

@@ -12,8 +12,8 @@ import pytest
 
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import Unavailable
-from psyche_p2p.net.dht import DHTID, Dht, DHTProtocol, PeerID, dht_pb2
-from psyche_p2p.net.dht_records import RecordValidator
+from psyche_p2p.net.dht.node import DHTID, Dht, DHTProtocol, PeerID, dht_pb2
+from psyche_p2p.net.dht.records import RecordValidator
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.wire.framing import encode_frame
 from tests.net.real import daemon_of, identity_of

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from psyche_p2p.certificate import make_certificate
 from psyche_p2p.errors import RemoteError
 from psyche_p2p.ids import RunId, Signature, Tier
-from psyche_p2p.net.dht_records import (
+from psyche_p2p.net.dht.records import (
     MAX_RECORD_LIFE_S,
     RecordValidator,
     found_peer,

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.net import dht
-from psyche_p2p.net.dht_storage import MAX_ENTRIES, MAX_KEYS, BoundedStorage
+from psyche_p2p.net.dht import node as dht
+from psyche_p2p.net.dht.storage import MAX_ENTRIES, MAX_KEYS, BoundedStorage
 
 KEY, OWN = 7, b"own"
 SOON_S = time.time() + 86_400  # the tests before these may take long

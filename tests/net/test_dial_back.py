@@ -13,11 +13,9 @@ import pytest
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import PsycheError, RemoteError, Unavailable, WireError
 from psyche_p2p.ids import BlobHash
-from psyche_p2p.net.bulk.auth import AddressGate, joiner_server_credentials
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
-from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.reachability import (
+from psyche_p2p.net.dial_back import (
     DialBack,
     JoinedServices,
     Reach,
@@ -27,6 +25,8 @@ from psyche_p2p.net.reachability import (
     dial_back_service,
     find_reachability,
 )
+from psyche_p2p.net.limits import CallLimiter, CallLimits
+from psyche_p2p.net.transport.auth import AddressGate, joiner_server_credentials
 from psyche_p2p.wire.requests import DialBackReport, DialBackRequest, DialOutcome, PortOutcome
 from tests.manual_clock import ManualClock
 from tests.net.builders import Host, Person, make_person, serve_members

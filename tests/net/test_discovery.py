@@ -16,9 +16,10 @@ import pytest
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import ConfigError, ResourceError, Unavailable
 from psyche_p2p.ids import RunId, Signature, Tier
-from psyche_p2p.net import dht_storage
-from psyche_p2p.net.dht import MAX_KEYS_PER_CALL, Dht, DHTNode, PeerID, dht_pb2
-from psyche_p2p.net.dht_records import (
+from psyche_p2p.net.dht import storage as dht_storage
+from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.dht.node import MAX_KEYS_PER_CALL, Dht, DHTNode, PeerID, dht_pb2
+from psyche_p2p.net.dht.records import (
     RELAYS_KEY,
     RecordValidator,
     found_peer,
@@ -26,7 +27,6 @@ from psyche_p2p.net.dht_records import (
     run_key,
     subkey_of,
 )
-from psyche_p2p.net.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.wire import PeerRecord, Role, encode
@@ -119,7 +119,7 @@ async def test_a_relay_is_found_by_everyone_for_as_long_as_it_relays(
         return key == RELAYS_KEY and await really(self, key, *rest)
 
     monkeypatch.setattr(Dht, "store", store)
-    monkeypatch.setattr("psyche_p2p.net.discovery.RELAY_LIFE_S", 3.0)
+    monkeypatch.setattr("psyche_p2p.net.dht.discovery.RELAY_LIFE_S", 3.0)
     async with swarm("seed", "alice") as ((seed, at_seed), (_, at_alice)):
         await announce(seed, at_seed)
         address = f"relay/127.0.0.1:4002/{seed.peer_id}"
@@ -175,7 +175,7 @@ async def test_a_client_finds_others_again_after_all_whom_it_knows_stood_still(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody asks a client anything, and so reminds it of them; its connections live on."""
-    monkeypatch.setattr("psyche_p2p.net.dht.RPC_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("psyche_p2p.net.dht.node.RPC_TIMEOUT_S", 0.3)
     async with swarm("seed", "alice", "bob") as ((seed, _), (_, at_alice), (bob, at_bob)):
         await announce(bob, at_bob)
         await at_alice.become_client()
@@ -326,7 +326,7 @@ async def test_another_peer_behind_the_bootstrap_address_is_one_line() -> None:
 
 
 async def test_a_list_of_which_nothing_works_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("psyche_p2p.net.discovery.JOIN_PATIENCE_S", 0.3)
+    monkeypatch.setattr("psyche_p2p.net.dht.discovery.JOIN_PATIENCE_S", 0.3)
     ghost = identity_of("ghost").peer_id
     dead = [parse_multiaddr(f"/ip4/127.0.0.1/tcp/{port}/p2p/{ghost}") for port in (1, 2)]
 

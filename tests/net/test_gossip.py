@@ -13,7 +13,7 @@ import pytest
 from psyche_p2p import wire
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, RunId
-from psyche_p2p.net.gossip import ACCEPTED, Gossip, GossipLimits, Validation, reject
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, GossipLimits, Validation, reject
 from psyche_p2p.net.libp2p.daemon import Daemon
 from tests.net.real import daemons, identity_of, kill, until
 

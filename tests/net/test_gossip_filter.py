@@ -9,7 +9,7 @@ from psyche_p2p import wire
 from psyche_p2p.consensus import Timeouts
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
-from psyche_p2p.net.gossip import (
+from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
     GossipFilter,
     GossipLimits,

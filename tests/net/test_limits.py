@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.errors import Unavailable
-from psyche_p2p.net.bulk.auth import address_key
 from psyche_p2p.net.limits import (
     MAX_REMEMBERED_CALLERS,
     CallerBuckets,
@@ -15,6 +14,7 @@ from psyche_p2p.net.limits import (
     CallLimits,
     TokenBucket,
 )
+from psyche_p2p.net.transport.auth import address_key
 
 MIB = 1 << 20
 

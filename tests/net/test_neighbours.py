@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from psyche_p2p.identity import Identity
-from psyche_p2p.net.neighbours import ask_neighbours, telling_neighbours
+from psyche_p2p.net.mdns import ask_neighbours, telling_neighbours
 
 LOOPBACK = ["127.0.0.1"]
 LONG = "".join(chr(ord("a") + place % 26) for place in range(700))

@@ -36,7 +36,6 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync import parameters, swarm
 from psyche_p2p.net.sync.parameters import (
@@ -49,6 +48,7 @@ from psyche_p2p.net.sync.parameters import (
 from psyche_p2p.net.sync.run_description import Description, fetch_description
 from psyche_p2p.net.sync.swarm import FetchProgress, Swarm, SwarmLimits
 from psyche_p2p.net.sync.swarm_plan import PlanRules
+from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import BlobKind, ChunkManifest, encode
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
 from tests.coordinator.recorded import Recorded

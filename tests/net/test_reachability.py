@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.identity import Identity
-from psyche_p2p.net.reachability import Answer, Reach, decide_reachability, is_decided
+from psyche_p2p.net.dial_back import Answer, Reach, decide_reachability, is_decided
 from psyche_p2p.wire.requests import DialBackReport, DialOutcome, PortOutcome
 from tests import strategies as our
 

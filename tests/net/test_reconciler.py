@@ -27,13 +27,13 @@ from psyche_p2p.ids import (
     StateRoot,
     View,
 )
-from psyche_p2p.net.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.statement_pool import StatementPool
+from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.wire import Block, Certificate, DecidedBlock, Envelope, encode
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.net.builders import (
@@ -269,7 +269,7 @@ async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(
 async def test_a_member_that_gives_a_little_now_and_then_is_left_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.net.anti_entropy.EXCHANGE_S", 1.0)
+    monkeypatch.setattr("psyche_p2p.net.gossip.anti_entropy.EXCHANGE_S", 1.0)
     has_dripped = asyncio.Event()
 
     async def drip(call: Call, _: bytes) -> None:

@@ -18,7 +18,7 @@ from psyche_p2p.blobs import (
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.bulk.protocol import NotHeld
+from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest, encode
 from tests.blobs.builders import make_large
 from tests.net.builders import make_person, member_client, serve_members

@@ -17,10 +17,10 @@ from psyche_p2p.errors import StorageError, Unavailable
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import Contact, Patience
-from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync.swarm_plan import SourceBook
+from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from tests.net import tricks
 from tests.net.builders import Host, make_blob, make_person, member_client, serve_members
 from tests.net.fetcher import ALICE, BLOB, CHUNKS, Fetcher

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, ParamRoot, RoundIndex, RunId
-from psyche_p2p.net.gossip import validate_sender
+from psyche_p2p.net.gossip.pubsub import validate_sender
 from psyche_p2p.wire import Withdraw, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Warm

@@ -9,9 +9,9 @@ from itertools import count
 import grpc
 
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.bulk.services import BlobMethods, Described, DescribeMethods, expand_ranges
+from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import ChunkRequest
 from tests.net.builders import MakeService

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.train.messages import Evaluated, Failed, Ready, Warned
-from psyche_p2p.train.pipe import MessagePipe
+from psyche_p2p.train.ipc.messages import Evaluated, Failed, Ready, Warned
+from psyche_p2p.train.ipc.pipe import MessagePipe
 
 
 def main() -> int:

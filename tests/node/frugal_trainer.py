@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from psyche_p2p.data.remote import RemoteTokens
+from psyche_p2p.data.remote_tokens import RemoteTokens
 from psyche_p2p.train import __main__ as trainer
 
 

@@ -15,9 +15,9 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, require_peer_address
-from psyche_p2p.node.home import Home
 from psyche_p2p.node.options import PeerOptions, parse_listen
 from psyche_p2p.node.peer import Peer
+from psyche_p2p.node.storage.home import Home
 
 NANO = Path(__file__).parents[2] / "configs" / "nano.toml"
 EventT = TypeVar("EventT", bound=events.Event)

@@ -14,20 +14,20 @@ import pytest
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
-from psyche_p2p.coordinator.invitations import make_ticket
+from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex, Tier
-from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import NotAdmitted, NotHeld
+from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.relay.client import RelayUser
-from psyche_p2p.net.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.node import admission
-from psyche_p2p.node.admission import Inviter, Joiner, make_pass
-from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
-from psyche_p2p.node.invitation import choose_run, open_voucher
+from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.net.transport.protocol import NotAdmitted, NotHeld
+from psyche_p2p.node.network import admission
+from psyche_p2p.node.network.admission import Inviter, Joiner, make_pass
+from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.network.invite_code import choose_run, open_voucher
 from psyche_p2p.node.options import Listen
 from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import ParameterOffer

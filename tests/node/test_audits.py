@@ -10,9 +10,9 @@ from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, WorkRepeated
-from psyche_p2p.node.audits import Audits, Job
-from psyche_p2p.node.trainer import TrainerFailed, TrainerLost
-from psyche_p2p.train.messages import Failed, Repeat, Repeated
+from psyche_p2p.node.training.audit_runner import Audits, Job
+from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
+from psyche_p2p.train.ipc.messages import Failed, Repeat, Repeated
 from psyche_p2p.wire.records import Audit
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.coordinator.closing import in_training

@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_head
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Height
-from psyche_p2p.node.block_log import BlockLog
+from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire import encode
 from tests.coordinator.recorded import Recorded
 from tests.coordinator.world import make_config

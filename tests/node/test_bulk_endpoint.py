@@ -11,11 +11,11 @@ from pathlib import Path
 from psyche_p2p.blobs import SealedBlob
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.ids import RoundIndex, Tier
-from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import Contact
+from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.relay.client import RelayUser
-from psyche_p2p.net.statement_pool import StatementPool
-from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
 from psyche_p2p.node.options import Listen
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.coordinator.world import make_config

@@ -15,9 +15,10 @@ from psyche_p2p.coordinator import compute_block_hash
 from psyche_p2p.coordinator.log_format import LogHead, begin_log
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import Height, PeerId
-from psyche_p2p.node import catch_up
-from psyche_p2p.node.block_log import BlockLog
-from psyche_p2p.node.catch_up import (
+from psyche_p2p.node.options import KnownBlock, parse_known_block
+from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.sync import catch_up
+from psyche_p2p.node.sync.catch_up import (
     BlockPuller,
     ForkedLog,
     compare_later,
@@ -26,7 +27,6 @@ from psyche_p2p.node.catch_up import (
     require_known_block,
     require_one_log,
 )
-from psyche_p2p.node.options import KnownBlock, parse_known_block
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
 from tests.coordinator.recorded import JOINS, Recorded, certify_last

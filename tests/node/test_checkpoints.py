@@ -13,12 +13,12 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BlobHash, EpochIndex, Height, ParamRoot, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE, read_manifest
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.initial_values import initial_roots
-from psyche_p2p.model.transformer import initial_state
-from psyche_p2p.node.checkpoints import Checkpoints
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, read_manifest
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.node.training.checkpoints import Checkpoints
 from tests.coordinator.world import World, make_config
 
 CONFIG = make_config(checkpoint={"every_rounds": 4, "keep": 2})

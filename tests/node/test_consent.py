@@ -15,9 +15,9 @@ from psyche_p2p.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.ids import Tier
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.footprint import compute_footprint
-from psyche_p2p.node.home import Home
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.train.memory import estimate_bytes
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.train.devices.memory import estimate_bytes
 from tests.coordinator.world import identity
 from tests.node.living import make_config, options_of
 

@@ -12,7 +12,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.events import Continued, Resynced, RootAgreed, RoundClosed, RunFound, Trained
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, Tier
-from psyche_p2p.node.home import EVENTS, Home
+from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.observe.event_log import EventLog
 from tests.cli.test_run_continue import ROUND, run, write_taken
 from tests.coordinator.recorded import Recorded

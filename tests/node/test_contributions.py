@@ -29,8 +29,8 @@ from psyche_p2p.events import Event, Received
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.node.contributions import Contributions
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.codec.builders import make_votes

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from psyche_p2p.data.hosts import HostPolicy
-from psyche_p2p.data.shelf import PIECE_BYTES
-from psyche_p2p.data.web import Mirror, MirrorFailed
+from psyche_p2p.data.http import Mirror, MirrorFailed
+from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.node.data_mirror import DataMirror
+from psyche_p2p.node.network.data_mirror import DataMirror
 
 PIECES = 12
 DATA = b"".join(bytes([number]) * PIECE_BYTES for number in range(PIECES))

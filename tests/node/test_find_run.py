@@ -12,10 +12,10 @@ from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.ids import Height
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import Contact, Patience
-from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.node.find_run import describe
+from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
+from psyche_p2p.node.network.find_run import describe
 from psyche_p2p.wire.requests import RunDescription
 from tests.coordinator.world import make_config
 from tests.net.builders import Told, make_person, member_client, serve_members

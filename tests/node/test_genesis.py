@@ -20,11 +20,12 @@ from psyche_p2p.data.manifest import Manifest, encode_manifest, make_manifest
 from psyche_p2p.errors import ConfigError, DataError, ModelError
 from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, SchemaHash, View, short_id
-from psyche_p2p.model.initial_values import initial_roots
-from psyche_p2p.model.schema import Schema, encode_schema, model_schema, schema_hash
-from psyche_p2p.node import genesis
-from psyche_p2p.node.bulk_endpoint import ServedRun
-from psyche_p2p.node.genesis import (
+from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.schema import Schema, encode_schema, model_schema, schema_hash
+from psyche_p2p.node.network.bulk_endpoint import ServedRun
+from psyche_p2p.node.storage.wal import open_wal
+from psyche_p2p.node.sync import genesis
+from psyche_p2p.node.sync.genesis import (
     Beginnings,
     Founder,
     OtherPeers,
@@ -32,8 +33,7 @@ from psyche_p2p.node.genesis import (
     require_checkpoint,
     require_same_beginning,
 )
-from psyche_p2p.node.wal import open_wal
-from psyche_p2p.train.messages import Ready
+from psyche_p2p.train.ipc.messages import Ready
 from psyche_p2p.wire import Envelope, Vote, VoteStep
 from tests.coordinator.invited import make_code
 from tests.coordinator.recorded import Recorded

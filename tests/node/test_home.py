@@ -11,9 +11,9 @@ import pytest
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RunId
-from psyche_p2p.net.bulk.auth import pin_certificate
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
-from psyche_p2p.node.home import Home
+from psyche_p2p.net.transport.auth import pin_certificate
+from psyche_p2p.node.storage.home import Home
 from tests.manual_clock import ManualClock
 
 DAY_MS = 86_400_000

@@ -7,7 +7,7 @@ import pytest
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import BlockHash, Height, RunId, base58_encode
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.node.invitation import (
+from psyche_p2p.node.network.invite_code import (
     addresses_of,
     choose_run,
     known_block_of,
@@ -96,7 +96,7 @@ def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) ->
 
 
 def test_malformed_body_with_valid_checksum_is_refused() -> None:
-    from psyche_p2p.node import invitation
+    from psyche_p2p.node.network import invite_code as invitation
 
     for body in (b"\x0a\x00", encode(InviteCode(RUN, (), None, None))):
         text = PREFIX + base58_encode(invitation._check(body) + body)
@@ -115,7 +115,7 @@ def test_neighbours_lead_to_the_only_run_there_is() -> None:
 
 async def test_neighbours_who_begin_the_same_run_are_met(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until that is over; of other runs nothing is heard."""
-    from psyche_p2p.node import invitation
+    from psyche_p2p.node.network import invite_code as invitation
 
     other = str(write_code(RunId(b"o" * 32), [f"{DOCKER}/p2p/{OTHER}"], None))
     told = [[], ["nonsense", other, invited(HOME)]]

@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.node.join import explain_difference, find_announced, require_asked_for
+from psyche_p2p.node.network.join import explain_difference, find_announced, require_asked_for
 from psyche_p2p.node.options import Listen
 from tests.node.living import options_of
 

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.cli.run_report import report_run
+from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height
-from psyche_p2p.net.discovery import Discovery
+from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
-from psyche_p2p.node.light_client import Bookmarks, Visitor
+from psyche_p2p.node.sync.light_client import Bookmarks, Visitor
 from psyche_p2p.wire import DecidedBlock
 from tests.coordinator.recorded import JOINS, Recorded
 from tests.coordinator.world import make_config

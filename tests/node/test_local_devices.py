@@ -18,9 +18,9 @@ import torch
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.events import Applied, RoundClosed
 from psyche_p2p.ids import Tier
-from psyche_p2p.node import trainer as trainer_module
-from psyche_p2p.node.trainer import Trainer, TrainerLost, TrainerProcess
-from psyche_p2p.train.messages import Setup, Train, Trained
+from psyche_p2p.node.training import trainer_client as trainer_module
+from psyche_p2p.node.training.trainer_client import Trainer, TrainerLost, TrainerProcess
+from psyche_p2p.train.ipc.messages import Setup, Train, Trained
 from tests.node.living import living, make_config, write_run_file
 from tests.node.test_trainer import BITS, result_of, setup_in
 

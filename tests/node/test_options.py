@@ -6,7 +6,7 @@ import pytest
 
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.identity import Identity
-from psyche_p2p.net.relay.address import RelayAddress
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.node.options import ReachChoice, Reached, parse_listen, parse_name, parse_reach
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.cli.run_report import report_run
+from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import ExitCode, Rejected, Unavailable
@@ -21,10 +21,10 @@ from psyche_p2p.events import (
 )
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint import open_checkpoint
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.node.invitation import addresses_of, known_block_of, parse_invitation
-from psyche_p2p.node.light_client import Visitor, give_order, sign_founding, visit
+from psyche_p2p.node.network.invite_code import addresses_of, known_block_of, parse_invitation
+from psyche_p2p.node.sync.light_client import Visitor, give_order, sign_founding, visit
 from psyche_p2p.observe.model_card import CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction
 from tests.node.living import LivingPeer, living, make_config, write_run_file

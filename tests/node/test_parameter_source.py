@@ -18,15 +18,15 @@ from psyche_p2p.coordinator import genesis_state
 from psyche_p2p.events import Event, ParametersArriving, Resynced
 from psyche_p2p.ids import Height, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.model.param_root import ParamTree
-from psyche_p2p.model.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.sync.swarm_plan import PlanRules
-from psyche_p2p.node.parameter_source import ParameterSource
-from psyche_p2p.train.formats import ANY_EPOCH
+from psyche_p2p.node.training.parameter_source import ParameterSource
+from psyche_p2p.train.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
 from tests.coordinator.world import make_config, make_genesis, make_join

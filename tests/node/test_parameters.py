@@ -32,10 +32,10 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     UpdateTrained,
 )
-from psyche_p2p.node.checkpoints import Checkpoints
-from psyche_p2p.node.parameters import Parameters, ParameterWork
-from psyche_p2p.node.trainer import TrainerFailed, TrainerLost
-from psyche_p2p.train import messages
+from psyche_p2p.node.training.checkpoints import Checkpoints
+from psyche_p2p.node.training.scheduler import Parameters, ParameterWork
+from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
+from psyche_p2p.train.ipc import messages
 from psyche_p2p.wire import Commitment, SignedCommitment, encode
 from psyche_p2p.wire.records import Audit, ClosedRound, Search
 from psyche_p2p.wire.requests import ParameterOffer
@@ -334,7 +334,7 @@ def test_why_parameters_are_awaited_is_said_once_a_reason(
 ) -> None:
     """A peer may try again each second for hours."""
     caplog.set_level("INFO", "psyche_p2p")
-    monkeypatch.setattr("psyche_p2p.node.parameters._RETRY_S", 0.0)
+    monkeypatch.setattr("psyche_p2p.node.training.scheduler._RETRY_S", 0.0)
     at = Bench(tmp_path, closed=2, fetched=2)
     at.troubles = [None, None, *[Unavailable("nobody has any")] * 3, StorageError("no room")]
     at.work(ReplaceParameters(), ApplyRounds())
@@ -430,7 +430,7 @@ def test_what_students_and_teachers_measure_is_told(tmp_path: Path) -> None:
 def test_a_teacher_is_named_only_if_several_looks_say_that_its_model_is_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distances: list[float], times: int
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.node.parameters.secrets.randbelow", lambda _: 0)
+    monkeypatch.setattr("psyche_p2p.node.training.scheduler.secrets.randbelow", lambda _: 0)
     at = Bench(tmp_path)
     at.distances = list(distances)
     batch, teacher = head(at.world).slots[0].batch, at.world.state.members[0].peer

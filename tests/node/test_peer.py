@@ -13,10 +13,10 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import StorageError
 from psyche_p2p.events import Event
-from psyche_p2p.node.home import RunFolder
-from psyche_p2p.node.local_model import LocalModel
 from psyche_p2p.node.peer import Peer
+from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.tasks import TaskTree
+from psyche_p2p.node.training.local_model import LocalModel
 from tests.coordinator.world import World, identity, make_config
 from tests.manual_clock import ManualClock
 from tests.node.living import options_of

@@ -10,11 +10,11 @@ import pytest
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import PeerId, RunId, Signature, Tier
-from psyche_p2p.net.bulk.auth import MemberTrust
-from psyche_p2p.net.dht_records import FoundPeer
-from psyche_p2p.net.discovery import Discovery
-from psyche_p2p.node import peer_directory
-from psyche_p2p.node.peer_directory import PeerDirectory
+from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.dht.records import FoundPeer
+from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.node.network import peer_directory
+from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.wire import PeerRecord, Phase, Role
 from tests.coordinator.world import World, admit, identity, make_config, make_join
 from tests.net.builders import make_person

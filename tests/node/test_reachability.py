@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from psyche_p2p.ids import PeerId, RunId, Signature, Tier
-from psyche_p2p.net.reachability import Reach, Reachability
-from psyche_p2p.net.relay.address import RelayAddress
+from psyche_p2p.net.dial_back import Reach, Reachability
 from psyche_p2p.net.relay.client import PROBE_BYTES, LocalDoors, RelayUser
 from psyche_p2p.net.relay.probe import ProbeVerdict
 from psyche_p2p.net.relay.server import RelayServer
-from psyche_p2p.node import reachability
+from psyche_p2p.net.transport.relay_address import RelayAddress
+from psyche_p2p.node.network import reachability
+from psyche_p2p.node.network.reachability import Detour, follow_moves, stay_reachable
 from psyche_p2p.node.options import PeerOptions, ReachChoice, Reached
-from psyche_p2p.node.reachability import Detour, follow_moves, stay_reachable
 from psyche_p2p.wire import PeerRecord
 from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN, STRANGER
 from tests.node.living import options_of

@@ -18,7 +18,7 @@ from psyche_p2p.node.reporting import (
     standing_event,
     what_is_missing,
 )
-from psyche_p2p.observe.chronicle import Course
+from psyche_p2p.observe.run_history import Course
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport

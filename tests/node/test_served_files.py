@@ -12,11 +12,11 @@ from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
-from psyche_p2p.net.bulk.protocol import NotHeld
-from psyche_p2p.node.bulk_endpoint import ServedRun
-from psyche_p2p.node.home import RunFolder
-from psyche_p2p.node.local_model import LocalModel
-from psyche_p2p.train.messages import Ready
+from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.node.network.bulk_endpoint import ServedRun
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.training.local_model import LocalModel
+from psyche_p2p.train.ipc.messages import Ready
 from tests.coordinator.world import identity
 from tests.node.living import make_config, options_of
 

@@ -18,11 +18,16 @@ from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
-from psyche_p2p.model.param_root import ParamTree, param_root
-from psyche_p2p.model.schema import count_parameters, model_schema, parameter_shapes, schema_hash
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.param_root import ParamTree, param_root
+from psyche_p2p.model.spec.schema import (
+    count_parameters,
+    model_schema,
+    parameter_shapes,
+    schema_hash,
+)
 from psyche_p2p.net.sync.parameters import ParameterOffers
-from psyche_p2p.node.snapshots import (
+from psyche_p2p.node.training.snapshots import (
     SNAPSHOT_ROUNDS,
     Snapshots,
     choose_store_bytes,
@@ -30,7 +35,7 @@ from psyche_p2p.node.snapshots import (
     limit_to_disk,
     require_room,
 )
-from psyche_p2p.train.messages import Snapshotted
+from psyche_p2p.train.ipc.messages import Snapshotted
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.blobs.builders import make_large, make_tiny_update

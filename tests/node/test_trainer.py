@@ -14,11 +14,16 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.config import canonical_bytes, load_run_config
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ExitCode, ResourceError, Unavailable
-from psyche_p2p.node import trainer as trainer_module
-from psyche_p2p.node.trainer import Trainer, TrainerFailed, TrainerLost, TrainerProcess
-from psyche_p2p.train.messages import (
+from psyche_p2p.node.training import trainer_client as trainer_module
+from psyche_p2p.node.training.trainer_client import (
+    Trainer,
+    TrainerFailed,
+    TrainerLost,
+    TrainerProcess,
+)
+from psyche_p2p.train.ipc.messages import (
     Applied,
     Apply,
     Evaluate,

@@ -17,8 +17,8 @@ from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.errors import ExitCode, Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, View
-from psyche_p2p.node.block_log import BlockLog
-from psyche_p2p.node.home import Home
+from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import Certificate, DecidedBlock, Vote, VoteStep
 from psyche_p2p.wire.commands import EjectForVotes
 from tests.coordinator.world import World, identity, make_config, make_genesis, make_join

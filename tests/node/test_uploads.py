@@ -12,7 +12,7 @@ import pytest
 
 from psyche_p2p.events import CheckpointUploaded, Event
 from psyche_p2p.ids import RoundIndex, Tier
-from psyche_p2p.node.uploads import Uploader
+from psyche_p2p.node.training.uploads import Uploader
 from tests.node.living import living, make_config, write_run_file
 from tests.node.stand_in_hub import TOKEN, StandInHub, stand_in_hub
 
@@ -92,7 +92,7 @@ def test_a_refusal_is_logged_with_the_reason_of_the_hub_and_a_stop_does_not_wait
     monkeypatch.setenv("HF_TOKEN", "hf_a_strangers")
     folder = write_folder(tmp_path / "round-00000008", "eight")
     ear = Ear()
-    logger = logging.getLogger("psyche_p2p.node.uploads")
+    logger = logging.getLogger("psyche_p2p.node.training.uploads")
 
     async def main() -> None:
         told = asyncio.Event()
@@ -141,6 +141,6 @@ def test_an_upload_that_hangs_is_begun_again(
         return await asyncio.create_subprocess_exec(*commands.pop(0), stdout=PIPE, stderr=PIPE)
 
     monkeypatch.setattr(Uploader, "_start", start)
-    monkeypatch.setattr("psyche_p2p.node.uploads.LONGEST_UPLOAD_S", 1.0)
+    monkeypatch.setattr("psyche_p2p.node.training.uploads.LONGEST_UPLOAD_S", 1.0)
     folder = write_folder(tmp_path / "round-00000008", "eight")
     assert upload({8: folder}) == [CheckpointUploaded(8, "done")]

@@ -11,7 +11,7 @@ import pytest
 from psyche_p2p.consensus.effects import WalRecord
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BatchInterval, BlobHash, BlockHash, EpochIndex, Height, RoundIndex, RunId
-from psyche_p2p.node.wal import CommitmentFile, FileWal, open_wal
+from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.wire import Commitment, VoteStep
 from tests.consensus.toy import RUN, make_vote, signers
 

@@ -27,7 +27,7 @@ from psyche_p2p.events import (
     Trained,
 )
 from psyche_p2p.ids import PeerId
-from psyche_p2p.observe.chronicle import Chronicle, Outcome, Point
+from psyche_p2p.observe.run_history import Chronicle, Outcome, Point
 from psyche_p2p.observe.summary import FormerView, Summary, summarize
 from tests.observe.run_events import (
     ALONE,

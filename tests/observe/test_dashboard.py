@@ -18,8 +18,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.events import Evaluated
+from psyche_p2p.observe.dashboard import Page
 from psyche_p2p.observe.event_log import EventLog
-from psyche_p2p.observe.page import Page
 from tests.observe.run_events import round_events, run_events, to_lines
 
 DASHBOARD = Path(__file__).parents[2] / "docs" / "grafana-dashboard.json"

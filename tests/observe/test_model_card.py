@@ -6,8 +6,8 @@ from huggingface_hub import ModelCard
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.events import Evaluated, MemberChanged, Recorded
-from psyche_p2p.observe.chronicle import Chronicle
 from psyche_p2p.observe.model_card import describe_model
+from psyche_p2p.observe.run_history import Chronicle
 from tests.coordinator.world import make_config
 from tests.observe.run_events import ALONE, ME, OTHER, THIRD, run_events
 

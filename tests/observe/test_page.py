@@ -23,8 +23,8 @@ from psyche_p2p.events import (
     Stopped,
     Taught,
 )
+from psyche_p2p.observe.dashboard import Page
 from psyche_p2p.observe.event_log import EventLog
-from psyche_p2p.observe.page import Page
 from tests.observe import browser
 from tests.observe.browser import Browser
 from tests.observe.run_events import ALONE, ME, OTHER, beginning, round_events, run_events, to_lines

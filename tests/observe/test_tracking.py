@@ -12,7 +12,7 @@ import pytest
 
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import Answered, Evaluated, MemoryLeft, Taught
-from psyche_p2p.observe.chronicle import Chronicle
+from psyche_p2p.observe.run_history import Chronicle
 from psyche_p2p.observe.tracking import Tracking, find_tracker, find_values
 from tests.observe.run_events import run_events
 

@@ -20,8 +20,8 @@ from torch import Tensor
 from psyche_p2p.codec import VectorLayout, Votes, map_positions
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.optim.counting import Contribution, VoteCounter
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.optim.aggregation import Contribution, VoteCounter
 from tests.codec.builders import make_votes
 from tests.model.configs import tiny_config
 

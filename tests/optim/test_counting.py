@@ -13,10 +13,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes, portions
+from psyche_p2p.codec import Votes
+from psyche_p2p.codec import stripes as portions
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import PeerId, Tier
-from psyche_p2p.optim.counting import Contribution, VoteCounter, cut
+from psyche_p2p.optim.aggregation import Contribution, VoteCounter, cut
 from tests.codec.builders import InSegments
 from tests.model.configs import tiny_config
 from tests.optim.rounds import MODEL, make_contributions, make_layout, make_parameters

@@ -12,11 +12,11 @@ import torch
 from psyche_p2p.codec import Votes
 from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.ids import PeerId, Tier
-from psyche_p2p.model.transformer import initial_model
-from psyche_p2p.optim import distrust
-from psyche_p2p.optim.counting import Contribution, VoteCounter
-from psyche_p2p.optim.distrust import FIRST_ROUNDS, MOST_ROUNDS, Distrust, Drift, Slope
+from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.optim import reputation as distrust
+from psyche_p2p.optim.aggregation import Contribution, VoteCounter
 from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.reputation import FIRST_ROUNDS, MOST_ROUNDS, Distrust, Drift, Slope
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 from tests.optim.rounds import MODEL, make_contributions, make_layout
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.codec import portions
-from psyche_p2p.optim import counting
+from psyche_p2p.codec import stripes as portions
+from psyche_p2p.optim import aggregation as counting
 from tests.optim.rounds import Way, hash_after_rounds, to_argument
 
 ROOT = Path(__file__).resolve().parents[2]

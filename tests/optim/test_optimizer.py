@@ -14,9 +14,9 @@ from psyche_p2p.codec import Votes
 from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.optim import muon
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.muon import choose_dtype, orthogonalize, turn_into_steps
 from psyche_p2p.optim.optimizer import Optimizer
 from tests.model.configs import tiny_config

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from psyche_p2p.codec import VectorLayout, Votes, read_together
 from psyche_p2p.hashing import draw_bytes
-from psyche_p2p.optim.sharpness import count_by_chance, find_strips
+from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
 SHARE = 0.08
 

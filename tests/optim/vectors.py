@@ -22,14 +22,14 @@ from torch import Tensor
 
 from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.hashing import draw_bytes
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.param_root import param_root
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.optim.counting import Contribution, VoteCounter
+from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.optim.aggregation import Contribution, VoteCounter
 from psyche_p2p.optim.muon import turn_into_steps
-from psyche_p2p.train.messages import Train
+from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.coordinator.world import identity

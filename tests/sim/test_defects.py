@@ -13,9 +13,10 @@ from psyche_p2p.consensus import agreement, certificates, rules, run_application
 from psyche_p2p.consensus.effects import reject
 from psyche_p2p.consensus.height import HeightState, Tally
 from psyche_p2p.consensus.wal import Memory
-from psyche_p2p.coordinator import audits, membership, proposal, refusals, rounds, state, transition
+from psyche_p2p.coordinator import audits, membership, proposal, refusals, rounds, transition
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.signed import require_signed
+from psyche_p2p.coordinator.state import replicated as state
+from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import View
 from psyche_p2p.sim.network import LinkModel

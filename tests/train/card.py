@@ -25,10 +25,10 @@ from typing_extensions import Self
 
 from psyche_p2p.lab.gpu_check.bits import check_bits
 from psyche_p2p.lab.gpu_check.runs import TINY, Finding, Setting
-from psyche_p2p.model.adapted import adapted_model
-from psyche_p2p.model.adapters import BasePrecision, without_adapter
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.transformer import Transformer, initial_model, initial_state
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
+from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.train import state
 
 _ATEN = torch.ops.aten

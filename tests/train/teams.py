@@ -16,7 +16,7 @@ from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.train.data_parallel import start_workers
-from psyche_p2p.train.messages import Setup
+from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 

@@ -9,16 +9,16 @@ import torch
 from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
-from psyche_p2p.cli.checkpoint import merge
-from psyche_p2p.cli.inference import evaluate_checkpoint
+from psyche_p2p.cli.model.checkpoint import merge
+from psyche_p2p.cli.model.inference import evaluate_checkpoint
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.schedule import compute_learning_rate, learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.identity import Identity
-from psyche_p2p.model.adapters import BasePrecision
-from psyche_p2p.model.base_model import load_folded
-from psyche_p2p.model.initial_values import initial_roots
-from psyche_p2p.train.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.model.checkpoint.base_model import load_folded
+from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.model.known_models import make_known_run

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.data.encoders import Ids
-from psyche_p2p.data.harmony import MODES, Mode
-from psyche_p2p.distill.plan import OnPolicy, Phase, StagedPlan
+from psyche_p2p.data.prepare.encoders import Ids
+from psyche_p2p.data.prepare.harmony import MODES, Mode
+from psyche_p2p.distill.rollouts import Drawn
 from psyche_p2p.distill.teachers import Opinion, Reply
-from psyche_p2p.train import answers
-from psyche_p2p.train.answers import Writer
-from psyche_p2p.train.rollouts import Drawn
+from psyche_p2p.offline_distill import rollout_worker as answers
+from psyche_p2p.offline_distill.config import OnPolicy, Phase, StagedPlan
+from psyche_p2p.offline_distill.rollout_worker import Writer
 from tests.manual_clock import ManualClock
 
 _WORDS = 16

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Signature
-from psyche_p2p.model import gradients
-from psyche_p2p.model.gradients import Precision
+from psyche_p2p.model.nn import gradients
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train.audit import HONEST_DISTANCE, LYING_DISTANCE, SAME, Audits
 from psyche_p2p.train.gradients import GradientMaker
-from psyche_p2p.train.messages import (
+from psyche_p2p.train.ipc.messages import (
     Apply,
     Beginning,
     Load,

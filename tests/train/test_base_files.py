@@ -11,16 +11,16 @@ import torch
 
 from psyche_p2p.config import AdapterConfig, ModelConfig
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.data.shelf import PIECE_BYTES, BaseShelf
+from psyche_p2p.data.serving import PIECE_BYTES, BaseShelf
 from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.model.adapter_folder import ADAPTER_CONFIG
-from psyche_p2p.model.base_model import describe_base, find_tokenizer, open_base
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.checkpoint_writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.transformer import initial_state
-from psyche_p2p.train.adapters import open_frozen_base
+from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_base
+from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.train.base_files import download_base, fetch_base
+from psyche_p2p.train.lora_base import open_frozen_base
 from tests.data.web_server import Request, WebServer
 from tests.model.configs import tiny_config
 from tests.model.known_models import make_known_run

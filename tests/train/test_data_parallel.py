@@ -16,12 +16,12 @@ import torch
 
 from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.config import canonical_bytes
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.ids import BatchInterval, BlobHash
 from psyche_p2p.train import gradients as gradient_maker
 from psyche_p2p.train.data_parallel import WorkerProcess, gradients_of, share_of
-from psyche_p2p.train.messages import Apply, Evaluate, MakeTargets, Train, Trained, WorkerSetup
+from psyche_p2p.train.ipc.messages import Apply, Evaluate, MakeTargets, Train, Trained, WorkerSetup
 from psyche_p2p.train.trainer import Trainer
 from tests.train.teams import trainer_on
 from tests.train.test_distillation import TEACHER, config_with, trainer_in

@@ -21,16 +21,15 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex
-from psyche_p2p.model.checkpoint import load_model, open_checkpoint, plan_load
-from psyche_p2p.model.gradients import accumulate_gradients
-from psyche_p2p.model.inference import evaluate
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.train import gradients as gradient_maker
-from psyche_p2p.train.distillation import InvalidTargets, MissingTargets
-from psyche_p2p.train.messages import (
+from psyche_p2p.train.ipc.messages import (
     Apply,
     Evaluate,
     MakeTargets,
@@ -40,6 +39,7 @@ from psyche_p2p.train.messages import (
     Trained,
 )
 from psyche_p2p.train.state import open_training_state
+from psyche_p2p.train.targets_io import InvalidTargets, MissingTargets
 from psyche_p2p.train.trainer import Trainer
 from tests.train.teams import make_setup
 

@@ -12,11 +12,11 @@ import pytest
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ConfigError, ModelError, ResourceError
 from psyche_p2p.ids import RoundIndex, Tier
-from psyche_p2p.model.checkpoint_manifest import MANIFEST_FILE, digest_file
-from psyche_p2p.model.checkpoint_writer import write_checkpoint
-from psyche_p2p.model.companions import describe_companions, read_companions
-from psyche_p2p.model.library_decoder import build_library_model
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.hf_decoder import build_library_model
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.tokenizer_files import describe_companions, read_companions
 from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
 from tests.config.test_families import make_run
 from tests.coordinator.world import make_config
@@ -138,7 +138,7 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
 def test_run_that_exceeds_host_memory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sections: dict[str, Any], only_applies: bool
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.memory._free_on_machine", lambda: 450 << 20)
+    monkeypatch.setattr("psyche_p2p.train.devices.memory._free_on_machine", lambda: 450 << 20)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
         open_training_state(setup)

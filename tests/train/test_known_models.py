@@ -9,16 +9,16 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from psyche_p2p.cli.adapter_run import add_adapters
-from psyche_p2p.cli.inference import evaluate_checkpoint
+from psyche_p2p.cli.model.inference import evaluate_checkpoint
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.node.snapshots import find_parameters_fault
-from psyche_p2p.train.messages import Apply, Load, Save, Snapshot, Train
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.node.training.snapshots import find_parameters_fault
+from psyche_p2p.runs.lora_defaults import add_adapters
+from psyche_p2p.train.ipc.messages import Apply, Load, Save, Snapshot, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire.requests import ParameterOffer

@@ -30,12 +30,12 @@ from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
-from psyche_p2p.model.param_root import param_root
-from psyche_p2p.model.schema import model_schema, parameter_shapes, schema_hash
-from psyche_p2p.model.transformer import empty_model
-from psyche_p2p.node.snapshots import find_parameters_fault
-from psyche_p2p.train.formats import ANY_EPOCH, require_possible_size
-from psyche_p2p.train.messages import Setup
+from psyche_p2p.model.nn.transformer import empty_model
+from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.node.training.snapshots import find_parameters_fault
+from psyche_p2p.train.ipc.formats import ANY_EPOCH, require_possible_size
+from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
 from psyche_p2p.wire import BlobHeader, BlobKind, ChunkManifest, Section, decode, encode
 from psyche_p2p.wire.requests import ParameterOffer

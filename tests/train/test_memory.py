@@ -12,11 +12,11 @@ import torch
 from psyche_p2p.config import AdapterConfig, RunConfig, load_run_config
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model import loss
-from psyche_p2p.model.adapters import BaseForm, BasePrecision
-from psyche_p2p.model.schema import count_parameters
-from psyche_p2p.train import memory
-from psyche_p2p.train.memory import (
+from psyche_p2p.model.nn import loss
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.train.devices import memory
+from psyche_p2p.train.devices.memory import (
     choose_base_form,
     choose_offload,
     estimate_adapter_bytes,

@@ -9,11 +9,11 @@ import torch
 
 from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.gradients import Precision, accumulate_gradients
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.optim.optimizer import Optimizer
-from psyche_p2p.train import offload
-from psyche_p2p.train.offload import leave_optimizer, share_out
+from psyche_p2p.train.devices import offload
+from psyche_p2p.train.devices.offload import leave_optimizer, share_out
 from tests.model.configs import tiny_config
 
 CPU = torch.device("cpu")

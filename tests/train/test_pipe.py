@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.distill.stats import DistillationStats
-from psyche_p2p.train import messages
-from psyche_p2p.train.pipe import MessagePipe, PipeError, decode_message, encode_message
+from psyche_p2p.train.ipc import messages
+from psyche_p2p.train.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 
 TYPES = get_args(messages.Command) + get_args(messages.Event)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)

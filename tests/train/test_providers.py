@@ -12,12 +12,12 @@ import pytest
 
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
-from psyche_p2p.data.documents import find_sources
-from psyche_p2p.data.encoders import ByteEncoder
-from psyche_p2p.data.prepare import Plan, prepare
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.data.prepare.documents import find_sources
+from psyche_p2p.data.prepare.encoders import ByteEncoder
+from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.errors import DataError
-from psyche_p2p.train.messages import Apply, Evaluate, Train
+from psyche_p2p.train.ipc.messages import Apply, Evaluate, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.data.web_server import WebServer

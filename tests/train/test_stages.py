@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.data.encoders import Ids
-from psyche_p2p.data.harmony import Mode
-from psyche_p2p.distill.plan import OnPolicy, Rescored, StagedPlan, WarmStart
+from psyche_p2p.data.prepare.encoders import Ids
+from psyche_p2p.data.prepare.harmony import Mode
+from psyche_p2p.distill.rollouts import draw_replies
 from psyche_p2p.distill.teachers import ModelTeacher, Opinion, Reply
 from psyche_p2p.errors import DataError
 from psyche_p2p.events import Event, Learned
@@ -26,12 +26,12 @@ from psyche_p2p.lab.distill_in_miniature import (
     make_student,
     prepare_rows,
 )
-from psyche_p2p.train import stages
-from psyche_p2p.train.experts import BusyExperts
-from psyche_p2p.train.lessons import Lessons
-from psyche_p2p.train.rescoring import Scoring, score_conversations
-from psyche_p2p.train.rollouts import draw_replies
-from psyche_p2p.train.stages import Course
+from psyche_p2p.offline_distill import stages
+from psyche_p2p.offline_distill.batches import Lessons
+from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
+from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
+from psyche_p2p.offline_distill.router_balance import BusyExperts
+from psyche_p2p.offline_distill.stages import Course
 
 
 @pytest.fixture(scope="module")

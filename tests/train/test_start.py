@@ -9,7 +9,7 @@ import sys
 def test_making_a_model_does_not_load_the_compiler() -> None:
     code = (
         "import sys\n"
-        "from psyche_p2p.model.transformer import empty_model\n"
+        "from psyche_p2p.model.nn.transformer import empty_model\n"
         "from tests.model.configs import tiny_config\n"
         "empty_model(tiny_config())\n"
         "print('torch._dynamo' in sys.modules)\n"

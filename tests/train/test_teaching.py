@@ -11,15 +11,23 @@ import torch
 
 from psyche_p2p.blobs import read_answers, read_layout, read_teacher_targets
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
-from psyche_p2p.distill.answers import Doubt, draw_numbers
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.distill.on_policy import Doubt, draw_numbers
 from psyche_p2p.distill.stats import AnswerStats
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, BlobHash, RoundIndex
-from psyche_p2p.model.transformer import Transformer
-from psyche_p2p.train import teaching
-from psyche_p2p.train.messages import Apply, Compare, MakeTargets, Save, TargetsMade, Train, Trained
-from psyche_p2p.train.teaching import RunTeacher, Speaker
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.train import teacher as teaching
+from psyche_p2p.train.ipc.messages import (
+    Apply,
+    Compare,
+    MakeTargets,
+    Save,
+    TargetsMade,
+    Train,
+    Trained,
+)
+from psyche_p2p.train.teacher import RunTeacher, Speaker
 from psyche_p2p.train.trainer import Trainer
 from tests.model.known_models import make_known_run
 from tests.train.test_distillation import BITS, STUDENT, TEACHER, config_with, trainer_in
@@ -132,7 +140,7 @@ def test_who_answers_computes_what_trainers_do(tmp_path: Path, kind: str) -> Non
 def test_students_notice_answers_that_are_not_their_models(
     tmp_path: Path, wise: Path, lie: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.distillation.secrets.randbelow", lambda _: 0)
+    monkeypatch.setattr("psyche_p2p.train.targets_io.secrets.randbelow", lambda _: 0)
     config = config_of()
     teacher, student = open_trainer(tmp_path, config, wise), open_trainer(tmp_path, config)
     assert learn(student, teach(teacher, ON_ANSWERS)).misdrawn == 0

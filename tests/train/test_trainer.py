@@ -16,18 +16,20 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from psyche_p2p.blobs import read_layout, read_update
-from psyche_p2p.codec import BLOCK, portions, votes
+from psyche_p2p.codec import BLOCK
+from psyche_p2p.codec import signs as votes
+from psyche_p2p.codec import stripes as portions
 from psyche_p2p.config import OptimizerConfig, RunConfig, load_run_config
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.lab.lying_votes import LIES
-from psyche_p2p.model import param_root
-from psyche_p2p.model.gradients import accumulate_gradients
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.spec import param_root
 from psyche_p2p.train import gradients as gradient_maker
-from psyche_p2p.train.messages import Apply, Load, Snapshot, Train, Trained, Warned
+from psyche_p2p.train.ipc.messages import Apply, Load, Snapshot, Train, Trained, Warned
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.codec.builders import make_votes

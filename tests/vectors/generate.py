@@ -15,7 +15,7 @@ from typing import Any
 from psyche_p2p import wire
 from psyche_p2p.certificate import FINGERPRINT_CONTEXT, make_certificate
 from psyche_p2p.config import canonical_bytes, load_run_config, run_id
-from psyche_p2p.coordinator.invitations import sign_invitation
+from psyche_p2p.coordinator.state.invitations import sign_invitation
 from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import (
@@ -31,7 +31,7 @@ from psyche_p2p.ids import (
     Tier,
     View,
 )
-from psyche_p2p.node.invitation import open_voucher
+from psyche_p2p.node.network.invite_code import open_voucher
 from psyche_p2p.node.options import KnownBlock
 from psyche_p2p.wire import requests as bulk
 from psyche_p2p.wire.messages import Voucher

@@ -18,12 +18,10 @@ import click
 import torch
 import torch.nn.functional as F
 
-from psyche_p2p.cli.adapter_run import USUAL_RANK
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.run_create import create
-from psyche_p2p.cli.run_folder import RUN_FILE
+from psyche_p2p.cli.run.create import create
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.coordinator.schedule import compute_learning_rate
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import ExitCode, LocalError
@@ -33,13 +31,15 @@ from psyche_p2p.lab.bench.report import report
 from psyche_p2p.lab.localnet.network import LocalNetwork, train_to_end
 from psyche_p2p.lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.lab.options import changes_option, stop_on_signals
-from psyche_p2p.model.base_model import load_folded
-from psyche_p2p.model.checkpoint import open_checkpoint
-from psyche_p2p.model.inference import evaluate
-from psyche_p2p.model.known_model import find_model
-from psyche_p2p.model.loss import split_tokens
-from psyche_p2p.model.transformer import Transformer, model_from_state
+from psyche_p2p.model.checkpoint.base_model import load_folded
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.transformer import Transformer, model_from_state
 from psyche_p2p.node.options import TOKENS_FOLDER
+from psyche_p2p.runs.folder import RUN_FILE
+from psyche_p2p.runs.lora_defaults import USUAL_RANK
 
 _PRECISIONS = ("float32", "int8", "nf4")
 _SMALL_ROUNDS = (

@@ -23,7 +23,7 @@ from psyche_p2p.lab.localnet.network import LocalNetwork
 from psyche_p2p.lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.lab.options import changes_option, config_option, emulated_links, stop_on_signals
 from psyche_p2p.lab.wan.links import parse_profile
-from psyche_p2p.model.schema import count_parameters
+from psyche_p2p.model.spec.schema import count_parameters
 
 _MODEL = ("model.hidden_size=512", "model.intermediate_size=2048", "model.num_layers=6")
 _TIERS = (0, 0)

@@ -16,12 +16,12 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from psyche_p2p.model import gradients
-from psyche_p2p.model.gradients import Precision
+from psyche_p2p.model.nn import gradients
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.optim import muon
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train.audit import Audits
-from psyche_p2p.train.messages import Repeat, Repeated, Train, Trained
+from psyche_p2p.train.ipc.messages import Repeat, Repeated, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
 _ATEN = torch.ops.aten

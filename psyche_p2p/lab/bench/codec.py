@@ -24,8 +24,8 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.lab.bench.report import report, time_in_turns
 from psyche_p2p.lab.options import config_option
-from psyche_p2p.model.transformer import initial_state
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.optimizer import Optimizer
 
 _RATE = 1e-3

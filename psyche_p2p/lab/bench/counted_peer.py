@@ -25,8 +25,9 @@ from psyche_p2p import identity
 from psyche_p2p.cli import start
 from psyche_p2p.cli.main import main
 from psyche_p2p.member import history
-from psyche_p2p.net.gossip import Gossip, GossipLimits
-from psyche_p2p.node import bulk_endpoint, peer
+from psyche_p2p.net.gossip.pubsub import Gossip, GossipLimits
+from psyche_p2p.node import peer
+from psyche_p2p.node.network import bulk_endpoint
 
 _EVERY_S = 2.0
 _KEPT = 256

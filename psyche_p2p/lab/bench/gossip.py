@@ -24,7 +24,7 @@ import click
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, PeerId, RunId
 from psyche_p2p.lab.bench.report import report
-from psyche_p2p.net.gossip import ACCEPTED, Gossip
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.wire import Withdraw

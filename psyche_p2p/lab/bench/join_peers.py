@@ -25,7 +25,7 @@ from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.bulk.chunks import OpenBlob
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.bulk.services import BlobMethods
-from psyche_p2p.node.parameter_source import ParameterSource
+from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.wire.requests import ParameterOffer
 
 NEWCOMER = "newcomer"

@@ -85,8 +85,8 @@ def _measure(config_path: Path, tier: int, masked: bool, batch: int, length: int
 
     from psyche_p2p.config import load_run_config
     from psyche_p2p.ids import Tier
-    from psyche_p2p.model.gradients import accumulate_gradients
-    from psyche_p2p.model.transformer import initial_model
+    from psyche_p2p.model.nn.gradients import accumulate_gradients
+    from psyche_p2p.model.nn.transformer import initial_model
 
     torch.set_num_threads(1)
     config = load_run_config(config_path).model

@@ -20,10 +20,10 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.ids import Tier
 from psyche_p2p.lab.bench.report import median_ratio, report, time_in_turns
 from psyche_p2p.lab.options import config_option
-from psyche_p2p.model.gradients import Precision, accumulate_gradients
-from psyche_p2p.model.hf_config import to_hugging_face
-from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.model.transformer import Transformer, initial_model
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.hf_config import to_hugging_face
+from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench model --repeats 3")

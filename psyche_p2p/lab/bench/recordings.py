@@ -21,11 +21,11 @@ from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import encode_state, genesis_state
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.load import unpin_data
 from psyche_p2p.ids import BlobHash, ParamRoot, SchemaHash, Tier
 from psyche_p2p.lab.bench.transfer_peer import STORE_BYTES, identity_of, make_certificates
-from psyche_p2p.train.messages import Ready, Setup, Snapshot, Train
+from psyche_p2p.train.ipc.messages import Ready, Setup, Snapshot, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import Capabilities, Join, Role

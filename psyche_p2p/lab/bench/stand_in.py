@@ -25,8 +25,8 @@ from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BatchInterval, EpochIndex, PeerId, RoundIndex, SchemaHash, Tier
-from psyche_p2p.train import messages
-from psyche_p2p.train.pipe import MessagePipe
+from psyche_p2p.train.ipc import messages
+from psyche_p2p.train.ipc.pipe import MessagePipe
 from psyche_p2p.wire import BlobKind
 
 _CHANGED_VOTES = 16

@@ -23,17 +23,17 @@ import torch
 
 from psyche_p2p.codec import VectorLayout, Votes
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
-from psyche_p2p.coordinator.schedule import compute_learning_rate
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval, PeerId
 from psyche_p2p.lab.bench.report import report
 from psyche_p2p.lab.lying_votes import LIES
-from psyche_p2p.model.gradients import compute_loss
-from psyche_p2p.model.schema import parameter_shapes
-from psyche_p2p.model.tiers import UNIVERSAL
-from psyche_p2p.model.transformer import initial_model, model_from_state
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.model.nn.gradients import compute_loss
+from psyche_p2p.model.nn.transformer import initial_model, model_from_state
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.optimizer import Optimizer
 from psyche_p2p.sim.schedule import Lie, Schedule
 from psyche_p2p.sim.world import World

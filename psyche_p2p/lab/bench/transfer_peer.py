@@ -15,10 +15,10 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, RoundIndex, RunId, SchemaHash, Tier
-from psyche_p2p.net.bulk.auth import MemberTrust, PinnedCertificate, pin_certificate
+from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.relay.client import RelayUser
-from psyche_p2p.net.statement_pool import StatementPool
-from psyche_p2p.node.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
+from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
 from psyche_p2p.node.options import Listen
 from psyche_p2p.wire import BlobKind
 

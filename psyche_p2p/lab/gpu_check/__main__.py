@@ -24,7 +24,7 @@ from psyche_p2p.lab.gpu_check.runs import Finding, Setting
 from psyche_p2p.lab.gpu_check.speed import check_speed
 from psyche_p2p.lab.gpu_check.stages import check_stages
 from psyche_p2p.lab.options import conclude, config_option, json_option, stop_on_signals
-from psyche_p2p.train.device import choose_device
+from psyche_p2p.train.devices.select import choose_device
 
 _CHECKS: dict[str, tuple[Check, float]] = {
     "bits": (check_bits, 100.0),

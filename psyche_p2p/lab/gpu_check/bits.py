@@ -19,8 +19,8 @@ from psyche_p2p.lab.gpu_check.runs import (
     make_setup,
 )
 from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, Audits
-from psyche_p2p.train.device import describe_devices
-from psyche_p2p.train.messages import Apply, Beginning, Repeat, Repeated, Snapshot, Train, Work
+from psyche_p2p.train.devices.select import describe_devices
+from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Snapshot, Train, Work
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 

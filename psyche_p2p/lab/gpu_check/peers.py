@@ -19,8 +19,8 @@ from psyche_p2p.lab.gpu_check.runs import (
     make_run,
     make_setup,
 )
-from psyche_p2p.train.messages import Apply, Failed, Progress, Setup, Train, Warned
-from psyche_p2p.train.pipe import MessagePipe, start_child
+from psyche_p2p.train.ipc.messages import Apply, Failed, Progress, Setup, Train, Warned
+from psyche_p2p.train.ipc.pipe import MessagePipe, start_child
 
 TRAINER = (sys.executable, "-m", "psyche_p2p.train")
 _SAMPLES = 4

@@ -21,12 +21,12 @@ from psyche_p2p.config import (
     canonical_bytes,
     load_run_config,
 )
-from psyche_p2p.coordinator.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, Tier
-from psyche_p2p.model.schema import count_parameters
-from psyche_p2p.train.memory import available_bytes, estimate_bytes
-from psyche_p2p.train.messages import Setup
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.train.devices.memory import available_bytes, estimate_bytes
+from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import TrainingState, open_training_state
 
 CPU = torch.device("cpu")

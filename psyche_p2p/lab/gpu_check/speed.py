@@ -18,10 +18,10 @@ from psyche_p2p.lab.gpu_check.runs import (
     open_large_run,
     wait_for,
 )
-from psyche_p2p.model.gradients import best_precision
-from psyche_p2p.model.transformer import Transformer
+from psyche_p2p.model.nn.gradients import best_precision
+from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.gradients import is_out_of_memory
-from psyche_p2p.train.messages import Train
+from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.trainer import Trainer
 

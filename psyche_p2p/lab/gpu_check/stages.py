@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import torch
 
 from psyche_p2p.blobs import read_layout, read_update
-from psyche_p2p.coordinator.schedule import learning_rate_from_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.lab.gpu_check.runs import (
     RATE_BITS,
     Finding,
@@ -19,10 +19,10 @@ from psyche_p2p.lab.gpu_check.runs import (
     open_large_run,
     wait_for,
 )
-from psyche_p2p.model.param_root import ParamTree
-from psyche_p2p.optim.counting import Contribution
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.train.gradients import GradientMaker
-from psyche_p2p.train.messages import Snapshot, Train
+from psyche_p2p.train.ipc.messages import Snapshot, Train
 from psyche_p2p.train.trainer import Trainer
 
 _EARLIER_ROUNDS = 8

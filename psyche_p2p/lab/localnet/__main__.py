@@ -28,7 +28,7 @@ from psyche_p2p.lab.options import (
     stop_on_signals,
     work_folder,
 )
-from psyche_p2p.observe.page import Page
+from psyche_p2p.observe.dashboard import Page
 
 _MODEL = "localnet-model"
 """In the system's folder for temporary files."""

@@ -33,7 +33,7 @@ from psyche_p2p.events import (
     Trained,
 )
 from psyche_p2p.ids import PeerId
-from psyche_p2p.net.launch import dying_with_us
+from psyche_p2p.net.libp2p.launch import dying_with_us
 from psyche_p2p.observe.event_log import EventTail
 
 _GRACE_S = 5.0

@@ -16,8 +16,8 @@ from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.ids import Tier
 from psyche_p2p.lab.plot import Curve
 from psyche_p2p.lab.race.record import read_notes
-from psyche_p2p.model.gradients import compute_loss
-from psyche_p2p.model.transformer import model_from_state
+from psyche_p2p.model.nn.gradients import compute_loss
+from psyche_p2p.model.nn.transformer import model_from_state
 
 _HELDOUT_SAMPLES = 256
 _AT_ONCE = 32

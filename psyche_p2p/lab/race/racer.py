@@ -22,8 +22,8 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.lab.race.record import Recorder
-from psyche_p2p.model.gradients import accumulate_gradients, best_precision
-from psyche_p2p.model.transformer import initial_model
+from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.optim.muon import turn_into_steps
 
 MOMENTUM = 0.85

@@ -10,13 +10,13 @@ from pathlib import Path
 
 from torch import Tensor
 
-from psyche_p2p.distill.student import StudentLoss
+from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.lab.race.racer import pace
 from psyche_p2p.lab.race.record import Recorder
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train import audit, trainer
 from psyche_p2p.train.gradients import GradientMaker
-from psyche_p2p.train.messages import Applied, Apply, Train, Trained
+from psyche_p2p.train.ipc.messages import Applied, Apply, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
 

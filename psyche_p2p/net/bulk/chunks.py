@@ -12,7 +12,7 @@ from psyche_p2p.blobs.manifest import chunk_length, is_chunk
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error
 from psyche_p2p.ids import BlobHash, short_id
-from psyche_p2p.net.bulk.protocol import NotHeld
+from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 

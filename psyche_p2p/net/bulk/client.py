@@ -19,8 +19,10 @@ from psyche_p2p.config.canonical import require_config_version
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
-from psyche_p2p.net.bulk.auth import PinnedCertificate, open_channel
-from psyche_p2p.net.bulk.protocol import (
+from psyche_p2p.net.relay.client import RelayPaths
+from psyche_p2p.net.tasks import Watchdog, spawn
+from psyche_p2p.net.transport.auth import PinnedCertificate, open_channel
+from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
     MAX_BLOCKS_PER_CALL,
     MAX_DATA_PIECES,
@@ -35,9 +37,7 @@ from psyche_p2p.net.bulk.protocol import (
     Unreachable,
     from_rpc_error,
 )
-from psyche_p2p.net.relay.address import is_relay_address
-from psyche_p2p.net.relay.client import RelayPaths
-from psyche_p2p.net.tasks import Watchdog, spawn
+from psyche_p2p.net.transport.relay_address import is_relay_address
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.codec import peek_described_config
 from psyche_p2p.wire.requests import (

@@ -20,10 +20,10 @@ from typing_extensions import Self
 from psyche_p2p.clock import Clock
 from psyche_p2p.errors import PsycheError, ResourceError
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.bulk.auth import Caller, Gate
-from psyche_p2p.net.bulk.protocol import server_options, status_code
 from psyche_p2p.net.limits import CallLimiter
 from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
+from psyche_p2p.net.transport.auth import Caller, Gate
+from psyche_p2p.net.transport.protocol import server_options, status_code
 
 _STOP_GRACE_S = 0.5
 _log = get_logger(__name__)

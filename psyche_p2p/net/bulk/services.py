@@ -11,7 +11,9 @@ import grpc
 from psyche_p2p.errors import StorageError, WireCode, WireError
 from psyche_p2p.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, NOTHING, ChunkCache, ChunkReader, OpenBlob
-from psyche_p2p.net.bulk.protocol import (
+from psyche_p2p.net.bulk.server import Call, CallWrapper
+from psyche_p2p.net.limits import Pace
+from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
     MAX_BLOCKS_PER_CALL,
     MAX_CHUNKS_PER_CALL,
@@ -23,8 +25,6 @@ from psyche_p2p.net.bulk.protocol import (
     NotHeld,
     UnknownRun,
 )
-from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import Pace
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.requests import (
     AdmissionReply,

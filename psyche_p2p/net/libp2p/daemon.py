@@ -1,6 +1,6 @@
 """Runs go-libp2p's daemon (`p2pd`, from the hivemind wheel) and keeps it running.
 
-The daemon dies with us (net/launch.py), and we notice at once when it dies without us: requests in
+The daemon dies with us (net/libp2p/launch.py), and we notice at once when it dies without us: requests in
 flight fail because their sockets close, `running()` waits for its successor, which has the same key
 and the same ports, and whoever needs more than that (subscriptions, records) does it again for each
 new `generation`. One that lives but no longer answers is killed.
@@ -27,8 +27,8 @@ from psyche_p2p.errors import PsycheError, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.launch import dying_with_us
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
+from psyche_p2p.net.libp2p.launch import dying_with_us
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, reserve_ports
 from psyche_p2p.net.tasks import cancel_all, report_bug

@@ -20,8 +20,6 @@ from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.bulk.protocol import Unreachable
-from psyche_p2p.net.relay.address import RelayAddress, is_relay_address, parse_relay_address
 from psyche_p2p.net.relay.sockets import (
     accept_tcp,
     connect_tcp,
@@ -32,6 +30,12 @@ from psyche_p2p.net.relay.sockets import (
 )
 from psyche_p2p.net.relay.ticket import sign_ticket
 from psyche_p2p.net.tasks import cancel_all, spawn
+from psyche_p2p.net.transport.protocol import Unreachable
+from psyche_p2p.net.transport.relay_address import (
+    RelayAddress,
+    is_relay_address,
+    parse_relay_address,
+)
 from psyche_p2p.wire import decode, encode_frame, max_encoded_bytes
 from psyche_p2p.wire.requests import (
     RelayAnswer,

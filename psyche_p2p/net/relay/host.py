@@ -12,14 +12,14 @@ from psyche_p2p.clock import Clock, SystemClock
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.dht_records import FoundPeer
-from psyche_p2p.net.discovery import Discovery
+from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.libp2p.ports import has_moved
 from psyche_p2p.net.limits import CallerBuckets, TokenBucket
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.relay_address import RelayAddress
 
 REFRESH_S = 30.0
 FORGET_S = 600.0

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from psyche_p2p.errors import PsycheError
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import PROBE_BYTES, RelayUser
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.wire.requests import RelayService
 
 PROBE_S = 20.0

@@ -20,7 +20,6 @@ from typing_extensions import Self
 
 from psyche_p2p.errors import WireError
 from psyche_p2p.ids import BlobHash, PeerId, RunId
-from psyche_p2p.net.bulk.auth import network_key
 from psyche_p2p.net.limits import CallerBuckets, TokenBucket
 from psyche_p2p.net.relay.registry import HalfOpen, Registry, RelayLimits
 from psyche_p2p.net.relay.sockets import (
@@ -32,6 +31,7 @@ from psyche_p2p.net.relay.sockets import (
 )
 from psyche_p2p.net.relay.ticket import IsMember, TicketRefused, check_ticket, is_guest, read_ticket
 from psyche_p2p.net.tasks import cancel_all, spawn
+from psyche_p2p.net.transport.auth import network_key
 from psyche_p2p.wire import encode, encode_frame, max_encoded_bytes
 from psyche_p2p.wire.requests import (
     RelayAnswer,

@@ -15,8 +15,8 @@ from functools import partial
 
 from psyche_p2p.errors import ResourceError, Unavailable, WireCode, WireError
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.relay.address import join_host_port
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.relay_address import join_host_port
 from psyche_p2p.wire.framing import read_frame
 
 BUFFER_BYTES = 256 << 10

@@ -17,7 +17,7 @@ from functools import partial
 
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.clock import Clock
-from psyche_p2p.coordinator.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.quorum import tolerated_liars
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BlobHash, PeerId, Tier, short_id
 from psyche_p2p.log import get_logger

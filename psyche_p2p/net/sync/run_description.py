@@ -16,12 +16,12 @@ from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.consensus import SignatureChecker, find_unfounded
 from psyche_p2p.coordinator import genesis_hash
 from psyche_p2p.coordinator.log_format import BrokenLog, LogHead, begin_log
-from psyche_p2p.coordinator.rules import MAX_FOUNDER_BYTES
+from psyche_p2p.coordinator.state.rules import MAX_FOUNDER_BYTES
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import MAX_TIER, BlockHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import MAX_OFFERS, Misbehaviour
+from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour
 from psyche_p2p.wire import Certificate, decode
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription

@@ -20,9 +20,9 @@ from psyche_p2p.ids import BlobHash, PeerId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import Misbehaviour, NotHeld
 from psyche_p2p.net.sync.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
 from psyche_p2p.net.tasks import Watchdog, cancel_all
+from psyche_p2p.net.transport.protocol import Misbehaviour, NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from psyche_p2p.model.checkpoint import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from tests.model.known_models import FAMILIES, make_known_run
 
 pytestmark = pytest.mark.slow

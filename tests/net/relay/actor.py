@@ -12,9 +12,9 @@ import random
 import sys
 
 from psyche_p2p.errors import Unavailable
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import LocalDoors, RelayListener, RelayUser
 from psyche_p2p.net.relay.server import RelayServer
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from tests.echo import echo
 from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN, receive
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import LocalDoors, RelayListener, RelayUser
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.relay.server import RelayServer
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from tests.echo import echo
 
 RUN = RunId(b"r" * 32)

@@ -7,7 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.net.relay.address import RelayAddress, is_relay_address, parse_relay_address
+from psyche_p2p.net.transport.relay_address import (
+    RelayAddress,
+    is_relay_address,
+    parse_relay_address,
+)
 from tests import strategies as our
 from tests.net.relay.relays import RELAY
 

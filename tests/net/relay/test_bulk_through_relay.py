@@ -9,10 +9,10 @@ import pytest
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.bulk.protocol import Unreachable
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import LocalDoors, RelayDialer, RelayListener, RelayUser
 from psyche_p2p.net.relay.server import RelayServer
+from psyche_p2p.net.transport.protocol import Unreachable
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from tests.net.builders import make_blob, make_person, member_client, serve_members
 
 RUN = RunId(hash_bytes(b"run"))

@@ -12,14 +12,11 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, RunId
-from psyche_p2p.net.bulk.auth import AddressGate, joiner_server_credentials
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import NotHeld, Unreachable
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
+from psyche_p2p.net.dial_back import DialBack, ask_over_grpc, dial_back_service
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.reachability import DialBack, ask_over_grpc, dial_back_service
 from psyche_p2p.net.relay import server as relay_server
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import (
     PROBE_BYTES,
     LocalDoors,
@@ -32,6 +29,9 @@ from psyche_p2p.net.relay.probe import try_relay
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.relay.sockets import Throttle, splice
+from psyche_p2p.net.transport.auth import AddressGate, joiner_server_credentials
+from psyche_p2p.net.transport.protocol import NotHeld, Unreachable
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.wire.requests import DialBackRequest, RelayService
 from tests.manual_clock import ManualClock
 from tests.net.builders import PATIENT, make_blob, make_person, serve_joiners, serve_members

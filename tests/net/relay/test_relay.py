@@ -16,11 +16,11 @@ import pytest
 from psyche_p2p.certificate import make_certificate
 from psyche_p2p.errors import RemoteError, ResourceError, Unavailable
 from psyche_p2p.ids import PeerId
-from psyche_p2p.net.relay.address import RelayAddress
 from psyche_p2p.net.relay.client import LocalDoors, RelayDialer, RelayListener, RelayUser
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.relay.sockets import connect_tcp
+from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.wire.requests import RelayPurpose, RelayService
 from tests.echo import echo
 from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN, STRANGER, receive, round_trip, scene

@@ -10,7 +10,7 @@ import pytest
 
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import PeerId, RunId, Signature, Tier
-from psyche_p2p.net.dht_records import FoundPeer
+from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.relay import host
 from psyche_p2p.net.relay.host import MAX_RUNS, RelayPlace, RunMembers, best_host, relaying

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train.messages import Applied, Apply
+from psyche_p2p.train.ipc.messages import Applied, Apply
 from psyche_p2p.train.trainer import Trainer
 
 

@@ -24,11 +24,11 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.lab.liar import Liar, origin_of
 from psyche_p2p.member.effects import Effect, Send
 from psyche_p2p.member.inputs import Input, TargetsMade
-from psyche_p2p.model.schema import Schema, model_schema
+from psyche_p2p.model.spec.schema import Schema, model_schema
 from psyche_p2p.net.bulk.chunks import OpenBlob
-from psyche_p2p.node import bulk_endpoint
 from psyche_p2p.node import peer as node_peer
-from psyche_p2p.node.bulk_endpoint import ServedRun
+from psyche_p2p.node.network import bulk_endpoint
+from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.wire import Commitment, Proposal
 from psyche_p2p.wire.requests import RunDescription
 

@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.distill.answers import draw_numbers
+from psyche_p2p.distill.on_policy import draw_numbers
 from psyche_p2p.ids import RoundIndex, RunId
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train import teaching
+from psyche_p2p.train import teacher as teaching
 
 ORDER = Path(sys.argv.pop(1))
 

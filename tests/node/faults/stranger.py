@@ -21,8 +21,8 @@ from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, View
 from psyche_p2p.node import peer as node_peer
-from psyche_p2p.node.genesis import find_beginnings
-from psyche_p2p.node.wal import FileWal
+from psyche_p2p.node.storage.wal import FileWal
+from psyche_p2p.node.sync.genesis import find_beginnings
 from psyche_p2p.wire import Envelope, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, Genesis
 

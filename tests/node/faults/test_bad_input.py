@@ -23,7 +23,7 @@ import pytest
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
-from psyche_p2p.node.genesis import NOT_TOLD
+from psyche_p2p.node.sync.genesis import NOT_TOLD
 from tests.node.faults.network import OPEN_NANO, PEER, ROOT, Network, liar
 from tests.node.faults.operator import begin, end, read_until, refuse
 from tests.node.faults.other_python import make_stdlib

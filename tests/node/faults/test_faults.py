@@ -22,7 +22,7 @@ from psyche_p2p.ids import Height
 from psyche_p2p.lab.lie import Lie, order_lie
 from psyche_p2p.lab.localnet.peer import Peer
 from psyche_p2p.lab.processes import children
-from psyche_p2p.node.block_log import BlockLog
+from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire.commands import Admit
 from tests.node.faults.network import Network, liar, processes_of, standing_still
 

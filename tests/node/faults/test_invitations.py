@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.cli.run_folder import add_owner, write_run_file
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import load_key
 from psyche_p2p.ids import RunId
-from psyche_p2p.node.invitation import format_invite_code, make_voucher, parse_invitation
+from psyche_p2p.node.network.invite_code import format_invite_code, make_voucher, parse_invitation
+from psyche_p2p.runs.folder import add_owner, write_run_file
 from tests.cli.shell import run
 from tests.node.faults.network import NANO
 from tests.node.faults.operator import begin, end, read_until, refuse

@@ -8,8 +8,8 @@ import pytest
 
 from psyche_p2p.events import MemberChanged, Resynced
 from psyche_p2p.lab.localnet.peer import Peer
-from psyche_p2p.node.parameters import MOST_REPLAYED
-from psyche_p2p.node.snapshots import read_offers
+from psyche_p2p.node.training.scheduler import MOST_REPLAYED
+from psyche_p2p.node.training.snapshots import read_offers
 from tests.node.faults.network import Network
 
 pytestmark = pytest.mark.slow

@@ -34,7 +34,7 @@ from psyche_p2p.data.manifest import (
     encode_manifest,
 )
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.model.transformer import initial_state
+from psyche_p2p.model.nn.transformer import initial_state
 from tests.coordinator.world import identity, make_config
 
 TOKENS = bytes(byte for token in range(600) for byte in (token % 251, 0))

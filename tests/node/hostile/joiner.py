@@ -36,19 +36,19 @@ from typing import Any, NoReturn
 from unittest.mock import patch
 
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
-from psyche_p2p.coordinator.rules import rules_of
-from psyche_p2p.coordinator.schedule import compute_learning_rate_bits
+from psyche_p2p.coordinator.state.rules import rules_of
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.data.samples import load_stdlib
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.node.consent import obtain_consent
-from psyche_p2p.node.home import Home
-from psyche_p2p.node.local_model import LocalModel
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import write_card
-from psyche_p2p.observe.chronicle import Course
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.training.local_model import LocalModel
+from psyche_p2p.observe.run_history import Course
 from psyche_p2p.train.base_files import fetch_base
-from psyche_p2p.train.messages import Load, Save, Setup, Train
+from psyche_p2p.train.ipc.messages import Load, Save, Setup, Train
 from psyche_p2p.train.state import open_training_state, seal_parameters, settle_offload
 from psyche_p2p.train.trainer import Trainer
 from tests.coordinator.world import identity
@@ -87,13 +87,13 @@ class Machine:
             "socket.getaddrinfo": self.internet.getaddrinfo,
             "socket.create_connection": self.internet.create_connection,
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
-            "psyche_p2p.train.memory._free_on_machine": lambda: (300 << 20) + FREE_BYTES,
-            "psyche_p2p.data.web._trusted": cache(lambda: PlainTls(ssl.PROTOCOL_TLS_CLIENT)),
-            "psyche_p2p.data.web._PAUSES_S": (0.0,),
+            "psyche_p2p.train.devices.memory._free_on_machine": lambda: (300 << 20) + FREE_BYTES,
+            "psyche_p2p.data.http._trusted": cache(lambda: PlainTls(ssl.PROTOCOL_TLS_CLIENT)),
+            "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
             "psyche_p2p.data.samples.load_stdlib": cache(load_stdlib),
-            "psyche_p2p.train.adapters.fetch_base": partial(fetch_base, pause=_give_up),
-            "psyche_p2p.node.local_model.DataMirror": lambda *_: nullcontext(mirror),
+            "psyche_p2p.train.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
+            "psyche_p2p.node.training.local_model.DataMirror": lambda *_: nullcontext(mirror),
             "os.fsync": lambda _: None,
         }.items():
             stack.enter_context(patch(target, value))

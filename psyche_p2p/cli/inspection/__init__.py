@@ -1,0 +1,1 @@
+"""Commands that inspect blobs, logs, stores and live runs."""

@@ -1,0 +1,292 @@
+"""Everything `inspect-blob` has to say: as plain values that print as JSON, and as tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.blobs import (
+    BlobView,
+    Expectation,
+    Flaw,
+    Reason,
+    Update,
+    compute_blob_hash,
+    compute_manifest,
+    read_layout,
+    read_update,
+    validate_blob,
+)
+from psyche_p2p.blobs.manifest import BlobError, count_chunks
+from psyche_p2p.blobs.summary import (
+    Overlap,
+    compare_updates,
+    summarise_dense,
+    summarise_targets,
+    summarise_update,
+    summarise_whole,
+)
+from psyche_p2p.cli.terminal import Sheet
+from psyche_p2p.ids import BlobHash, short_id
+from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.model.spec.tiers import matformer_prefix_dim
+from psyche_p2p.wire import BlobHeader, BlobKind
+
+_UPDATE_COLUMNS = (
+    "tensor",
+    "shape",
+    "slice",
+    ">votes",
+    ">share",
+    ">up",
+    ">bits each",
+    ">of bound",
+)
+_DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">least", ">greatest", ">norm")
+_OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
+_FITS = "fits"
+Report = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class BlobSource:
+    """The bytes of a blob, and the hash they were found under if they came from a store."""
+
+    name: str
+    data: memoryview
+    wanted_hash: BlobHash | None
+
+    def compute_hash(self) -> BlobHash:
+        """The hash that the bytes really have."""
+        return compute_blob_hash(compute_manifest([self.data]))
+
+
+def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
+    """Every reason to refuse the blob; one from a store must also have the hash of its name."""
+    reasons = validate_blob(source.data, expected)
+    if source.wanted_hash is not None and source.compute_hash() != source.wanted_hash:
+        cause = f"the file of blob {short_id(source.wanted_hash)} has other content"
+        reasons.append(Reason(Flaw.PAYLOAD_HASH, cause))
+    return reasons
+
+
+def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
+    """One blob: its header as far as it can be read, its tensors if it is valid."""
+    report: Report = {
+        "source": source.name,
+        "hash": source.compute_hash().hex(),
+        "size_bytes": len(source.data),
+        "chunks": count_chunks(len(source.data)),
+        "valid": not reasons,
+        "reasons": [{"flaw": reason.flaw.value, "detail": str(reason)} for reason in reasons],
+    }
+    try:
+        view = read_layout(source.data)
+    except BlobError:
+        return report
+    report["header"] = _describe_header(view.header)
+    report["sections"] = [asdict(section) for section in view.header.sections]
+    return report if reasons else {**report, **_describe_content(view)}
+
+
+def describe_difference(first: Update, second: Update) -> Report:
+    """How alike two updates are: which parameters both vote on, and which way."""
+    overlaps = compare_updates(first, second)
+    total = Overlap(
+        sum(overlap.common for overlap in overlaps.values()),
+        sum(overlap.same for overlap in overlaps.values()),
+        sum(overlap.only_first for overlap in overlaps.values()),
+        sum(overlap.only_second for overlap in overlaps.values()),
+    )
+    return {
+        "tensors": [
+            {"name": name, **_describe_overlap(overlap)} for name, overlap in overlaps.items()
+        ],
+        "total": _describe_overlap(total),
+        "not_compared": sorted({*first.layout.shapes, *second.layout.shapes} - set(overlaps)),
+    }
+
+
+def describe_fit(header: BlobHeader, folder: Path) -> Report:
+    """Every tensor of a blob against the checkpoint's model at the blob's tier."""
+    from psyche_p2p.model.checkpoint.reader import open_checkpoint  # brings torch, for seconds
+
+    checkpoint = open_checkpoint(folder, verify_hashes=False)
+    config = checkpoint.config
+    expected = parameter_shapes(config, header.tier)
+    tensors = [
+        {"name": entry.name, "fits": _fit(entry.shape, expected.get(entry.name))}
+        for entry in header.tensors
+    ]
+    lacking = sorted(set(expected) - {entry.name for entry in header.tensors})
+    same_schema = header.schema_hash == schema_hash(model_schema(config))
+    is_partial = header.kind is BlobKind.CHECKPOINT_SHARD
+    return {
+        "checkpoint": str(folder),
+        "checkpoint_tier": checkpoint.held_tier,
+        "same_schema": same_schema,
+        "fits": all(tensor["fits"] == _FITS for tensor in tensors)
+        and same_schema
+        and (is_partial or not lacking),
+        "tensors": tensors,
+        "not_in_blob": lacking,
+    }
+
+
+def blob_sheets(report: Report) -> Iterator[Sheet]:
+    """One blob."""
+    verdict = [("valid", "yes" if report["valid"] else "NO")]
+    reasons = [("reason", reason["detail"]) for reason in report["reasons"]]
+    about = [(name, str(report[name])) for name in ("source", "hash", "size_bytes", "chunks")]
+    yield Sheet("blob", ("", ""), (*about, *verdict, *reasons))
+    if "header" not in report:
+        return
+    fields = tuple((name, _show(value)) for name, value in report["header"].items())
+    yield Sheet("header", ("", ""), fields)
+    sections = tuple((each["name"], str(each["size_bytes"])) for each in report["sections"])
+    yield Sheet("sections", ("section", ">bytes"), sections)
+    if "targets" in report:
+        numbers = tuple((name, _show(value)) for name, value in report["targets"].items())
+        yield Sheet("targets", ("", ""), numbers)
+    if "totals" in report:
+        rows = tuple(_update_row(tensor) for tensor in report["tensors"])
+        total = ("total", "", "", *_counts(report["totals"]))
+        yield Sheet("tensors", _UPDATE_COLUMNS, (*rows, total))
+    elif "tensors" in report:
+        yield Sheet("tensors", _DENSE_COLUMNS, tuple(map(_dense_row, report["tensors"])))
+
+
+def difference_sheets(report: Report) -> Iterator[Sheet]:
+    """Two updates side by side."""
+    rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
+    total = _overlap_row("total", report["total"])
+    yield Sheet("difference of A and B", _OVERLAP_COLUMNS, (*rows, total))
+    if report["not_compared"]:
+        names = tuple((name,) for name in report["not_compared"])
+        yield Sheet("not in both", ("tensor",), names)
+
+
+def fit_sheets(report: Report) -> Iterator[Sheet]:
+    """A blob against a checkpoint."""
+    verdict = "fits" if report["fits"] else "DOES NOT FIT"
+    schema = "the same" if report["same_schema"] else "ANOTHER MODEL'S"
+    about = (
+        ("checkpoint", report["checkpoint"]),
+        ("holds tier", str(report["checkpoint_tier"])),
+        ("schema", schema),
+        ("verdict", verdict),
+    )
+    yield Sheet("against a checkpoint", ("", ""), about)
+    rows = tuple((tensor["name"], tensor["fits"]) for tensor in report["tensors"])
+    yield Sheet("tensors against the model", ("tensor", "fit"), rows)
+    if report["not_in_blob"]:
+        names = tuple((name,) for name in report["not_in_blob"])
+        yield Sheet("only in the model", ("tensor",), names)
+
+
+def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
+    """Which part of the full tensor this is."""
+    dimension = matformer_prefix_dim(name)
+    if not tier or dimension is None or len(shape) != 2:  # whoever made the blob chose the name
+        return "all"
+    size = shape[dimension]
+    return f"{('rows', 'columns')[dimension]} :{size} of {size << tier}"
+
+
+def _describe_header(header: BlobHeader) -> Report:
+    batch = header.batch
+    return {
+        "version": header.version,
+        "kind": header.kind.name.lower(),
+        "run_id": header.run_id.hex(),
+        "epoch": header.epoch,
+        "round": header.round,
+        "batch": None if batch is None else [batch.start, batch.end],
+        "producer": header.producer,
+        "tier": header.tier,
+        "schema_hash": header.schema_hash.hex(),
+        "codec": None if header.codec is None else asdict(header.codec),
+        "tokens": header.tokens,
+        "loss": header.loss,
+        "distrusted": list(header.distrusted),
+        "payload_hash": header.payload_hash.hex(),
+        "tensors": len(header.tensors),
+    }
+
+
+def _describe_content(view: BlobView) -> Report:
+    if view.header.kind is BlobKind.TEACHER_TARGETS:
+        targets = {"targets": asdict(summarise_targets(view))}
+        return targets if view.header.codec is not None else {**targets, **_describe_dense(view)}
+    if view.header.kind is not BlobKind.UPDATE:
+        return _describe_dense(view)
+    update = read_update(view)
+    tensors = [
+        {**asdict(one), "slice": describe_slice(one.name, one.shape, view.header.tier)}
+        for one in summarise_update(update)
+    ]
+    return {"tensors": tensors, "totals": asdict(summarise_whole(update))}
+
+
+def _describe_dense(view: BlobView) -> Report:
+    return {"tensors": [asdict(summary) for summary in summarise_dense(view)]}
+
+
+def _describe_overlap(overlap: Overlap) -> Report:
+    union = overlap.common + overlap.only_first + overlap.only_second
+    return {
+        **asdict(overlap),
+        "overlap": overlap.common / union if union else 0.0,
+        "agreement": overlap.same / overlap.common if overlap.common else 0.0,
+    }
+
+
+def _fit(shape: tuple[int, ...], expected: tuple[int, ...] | None) -> str:
+    if expected is None:
+        return "not in the model"
+    if shape != expected:
+        return f"{_shape(shape)}, the model has {_shape(expected)} at this tier"
+    return _FITS
+
+
+def _update_row(tensor: Report) -> tuple[str, ...]:
+    return (tensor["name"], _shape(tensor["shape"]), tensor["slice"], *_counts(tensor))
+
+
+def _counts(numbers: Report) -> tuple[str, ...]:
+    """What a tensor and the total have in common."""
+    return (
+        str(numbers["votes"]),
+        f"{numbers['share']:.2%}",
+        str(numbers["up"]),
+        f"{numbers['bits_each']:.2f}",
+        f"{numbers['bound_ratio']:.3f}",
+    )
+
+
+def _dense_row(tensor: Report) -> tuple[str, ...]:
+    numbers = (tensor["least"], tensor["greatest"], tensor["norm"])
+    about = (tensor["name"], _shape(tensor["shape"]), tensor["dtype"], str(tensor["size_bytes"]))
+    return (*about, *(f"{number:.4g}" for number in numbers))
+
+
+def _overlap_row(name: str, overlap: Report) -> tuple[str, ...]:
+    counts = (overlap["common"], overlap["only_first"], overlap["only_second"])
+    shares = (overlap["overlap"], overlap["agreement"])
+    return (name, *map(str, counts), *(f"{share:.1%}" for share in shares))
+
+
+def _shape(shape: Any) -> str:
+    return "x".join(map(str, shape)) or "scalar"
+
+
+def _show(value: Any) -> str:
+    if value is None:
+        return "none"
+    if isinstance(value, float):
+        return f"{value:.4g}"
+    if isinstance(value, dict):
+        return ", ".join(f"{key} {item}" for key, item in value.items())
+    return str(value)

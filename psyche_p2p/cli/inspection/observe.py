@@ -1,0 +1,217 @@
+"""`psyche-peer observe`: look at a run without taking part, through another libp2p.
+
+An observer holds no state of the run, so it cannot know who may vote; it reports how many peers
+have precommitted a block, not whether they are a quorum.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib.util
+import json
+import signal
+from collections import Counter, OrderedDict
+from dataclasses import dataclass, field
+from enum import IntEnum
+from pathlib import Path
+from typing import Any
+
+import click
+
+from psyche_p2p.cli.options import PATH
+from psyche_p2p.config import load_run_config
+from psyche_p2p.config import run_id as id_of_run
+from psyche_p2p.errors import ExitCode, ResourceError, WireError
+from psyche_p2p.hashing import DIGEST_BYTES
+from psyche_p2p.identity import Identity
+from psyche_p2p.ids import PeerId, RunId, short_id
+from psyche_p2p.net.gossip.pubsub import topic_of
+from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
+from psyche_p2p.wire import Envelope, Vote, VoteStep, open_envelope
+
+_REMEMBERED_BLOCKS = 1024
+_REMEMBERED_IDS = 1 << 14
+
+
+def _parse_run_id(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> RunId | None:
+    if value is None:
+        return None
+    try:
+        raw = bytes.fromhex(value)
+    except ValueError:
+        raw = b""
+    if len(raw) != DIGEST_BYTES:
+        raise click.BadParameter("needs 64 hexadecimal digits (psyche-peer run id FILE)")
+    return RunId(raw)
+
+
+@click.command(epilog=f"Example: psyche-peer observe --config configs/nano.toml --peer {EXAMPLE}")
+@click.option("--config", "config_path", type=PATH, metavar="FILE", help="The run's configuration.")
+@click.option("--run-id", callback=_parse_run_id, metavar="HEX", help="The run's id, instead.")
+@click.option(
+    "--peer",
+    "peers",
+    multiple=True,
+    required=True,
+    metavar="ADDRESS",
+    help="A peer of the run to listen through; may be given several times.",
+)
+@click.option("--count", type=click.IntRange(1), help="Stop after so many messages.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object a message.")
+def observe(
+    config_path: Path | None,
+    run_id: RunId | None,
+    peers: tuple[str, ...],
+    count: int | None,
+    as_json: bool,
+) -> None:
+    """Print every signed message of a run that is valid, and count those that are not.
+
+    Takes no part in the run and needs no daemon and no torch, but the `observer` extra (py-libp2p).
+    Exit code 10: the extra is not installed. 3: an address or configuration that means nothing.
+    """
+    if (config_path is None) == (run_id is None):
+        raise click.UsageError("give one of --config and --run-id")
+    if config_path is not None:
+        run_id = id_of_run(load_run_config(config_path))
+    assert run_id is not None
+    addresses = [require_peer_address(text) for text in peers]
+    if importlib.util.find_spec("libp2p") is None:
+        raise ResourceError(
+            "py-libp2p is not installed", "install it with: pip install 'psyche-p2p[observer]'"
+        )
+    observed = ObservedRun(run_id)
+    try:
+        _watch(observed, addresses, count, as_json)
+    finally:
+        summary = {"seen": dict(observed.kinds), "refused": dict(observed.refused)}
+        click.echo(json.dumps(summary), err=True)
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedMessage:
+    """A verified envelope, and how many peers have precommitted the block it votes for."""
+
+    envelope: Envelope
+    precommits: int | None
+
+    def as_json(self) -> dict[str, Any]:
+        """For machines: bytes in hexadecimal, enums by name."""
+        envelope = self.envelope
+        return {
+            "kind": envelope.kind.name.lower(),
+            "sender": envelope.sender,
+            "id": envelope.id.hex(),
+            "size_bytes": len(envelope.raw),
+            "precommits": self.precommits,
+            "message": _plain(envelope.message),
+        }
+
+    def as_line(self) -> str:
+        """For people."""
+        envelope, message = self.envelope, self.envelope.message
+        names = ("height", "view", "epoch", "round", "step", "phase", "tier")
+        said = [(name, getattr(message, name)) for name in names if hasattr(message, name)]
+        parts = [f"{name}={_plain(value)}" for name, value in said]
+        if self.precommits is not None:
+            parts.append(f"precommits={self.precommits}")
+        kind = envelope.kind.name.lower()
+        return " ".join([f"{kind:12}", f"from={short_id(envelope.sender)}", *parts])
+
+
+@dataclass(slots=True)
+class ObservedRun:
+    """Everything seen of one run so far."""
+
+    run_id: RunId
+    kinds: Counter[str] = field(default_factory=Counter)
+    refused: Counter[str] = field(default_factory=Counter)
+    """Messages that were no valid envelopes, by the wire's code."""
+    _precommits: OrderedDict[tuple[int, int, bytes], set[PeerId]] = field(
+        default_factory=OrderedDict
+    )
+    _seen: OrderedDict[bytes, None] = field(default_factory=OrderedDict)
+
+    def on_message(self, data: bytes) -> ObservedMessage | None:
+        """Check a message of the run's topic; None if it is refused or known."""
+        try:
+            envelope = open_envelope(data, self.run_id)
+        except WireError as error:
+            self.refused[error.code.value] += 1
+            return None
+        if envelope.id in self._seen:
+            return None
+        _remember(self._seen, envelope.id, None, _REMEMBERED_IDS)
+        self.kinds[envelope.kind.name.lower()] += 1
+        return ObservedMessage(envelope, self._count_precommits(envelope))
+
+    def _count_precommits(self, envelope: Envelope) -> int | None:
+        vote = envelope.message
+        if not isinstance(vote, Vote) or vote.step is not VoteStep.PRECOMMIT:
+            return None
+        if vote.block_hash is None:
+            return None
+        key = (vote.height, vote.view, vote.block_hash)
+        voters = self._precommits.get(key, set())
+        voters.add(envelope.sender)
+        _remember(self._precommits, key, voters, _REMEMBERED_BLOCKS)
+        return len(voters)
+
+
+def _watch(
+    observed: ObservedRun, peers: list[Multiaddr], count: int | None, as_json: bool
+) -> ExitCode:
+    # these need the observer extra, and may not meet hivemind in one process
+    import trio
+
+    from psyche_p2p.observe.libp2p_observer import GossipListener
+
+    def on_message(data: bytes) -> None:
+        message = observed.on_message(data)
+        if message is not None:
+            click.echo(json.dumps(message.as_json()) if as_json else message.as_line())
+        if count is not None and observed.kinds.total() >= count:
+            scope.cancel()
+
+    async def main() -> None:
+        peer = GossipListener(Identity.generate(), topic_of(observed.run_id), peers, on_message)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_cancel_on_signal, scope)
+            with scope:
+                await peer.run()
+            nursery.cancel_scope.cancel()
+
+    scope = trio.CancelScope()
+    trio.run(main)
+    return ExitCode.OK
+
+
+async def _cancel_on_signal(scope: object) -> None:
+    import trio
+
+    assert isinstance(scope, trio.CancelScope)
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        async for _ in signals:
+            scope.cancel()
+
+
+def _remember(table: OrderedDict[Any, Any], key: Any, value: Any, most: int) -> None:
+    table[key] = value
+    table.move_to_end(key)
+    while len(table) > most:
+        table.popitem(last=False)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return value.hex()
+    if isinstance(value, IntEnum):
+        return value.name.lower()
+    if isinstance(value, tuple):
+        return [_plain(item) for item in value]
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        fields = dataclasses.fields(value)
+        return {field.name: _plain(getattr(value, field.name)) for field in fields}
+    return value

@@ -1,0 +1,100 @@
+"""`psyche-peer store`: look after the blobs that a peer keeps on this machine."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+
+from psyche_p2p.blobs import BlobStore, DamagedBlob, check_store
+from psyche_p2p.blobs.folders import StoreFolders
+from psyche_p2p.cli.network import home_option
+from psyche_p2p.cli.terminal import show_progress
+from psyche_p2p.errors import ExitCode, StorageError
+from psyche_p2p.node.storage.home import Home
+
+_MB = 1_000_000
+
+
+@click.group(epilog="Example: psyche-peer store check")
+def store() -> None:
+    """Look after the blobs that a peer keeps on this machine: updates, targets, parameters."""
+
+
+@store.command(epilog="Example: psyche-peer store check --home ~/.psyche-p2p")
+@home_option("The folder of the peer, which must not be running.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+def check(home: Path, as_json: bool) -> int:
+    """Read every blob back, and mend what the disk has spoilt.
+
+    A damaged blob is no longer used or given to others. What is good of it stays, so that the peer,
+    when it is started again, fetches only the rest of what it still needs.
+
+    Exit code 0: every blob is sound. 11: some were damaged, and are named. 5: there is no such
+    store, or it cannot be read. 10: a peer is running there; stop it first (psyche-peer run
+    withdraw).
+    """
+    folder = Home(home.expanduser())
+    roots = [run.store for run in folder.known_runs() if run.store.is_dir()]
+    if not roots:
+        raise StorageError(
+            f"no peer has kept blobs in {str(home)!r}", "give its folder with --home"
+        )
+    with folder.locked():
+        stores = [BlobStore(StoreFolders(root), max_bytes=0) for root in roots]
+        blobs, damaged = _check_all(stores)
+        usages = [one.usage() for one in stores]
+    size_bytes = sum(usage.size_bytes for usage in usages)
+    pinned_bytes = sum(usage.pinned_bytes for usage in usages)
+    if as_json:
+        values = {
+            "blobs": blobs,
+            "size_bytes": size_bytes,
+            "pinned_bytes": pinned_bytes,
+            "damaged": [_describe(one) for one in damaged],
+        }
+        click.echo(json.dumps(values))
+    else:
+        for one in damaged:
+            click.echo(_line(one))
+        click.echo(
+            f"{blobs} blobs checked, {len(damaged)} damaged; the store has "
+            f"{size_bytes / _MB:.1f} MB, {pinned_bytes / _MB:.1f} of them in use"
+        )
+    return ExitCode.INVALID if damaged else ExitCode.OK
+
+
+def _check_all(stores: list[BlobStore]) -> tuple[int, list[DamagedBlob]]:
+    """How many blobs there are, and the damaged ones."""
+    total = sum(status.st_size for one in stores for _, status in one.folders.list_blobs())
+    blobs, done = 0, 0
+    damaged: list[DamagedBlob] = []
+    with show_progress("checking", total) as on_done:
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done
+            done += size_bytes
+            on_done(done)
+
+        for one in stores:
+            report = check_store(one, advance)
+            blobs += report.blobs
+            damaged += report.damaged
+    return blobs, damaged
+
+
+def _describe(damaged: DamagedBlob) -> dict[str, Any]:
+    return {
+        "blob": damaged.blob_hash.hex(),
+        "is_deleted": damaged.manifest is None,
+        "missing_chunks": list(damaged.missing),
+    }
+
+
+def _line(damaged: DamagedBlob) -> str:
+    name = f"blob {damaged.blob_hash.hex()} was damaged"
+    if damaged.manifest is None:
+        return f"{name}, nothing of it could be trusted, and it was deleted"
+    return f"{name}: {len(damaged.missing)} of {len(damaged.manifest.chunks)} chunks are lost"

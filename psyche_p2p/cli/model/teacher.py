@@ -1,0 +1,113 @@
+"""`psyche-peer teacher`: have a large model judge conversations that a small one is to learn."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.terminal import show_progress, show_reading
+from psyche_p2p.data.prepare.conversations import open_conversations
+from psyche_p2p.data.prepare.harmony import MODES, VOCAB_SIZE, Mode
+from psyche_p2p.data.prepare.megatron import write_megatron_scores
+from psyche_p2p.data.prepare.shards import MEGATRON
+from psyche_p2p.distill.teachers import Api
+from psyche_p2p.offline_distill.rescoring import Scores, Scoring, score_conversations
+from psyche_p2p.train.devices.select import DEVICE_HELP
+from psyche_p2p.train.teacher import open_teacher
+
+TEACHER_HELP = "A model's folder, or the address of a server that runs one (http://...)."
+
+
+@click.group(epilog="Example: psyche-peer teacher score tokens --teacher gpt-oss-20b --out scores")
+def teacher() -> None:
+    """Have a large model judge what a small one is to learn."""
+
+
+@teacher.command(
+    epilog="Example: psyche-peer teacher score tokens --teacher http://gpu:8000 --out scores"
+)
+@click.argument("data", metavar="DATA", type=PATH)
+@click.option("--teacher", "place", required=True, metavar="PLACE", help=TEACHER_HELP)
+@click.option(
+    "--api",
+    type=click.Choice(["vllm", "sglang"]),
+    default="vllm",
+    show_default=True,
+    help="What kind of server it is.",
+)
+@click.option(
+    "--mode",
+    type=click.Choice(list(MODES)),
+    default="medium",
+    show_default=True,
+    help="For how long the teacher is told to think.",
+)
+@click.option(
+    "--share",
+    type=click.FloatRange(0, 1, min_open=True),
+    default=0.2,
+    show_default=True,
+    help="How much of the data, from its beginning.",
+)
+@click.option(
+    "--longest",
+    type=click.IntRange(min=2),
+    default=8192,
+    show_default=True,
+    help="Leave out conversations of more tokens.",
+)
+@click.option("--device", default="auto", show_default=True, help=f"{DEVICE_HELP}; for a folder.")
+@click.option("--out", type=PATH, required=True, help="The folder to make.")
+@click.option(
+    "--megatron",
+    "for_megatron",
+    is_flag=True,
+    help="Also make OUT/megatron, the scores as Megatron stores them: NaN where there are none.",
+)
+def score(
+    data: Path,
+    place: str,
+    api: Api,
+    mode: Mode,
+    share: float,
+    longest: int,
+    device: str,
+    out: Path,
+    for_megatron: bool,
+) -> None:
+    """Write down how likely a teacher finds every token of the conversations in DATA.
+
+    DATA is a folder from psyche-peer data prepare --format synth. Interrupted, even killed, the
+    same command goes on where it was. If the teacher does not answer, or oddly, it stops.
+    """
+    with show_reading() as on_progress:
+        conversations = open_conversations(data, on_progress)
+    scoring = Scoring(
+        teacher=place,
+        mode=mode,
+        data=conversations.manifest.digest.hex(),
+        conversations=max(1, round(share * len(conversations))),
+        longest=longest,
+    )
+    judge = open_teacher(place, api, device, VOCAB_SIZE)
+    size_bytes = 4 * int(conversations.starts[scoring.conversations])
+    with show_progress("scoring", size_bytes) as on_done:
+        scores = score_conversations(conversations, judge, scoring, out, on_done)
+    if for_megatron and not (out / MEGATRON).exists():
+        _copy_for_megatron(scores, out / MEGATRON)
+    about = scores.about
+    click.echo(
+        f"{about.conversations} conversations; mean log-probability of reasoning "
+        f"{about.reasoning_mean:.3f}, of answers {about.answer_mean:.3f}"
+    )
+
+
+def _copy_for_megatron(scores: Scores, folder: Path) -> None:
+    """For all conversations, so that they are numbered like the tokens'."""
+    starts = scores.conversations.starts
+    with show_progress("for Megatron", 4 * int(starts[-1])) as on_done:
+        rows = (scores[number] for number in range(len(scores.conversations)))
+        write_megatron_scores(rows, folder, on_done)
+    click.echo("Megatron's own GPTDataset ignores the scores: weigh the tokens yourself", err=True)

@@ -1,0 +1,1 @@
+"""The `psyche-peer run` commands."""

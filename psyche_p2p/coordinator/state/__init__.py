@@ -1,0 +1,1 @@
+"""The replicated state, the run's rules, and the predicates that commands share."""

@@ -1,0 +1,435 @@
+"""The run's replicated state: what it holds, how it begins, and its bytes and root.
+
+A State is a StateRecord (what is hashed, stored and sent) together with the run's rules, which
+every peer has from the configuration. It never changes; transitions make new ones.
+
+It names the parameters by a vector of roots, one a tier, from the smallest tier outwards: place 0
+is root(max_tier), the last is root(0), the full model's (docs/protocol.md, "Param root"). Each
+contains the one before it, so a member of tier t can compute a beginning of it, and no more.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, TypeVar
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.state.invitations import Roster, new_account
+from psyche_p2p.coordinator.state.ledger import Ledger
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.rules import Rules, require_admissible, rules_of
+from psyche_p2p.coordinator.state.signed import Verify
+from psyche_p2p.errors import Rejected
+from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
+from psyche_p2p.identity import verify as verify_signature
+from psyche_p2p.ids import (
+    BlobHash,
+    BlockHash,
+    EpochIndex,
+    Height,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+    StateRoot,
+    Tier,
+)
+from psyche_p2p.wire.codec import cached_by_identity, decode, encode
+from psyche_p2p.wire.commands import Genesis
+from psyche_p2p.wire.messages import Join, Phase, Role
+from psyche_p2p.wire.records import (
+    Account,
+    Applicant,
+    Member,
+    MemberStatus,
+    OpenRound,
+    StateRecord,
+    Trust,
+)
+
+UNHELD = ParamRoot(bytes(DIGEST_BYTES))
+"""Stands where no member holds a tier's parameters any more, so that nobody vouches for them."""
+_VOTE_PATIENCE = 2
+"""Who was dropped votes until it is silent for this many times `members.max_missed_rounds`.
+
+Longer, and members that are switched off one after the other for good would stop the run; shorter,
+and a few lying proposers in a row could take a vote away.
+"""
+_NO_BLOCK = BlockHash(bytes(DIGEST_BYTES))
+MemberT = TypeVar("MemberT", Member, Applicant)
+
+
+@dataclass(frozen=True, slots=True)
+class State(StateRecord):
+    """The replicated state under a run's rules."""
+
+    accounts: Ledger
+    rules: Rules = field(repr=False)
+
+    @property
+    def roster(self) -> Roster:
+        """The part of the state that decides admission."""
+        return Roster(self.rules, self.accounts, self.invitations)
+
+    @property
+    def active_members(self) -> tuple[Member, ...]:
+        return _select_active(self.members)
+
+    @property
+    def participants(self) -> tuple[Member, ...]:
+        """Who works or votes: also voters that were dropped from the work, until long silent.
+
+        Or whoever makes others miss their rounds would end with all the votes.
+        """
+        if self.rules.authorities:
+            return self.active_members
+        most = _VOTE_PATIENCE * self.rules.max_missed_rounds
+        return tuple(
+            one
+            for one in self.members
+            if one.status is MemberStatus.ACTIVE
+            or (one.status is MemberStatus.DROPPED and one.has_vote and one.silent_rounds < most)
+        )
+
+    @property
+    def voters(self) -> tuple[Member, ...]:
+        """Who votes and witnesses."""
+        return _select_voters(self)
+
+    @property
+    def active_voters(self) -> tuple[Member, ...]:
+        """Those of them that also work: without authorities there is always one."""
+        return tuple(one for one in self.active_members if one.has_vote)
+
+    @property
+    def vouchers(self) -> tuple[Member, ...]:
+        """Whose parameters count: the voters, but for those dropped that are not heard of.
+
+        Two may hold a tier, and when one has died the other must be able to name its parameters.
+        """
+        return tuple(
+            one
+            for one in self.voters
+            if one.status is MemberStatus.ACTIVE or one.silent_rounds == 0
+        )
+
+    @property
+    def head_round(self) -> OpenRound | None:
+        """The oldest open round: the next one to be closed."""
+        return self.open_rounds[0] if self.open_rounds else None
+
+    @property
+    def closed_count(self) -> RoundIndex:
+        """How many rounds are settled, so how many updates belong to the parameters."""
+        return RoundIndex(self.next_round - len(self.open_rounds))
+
+    @property
+    def stretch(self) -> int:
+        """How many times the usual samples and local steps the newest round has."""
+        rounds = self.open_rounds or self.closed_rounds
+        return rounds[-1].stretch if rounds else 1
+
+    @property
+    def param_root(self) -> ParamRoot:
+        """The full model's root."""
+        return self.param_roots[-1]
+
+    def param_root_of(self, tier: Tier) -> ParamRoot:
+        """The root of the model sliced to a tier."""
+        return self.param_roots[self.rules.max_tier - tier]
+
+    @property
+    def fewest_applicants(self) -> int:
+        """How many an epoch begins with: what enough have begun those who stay may go on with."""
+        return self.rules.min_members if self.epoch else self.rules.init_min_members
+
+    @property
+    def largest_known_tier(self) -> Tier:
+        """The tier of the largest model whose parameters somebody vouches for."""
+        return Tier(self.rules.max_tier + 1 - max(1, count_known(self.param_roots)))
+
+    def is_keeper(self, join: Join) -> bool:
+        """Whether this join is a trainer's that holds the largest model that is still known."""
+        return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
+
+    def root_count_of(self, peer: PeerId) -> int:
+        """How many param roots this peer's attestations name; none if it is no member."""
+        member = self.find_member(peer)
+        return 0 if member is None else count_roots(self.rules, member.join)
+
+    def root_counts(self) -> dict[PeerId, int]:
+        """How many param roots the attestations of each member name."""
+        return {one.peer: count_roots(self.rules, one.join) for one in self.members}
+
+    def holders_among(self, peers: Iterable[PeerId]) -> list[frozenset[PeerId]]:
+        """By place in the vector of roots: those of these peers that can compute it."""
+        counts, asked = self.root_counts(), frozenset(peers)
+        return [
+            asked.intersection(peer for peer, count in counts.items() if count > place)
+            for place in range(len(self.param_roots))
+        ]
+
+    def find_member(self, peer: PeerId) -> Member | None:
+        return next((one for one in self.members if one.peer == peer), None)
+
+    def find_account(self, peer: PeerId) -> Account | None:
+        return self.accounts.find(peer)
+
+    def principal_of(self, peer: PeerId) -> PeerId:
+        """Return the full member that a delegate works for. Any other peer is its own principal."""
+        account = self.find_account(peer)
+        return peer if account is None or account.principal is None else account.principal
+
+    def is_delegate(self, peer: PeerId) -> bool:
+        """Return True if this peer is a further machine of a full member."""
+        return self.principal_of(peer) != peer
+
+    def select_representatives(self, members: Iterable[MemberT]) -> list[MemberT]:
+        """Keep one machine per principal: the trainer of the largest model, else the principal.
+
+        A full member and its delegates get one vote and one slot, however many keys they are.
+        """
+
+        def preference(member: MemberT) -> tuple[int, bool, PeerId]:
+            return -count_roots(self.rules, member.join), self.is_delegate(member.peer), member.peer
+
+        chosen: dict[PeerId, MemberT] = {}
+        for member in sorted(members, key=preference):
+            chosen.setdefault(self.principal_of(member.peer), member)
+        return sorted(chosen.values(), key=lambda member: member.peer)
+
+    def is_invited(self, peer: PeerId) -> bool:
+        """Return True for a full member and for its delegates."""
+        return self.roster.is_full_member(self.principal_of(peer))
+
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Return True if this peer is invited or has voting rights. Other keys may be Sybils."""
+        member = self.find_member(peer)
+        return (member is not None and member.has_vote) or self.is_invited(peer)
+
+    def trust_of(self, peer: PeerId) -> Trust:
+        """Return how far the run relies on this peer's updates."""
+        if self.is_trusted(peer):
+            return Trust.TRUSTED
+        account = self.find_account(peer)
+        return Trust.UNPROVEN if account and account.has_passed_probation else Trust.PROBATION
+
+    def is_on_probation(self, peer: PeerId) -> bool:
+        return self.trust_of(peer) is Trust.PROBATION
+
+    def is_stranger(self, peer: PeerId) -> bool:
+        """Return True for a key that is not invited, not in this epoch, and has never worked."""
+        is_known = self.find_member(peer) is not None or self.is_invited(peer)
+        return not is_known and not self.has_worked(peer)
+
+    def has_worked(self, peer: PeerId) -> bool:
+        """Return True if any work of this peer, its principal or its delegates was accepted."""
+        account = self.find_account(self.principal_of(peer))
+        return account is not None and account.points + account.epoch_points > 0
+
+
+@cached_by_identity(maxsize=64)  # asked for with every statement that is heard
+def _select_voters(state: State) -> tuple[Member, ...]:
+    return tuple(one for one in state.participants if one.has_vote)
+
+
+@cached_by_identity(maxsize=64)
+def _select_active(members: tuple[Member, ...]) -> tuple[Member, ...]:
+    return tuple(one for one in members if one.status is MemberStatus.ACTIVE)
+
+
+def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_signature) -> State:
+    """The state before the first block: the founders are its first voters and applicants.
+
+    Rejected if the genesis belongs to another run, or a founder's join is not acceptable. That all
+    founders agreed to it is for their signatures over `genesis_hash` to show.
+    """
+    rules = rules_of(config)
+    roster = _admit_founders(rules, genesis, verify)
+    require_whole_vector(rules, genesis.param_roots)
+    _require_beginning(rules, genesis)
+    block_hash = genesis_hash(genesis)
+    joins = tuple((founder.peer, founder.join) for founder in genesis.founders)
+    state = State(
+        run_id=rules.run_id,
+        schema_hash=genesis.schema_hash,
+        height=Height(0),
+        block_hash=block_hash,
+        time_ms=genesis.time_ms,
+        seed=BlobHash(hash_parts("genesis-seed", block_hash)),
+        phase=Phase.WAITING_FOR_MEMBERS,
+        phase_since_ms=genesis.time_ms,
+        enough_since_ms=None,
+        epoch=EpochIndex(0),
+        epoch_since_ms=genesis.time_ms,
+        is_ending=False,
+        is_pause_pending=False,
+        owner_nonce=0,
+        cold_since_round=rules.first_round,  # no optimizer remembers anything
+        members=tuple(new_member(peer, join) for peer, join in joins),
+        applicants=tuple(Applicant(peer, join) for peer, join in joins),
+        entrants=(),
+        accounts=Ledger.of(
+            replace(
+                roster.accounts.find(peer) or new_account(peer),
+                nonce=join.nonce,
+                has_passed_probation=True,
+            )
+            for peer, join in joins
+        ),
+        next_round=rules.first_round,
+        data_index=rules.first_sample,
+        open_rounds=(),
+        closed_rounds=(),
+        head_since_ms=genesis.time_ms,
+        usual_round_ms=0,
+        param_round=rules.first_round,
+        param_roots=genesis.param_roots,
+        closing_committee=(),
+        points_issued=0,
+        points_forfeited=0,
+        genesis=block_hash,
+        epoch_since_round=rules.first_round,
+        audits=(),
+        searches=(),
+        invitations=roster.invitations,
+        rules=rules,
+    )
+    return note_enough(state)
+
+
+def genesis_hash(genesis: Genesis) -> BlockHash:
+    """What founders sign and the first block names as its predecessor."""
+    return BlockHash(hash_parts("genesis", encode(genesis)))
+
+
+def new_member(peer: PeerId, join: Join) -> Member:
+    """A founder, or whoever else votes from the beginning, at the speed it claims."""
+    speed = join.capabilities.tokens_per_s
+    return Member(peer, join, MemberStatus.ACTIVE, 0, 0, False, speed, has_vote=True)
+
+
+def note_enough(state: State) -> State:
+    """Remember since when there have been enough applicants for an epoch.
+
+    Among them must be a keeper, and a trainer that is not on probation.
+    """
+    is_enough = (
+        state.phase is Phase.WAITING_FOR_MEMBERS
+        and len(state.applicants) >= state.fewest_applicants
+        and any(state.is_keeper(one.join) for one in state.applicants)
+        and any(
+            Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)
+            for applicant in state.applicants
+        )
+    )
+    if not is_enough:
+        return state if state.enough_since_ms is None else replace(state, enough_since_ms=None)
+    if state.enough_since_ms is None:
+        return replace(state, enough_since_ms=state.time_ms)
+    return state
+
+
+def encode_state(state: State) -> bytes:
+    """The state as bytes, for the disk and for newcomers; ValueError if a number outgrew them."""
+    return encode(_record(state))
+
+
+def decode_state(data: bytes, config: RunConfig) -> State:
+    """The state in bytes from anywhere; WireError, or Rejected if it is another run's.
+
+    What it says is only as good as its root: compare `state_root` with a certified block's.
+    """
+    rules = rules_of(config)
+    record = decode(StateRecord, data)
+    if record.run_id != rules.run_id:
+        raise Rejected("this is the state of another run", "use the configuration of that run")
+    require_whole_vector(rules, record.param_roots)
+    values = _values(record)
+    values["accounts"] = Ledger.of(record.accounts)
+    return State(**values, rules=rules)
+
+
+def state_root(state: State) -> StateRoot:
+    """The hash of everything in the state but the hash of the block that led to it.
+
+    That block carries this root, so it cannot be part of it. For the accounts stand their hashes.
+    """
+    record = replace(_record(state), block_hash=_NO_BLOCK, accounts=())
+    return StateRoot(hash_parts("state", encode(record), state.accounts.hashes))
+
+
+def _record(state: State) -> StateRecord:
+    return StateRecord(**_values(state))
+
+
+def _values(record: StateRecord) -> dict[str, Any]:
+    return {one.name: getattr(record, one.name) for one in fields(StateRecord)}
+
+
+def _require_beginning(rules: Rules, genesis: Genesis) -> None:
+    first = rules.first_param_root
+    if first is not None and genesis.param_roots[-1] != first:
+        raise Rejected(
+            f"the run begins with param root {first.hex()}, this genesis with "
+            f"{genesis.param_roots[-1].hex()}"
+        )
+
+
+def _admit_founders(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
+    """Check the founders' joins, and redeem their invitations."""
+    if genesis.run_id != rules.run_id:
+        raise Rejected("this is the genesis of another run", "use the configuration of that run")
+    peers = [founder.peer for founder in genesis.founders]
+    if peers != sorted(set(peers)):
+        raise Rejected("founders stand once each, by rising public key")
+    if len(peers) > rules.max_members:
+        raise Rejected(f"{len(peers)} founders, this run takes {rules.max_members} members")
+    if not peers and not rules.authorities:
+        raise Rejected("a run without authorities needs at least one founder")
+    roster = Roster(rules)
+    for founder in genesis.founders:
+        roster = roster.admit_founder(founder.peer, founder.join.ticket, genesis.time_ms)
+        require_admissible(rules, genesis.schema_hash, founder, verify)
+    return roster
+
+
+# The roots of the parameters, tier by tier
+
+
+def count_roots(rules: Rules, join: Join) -> int:
+    """How many places of the vector a peer with this join can compute; none without a model."""
+    return rules.max_tier - join.tier + 1 if Role.TRAINER in join.roles else 0
+
+
+def count_known(roots: Sequence[ParamRoot]) -> int:
+    """How many places of the run's vector somebody vouches for."""
+    return next((place for place, root in enumerate(roots) if root == UNHELD), len(roots))
+
+
+def require_whole_vector(rules: Rules, roots: Sequence[ParamRoot]) -> None:
+    """Rejected unless there is one root for every tier of the run."""
+    expected = rules.max_tier + 1
+    if len(roots) != expected:
+        raise Rejected(f"{len(roots)} param roots, this run has {expected} tiers")
+
+
+def find_agreed(
+    said: Mapping[PeerId, tuple[ParamRoot, ...]], holders: Sequence[frozenset[PeerId]]
+) -> tuple[ParamRoot, ...] | None:
+    """The vector of which every place was reached by a quorum of its holders; None without one.
+
+    A vector that differs from what was agreed for a smaller tier counts for no larger one, which
+    contains it. Where nobody holds anything stands UNHELD.
+    """
+    agreed: tuple[ParamRoot, ...] = ()
+    for place, peers in enumerate(holders):
+        vectors = (said[peer] for peer in peers if peer in said)
+        reached = Counter(one[place] for one in vectors if one[:place] == agreed)
+        quorum = compute_quorum(len(peers))
+        settled = sorted(root for root, votes in reached.items() if votes >= quorum)
+        if peers and not settled:
+            return None
+        agreed += (settled[0] if peers else UNHELD,)
+    return agreed

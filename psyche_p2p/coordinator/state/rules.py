@@ -1,0 +1,218 @@
+"""The rules of a run: its configuration in whole numbers, and which joins it accepts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
+from psyche_p2p.coordinator.state.signed import Verify, require_signed
+from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, RunId, SchemaHash, Tier, short_id
+from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.wire.commands import Admit
+from psyche_p2p.wire.messages import Join
+
+MAX_ADDRESSES = 8
+MAX_ADDRESS_CHARACTERS = 256
+MAX_DEVICE_CHARACTERS = 128
+MAX_NAME_CHARACTERS = 32
+JOIN_LIFE_MS = 600_000
+"""How old a join may be that a block accepts. Whoever waits says a new one every few seconds."""
+JOIN_AHEAD_MS = 10_000
+"""How far a join or a withdrawal may be ahead of the block's time, because clocks differ."""
+MAX_FOUNDER_BYTES = 4096
+"""What one founder takes in a genesis at the most: its join, and whatever its own limits leave."""
+MAX_CONTRIBUTIONS = 264
+"""Of one round: what fits a block, with the largest committee's attestations."""
+MAX_TRANSFER_PERCENT = (1 << 14) - 1
+"""What a witness may say of its line: two bytes in a block, and far more than lets rounds grow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """A run's rules; the same on every peer of the run."""
+
+    run_id: RunId
+    total_rounds: int
+    first_round: RoundIndex
+    first_sample: int
+    first_param_root: ParamRoot | None
+    """None for the model that the run's seed draws."""
+    owner: PeerId | None
+    init_min_members: int
+    min_members: int
+    max_members: int
+    waiting_extra_ms: int
+    max_missed_rounds: int
+    is_open: bool
+    allow: frozenset[PeerId]
+    block: frozenset[PeerId]
+    pipeline_depth: int
+    epoch_ms: int
+    warmup_ms: int
+    cooldown_ms: int
+    max_round_ms: int
+    batch_size_start: int
+    batch_size_end: int
+    batch_size_warmup_tokens: int
+    has_equal_batches: bool
+    memory_rounds: int
+    sequence_length: int
+    witness_nodes: int
+    authorities: tuple[PeerId, ...]
+    audit_permille: int
+    has_teachers: bool
+    teachers: frozenset[PeerId]
+    """Who teaches by a model of its own, and trains only if nobody else does."""
+    active_parameters: tuple[int, ...]
+    max_blob_bytes: int
+    schedule: ScheduleConfig
+
+    @property
+    def max_tier(self) -> Tier:
+        return Tier(len(self.active_parameters) - 1)
+
+    @property
+    def min_probation_rounds(self) -> int:
+        """The fewest updates in one optimizer window that make up a probation audit."""
+        return (self.memory_rounds + 1) // 2
+
+    def names(self, peer: PeerId) -> bool:
+        """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
+        is_listed = peer in self.allow or peer in self.authorities or peer in self.teachers
+        return is_listed or peer == self.owner
+
+
+def rules_of(config: RunConfig) -> Rules:
+    """The rules that a configuration stands for."""
+    members, rounds = config.members, config.rounds
+    return Rules(
+        run_id=run_id(config),
+        total_rounds=config.run.total_rounds,
+        first_round=RoundIndex(config.beginning.round),
+        first_sample=config.beginning.sample,
+        first_param_root=_first_param_root(config),
+        owner=PeerId(config.run.owner) if config.run.owner else None,
+        init_min_members=members.init_min_members,
+        min_members=members.min_members,
+        max_members=members.max_members,
+        waiting_extra_ms=_milliseconds(members.waiting_for_members_extra_s),
+        max_missed_rounds=members.max_missed_rounds,
+        is_open=members.open,
+        allow=frozenset(map(PeerId, members.allow)),
+        block=frozenset(map(PeerId, members.block)),
+        pipeline_depth=rounds.pipeline_depth,
+        epoch_ms=_milliseconds(rounds.epoch_s),
+        warmup_ms=_milliseconds(rounds.warmup_s),
+        cooldown_ms=_milliseconds(rounds.cooldown_s),
+        max_round_ms=_milliseconds(rounds.max_round_train_s),
+        batch_size_start=rounds.global_batch_size_start,
+        batch_size_end=rounds.global_batch_size_end,
+        batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
+        has_equal_batches=rounds.equal_batches,
+        memory_rounds=config.optimizer.memory_rounds,
+        sequence_length=config.data.sequence_length,
+        witness_nodes=config.committee.witness_nodes,
+        authorities=tuple(map(PeerId, config.committee.authorities)),
+        audit_permille=_audit_permille(config),
+        has_teachers=config.distillation.enabled,
+        teachers=frozenset(map(PeerId, config.distillation.teachers)),
+        active_parameters=_active_parameters(config.model),
+        max_blob_bytes=config.network.max_blob_bytes,
+        schedule=config.schedule,
+    )
+
+
+def _audit_permille(config: RunConfig) -> int:
+    """None for somebody's own program: what it does need not be the same twice."""
+    is_repeatable = config.model.architecture != "custom"
+    return round(1000 * config.committee.audit_share) if is_repeatable else 0
+
+
+def _first_param_root(config: RunConfig) -> ParamRoot | None:
+    text = config.beginning.param_root
+    return ParamRoot(bytes.fromhex(text)) if text else None
+
+
+def _milliseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1000))
+
+
+def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
+    """By tier: the entries of the weight matrices that a trainer of this tier works with."""
+    width = model.hidden_size
+    key_value_width = width // model.num_attention_heads * model.num_key_value_heads
+    attention = 2 * width * (width + key_value_width)
+    used = model.experts_per_token + 1 if model.num_experts else 1
+    embedding = model.vocab_size * width * (1 if model.tie_word_embeddings else 2)
+    return tuple(
+        embedding
+        + model.num_layers * (attention + 3 * used * width * (model.intermediate_size >> tier))
+        for tier in range(model.max_tier + 1)
+    )
+
+
+def require_admissible(rules: Rules, schema_hash: SchemaHash, admit: Admit, verify: Verify) -> None:
+    """Rejected, with the reason, unless a peer that is invited may take part as it says."""
+    _require_same_version(admit)
+    _require_meaningful(rules, admit.join)
+    if admit.join.schema_hash != schema_hash:
+        raise Rejected(
+            f"{short_id(admit.peer)} has schema {admit.join.schema_hash.hex()}, "
+            f"this run has {schema_hash.hex()}",
+            "start it with the run's own configuration and model code",
+        )
+    require_signed(verify, rules.run_id, admit.peer, admit.join, admit.signature)
+
+
+def _require_same_version(admit: Admit) -> None:
+    """Reject a join of another protocol version. A run that loads has this software's version."""
+    stated = admit.join.protocol_version
+    if stated != PROTOCOL_VERSION:
+        raise Rejected(
+            f"{short_id(admit.peer)} speaks protocol version {stated}, this run {PROTOCOL_VERSION}",
+            "that peer must update psyche-p2p"
+            if stated < PROTOCOL_VERSION
+            else "the run's owner must update psyche-p2p and create the run anew",
+        )
+
+
+def require_timely(nonce: int, time_ms: int) -> None:
+    """Rejected unless a join was made lately: an old one might be said for a peer that is gone."""
+    if nonce < time_ms - JOIN_LIFE_MS:
+        raise Rejected(f"this join was made {(time_ms - nonce) // 1000} s ago")
+    require_made(nonce, time_ms)
+
+
+def require_made(nonce: int, time_ms: int) -> None:
+    """Rejected if a join or a withdrawal is from the future."""
+    if nonce > time_ms + JOIN_AHEAD_MS:
+        ahead_s = (nonce - time_ms) // 1000
+        raise Rejected(f"this comes from {ahead_s} s in the future; a clock is wrong")
+
+
+def find_size_fault(rules: Rules, size_bytes: int) -> str | None:
+    """Why no block can carry a contribution of this size; None if one can.
+
+    Asked when a commitment comes, when a block is built, and when it is applied: whoever held what
+    the others leave out would attest for nothing.
+    """
+    if 0 < size_bytes <= rules.max_blob_bytes:
+        return None
+    return f"a contribution of {size_bytes} bytes, 1 to {rules.max_blob_bytes} are allowed"
+
+
+def _require_meaningful(rules: Rules, join: Join) -> None:
+    if not join.roles or list(join.roles) != sorted(set(join.roles)):
+        raise Rejected("a join names at least one role, each once, in rising order")
+    if join.tier > rules.max_tier:
+        raise Rejected(f"tier {join.tier}, this run allows 0 to {rules.max_tier}")
+    if len(join.addresses) > MAX_ADDRESSES:
+        raise Rejected(f"{len(join.addresses)} addresses, at most {MAX_ADDRESSES} are allowed")
+    for address in join.addresses:
+        if len(address) > MAX_ADDRESS_CHARACTERS or not address.isascii():
+            raise Rejected(f"an address is at most {MAX_ADDRESS_CHARACTERS} ASCII characters")
+    if len(join.capabilities.device) > MAX_DEVICE_CHARACTERS:
+        raise Rejected(f"a device's name of more than {MAX_DEVICE_CHARACTERS} characters")
+    if len(join.name) > MAX_NAME_CHARACTERS:
+        raise Rejected(f"a peer's name of more than {MAX_NAME_CHARACTERS} characters")

@@ -1,0 +1,163 @@
+"""What follows from a round's number: learning rate, batch size, and how far distillation counts.
+
+Every machine computes the same. Nothing here depends on a math library: sums and products are exact
+fractions and the cosine is a series in integers, rounded once at the end. Another implementation
+may use its own cosine, so a block's learning rate is accepted within two units in the last place of
+ours (docs/protocol.md, "Learning rate").
+"""
+
+from __future__ import annotations
+
+import struct
+from fractions import Fraction
+from functools import lru_cache
+
+from psyche_p2p.config import DistillationConfig, ScheduleConfig
+from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.errors import ConfigError
+
+MAX_ULP_DISTANCE = 2
+_INFINITY_BITS = 0x7F80_0000
+_SERIES_BITS = 128
+_ONE = 1 << _SERIES_BITS
+
+
+def compute_learning_rate_bits(rules: Rules, round_index: int, cold_since_round: int) -> int:
+    """The float32 learning rate of a round, as its 32 bits."""
+    rate = compute_learning_rate(rules.schedule, rules.total_rounds, round_index)
+    cold_rounds = rules.schedule.cold_start_warmup_rounds
+    if cold_since_round and round_index - cold_since_round < cold_rounds:
+        rate *= Fraction(round_index - cold_since_round + 1, cold_rounds)
+    return learning_rate_to_bits(rate)
+
+
+@lru_cache(maxsize=64)  # asked for again at every look at whether a round is over
+def compute_learning_rate(
+    schedule: ScheduleConfig, total_rounds: int, round_index: int
+) -> Fraction:
+    """The learning rate of a round, but for the warm-up after a pause."""
+    peak, warmup = Fraction(schedule.learning_rate), schedule.warmup_rounds
+    if round_index < warmup:
+        return peak * Fraction(round_index + 1, warmup)
+    final = Fraction(schedule.final_ratio)
+    match schedule.kind:
+        case "linear":
+            share = 1 - _progress(round_index, warmup, total_rounds)
+        case "cosine":
+            share = (1 + _cosine_of_pi(_progress(round_index, warmup, total_rounds))) / 2
+        case "warmup_stable_decay":
+            decay_start = total_rounds - schedule.decay_rounds
+            share = 1 - _progress(round_index, decay_start, total_rounds)
+        case _:
+            share = Fraction(1)
+    return peak * (final + (1 - final) * share)
+
+
+def is_acceptable_learning_rate(bits: int, expected_bits: int) -> bool:
+    """Whether a block may carry these bits where we would have written the others."""
+    return bits < _INFINITY_BITS and abs(bits - expected_bits) <= MAX_ULP_DISTANCE
+
+
+def learning_rate_to_bits(rate: Fraction | float) -> int:
+    """The bits of the nearest float32."""
+    return int.from_bytes(struct.pack(">f", float(rate)), "big")
+
+
+def learning_rate_from_bits(bits: int) -> float:
+    """The number that a round's bits stand for; refuses what no schedule gives."""
+    if not 0 <= bits < _INFINITY_BITS:
+        raise ConfigError(f"{bits:#x} is not the bit pattern of a learning rate")
+    (rate,) = struct.unpack(">f", bits.to_bytes(4, "big"))
+    return float(rate)
+
+
+def compute_batch_size(rules: Rules, data_index: int) -> int:
+    """Samples in the next round: from start to end over the warm-up's tokens, to the nearest."""
+    start, end = rules.batch_size_start, rules.batch_size_end
+    tokens, warmup = data_index * rules.sequence_length, rules.batch_size_warmup_tokens
+    if tokens >= warmup:
+        return end
+    return start + (2 * (end - start) * tokens + warmup) // (2 * warmup)
+
+
+def needs_targets(config: DistillationConfig, round_index: int) -> bool:
+    """Whether students wait for a teacher's targets in this round."""
+    if has_begun_answers(config, round_index):
+        return has_answers(config, round_index)
+    return compute_distillation_beta(config, round_index) > 0
+
+
+def has_answers(config: DistillationConfig, round_index: int) -> bool:
+    """Whether this round's batches are what the model itself says, and not data."""
+    every = config.answers.anchor_every
+    is_anchor = bool(every) and round_index % every == every - 1
+    return has_begun_answers(config, round_index) and not is_anchor
+
+
+def has_begun_answers(config: DistillationConfig, round_index: int) -> bool:
+    """Whether students learn from answers, but for the rounds in between that anchor them."""
+    return config.answers.enabled and round_index >= config.answers.start_round
+
+
+def compute_distillation_beta(config: DistillationConfig, round_index: int) -> float:
+    """What distillation is to count beside cross-entropy: `beta_requested` of the statistics."""
+    if not config.enabled:
+        return 0.0
+    start, rounds = _synergy(config) or (config.start_round, config.warmup_rounds)
+    return config.beta_max * float(_progress(round_index, start, start + rounds))
+
+
+def compute_gate_openness(config: DistillationConfig, round_index: int) -> float:
+    """How much of the full model's suffix takes part: 1 where the run has no suffix gate."""
+    gate = config.suffix_gate
+    if not gate.enabled:
+        return 1.0
+    start, rounds = _synergy(config) or (gate.start_round, gate.warmup_rounds)
+    share = _progress(round_index, start, start + rounds)
+    return float((1 - _cosine_of_pi(share)) / 2 if gate.shape == "cosine" else share)
+
+
+def _synergy(config: DistillationConfig) -> tuple[int, int] | None:
+    """Start and length of the one ramp of gate and distillation, where the run has one."""
+    synergy = config.synergy
+    return (synergy.phase_a_rounds, synergy.ramp_rounds) if synergy.ramp_rounds else None
+
+
+def _progress(round_index: int, start: int, end: int) -> Fraction:
+    """How far a round is between two others, from 0 to 1 and never beyond."""
+    if round_index < start:
+        return Fraction(0)
+    return Fraction(1) if round_index >= end else Fraction(round_index - start, end - start)
+
+
+def _cosine_of_pi(share: Fraction) -> Fraction:
+    """cos(pi * share) for 0 <= share <= 1, to more than a hundred bits."""
+    if share * 2 > 1:
+        return -_cosine_of_pi(1 - share)
+    angle = _pi() * share.numerator // share.denominator
+    square = angle * angle >> _SERIES_BITS
+    total, term, index = 0, _ONE, 0
+    while term:
+        total += term
+        index += 2
+        term = -(term * square >> _SERIES_BITS) // (index * (index - 1))
+    return Fraction(total, _ONE)
+
+
+@lru_cache(maxsize=1)
+def _pi() -> int:
+    """Pi times 2**128, by J. Machin's formula."""
+    guard = 32
+    scale = _ONE << guard
+    return (
+        4 * (4 * _arc_tangent_of_inverse(5, scale) - _arc_tangent_of_inverse(239, scale)) >> guard
+    )
+
+
+def _arc_tangent_of_inverse(number: int, scale: int) -> int:
+    total, term, index = 0, scale // number, 1
+    while term:
+        total += term // index if index % 4 == 1 else -(term // index)
+        term //= number * number
+        index += 2
+    return total

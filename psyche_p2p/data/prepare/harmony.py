@@ -1,0 +1,250 @@
+"""Harmony, the conversation format of GPT-OSS, as exact token ids.
+
+    <|start|>system<|message|>... Reasoning: medium ...<|end|>
+    <|start|>user<|message|>...<|end|><|start|>assistant        the prompt: read, never predicted
+    <|channel|>analysis<|message|>...<|end|>                    the reasoning
+    <|start|>assistant<|channel|>final<|message|>...<|return|>  the answer
+
+A model that is to write this format has to predict its control tokens, so they belong to the spans.
+Text never becomes a control token, whatever it says.
+
+The vocabulary is OpenAI's o200k_base (github.com/openai/tiktoken, MIT License, Copyright (c) 2022
+OpenAI, Shantanu Jain): all tokens' lengths, a byte each, then their bytes.
+"""
+
+from __future__ import annotations
+
+import json
+import lzma
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+from importlib import resources
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from psyche_p2p.data.prepare.documents import Piece
+from psyche_p2p.data.prepare.encoders import Ids
+from psyche_p2p.hashing import hash_parts
+
+Mode = Literal["low", "medium", "high"]
+Thirds = npt.NDArray[np.float64]
+
+VOCAB_SIZE = 201_088
+TEXT_TOKENS = 199_998
+"""Text is made of the tokens below this one."""
+RETURN, CHANNEL, START, END, MESSAGE = 200_002, 200_005, 200_006, 200_007, 200_008
+MODES: dict[Mode, int] = {"low": 4465, "medium": 14093, "high": 1932}
+"""The token after `Reasoning:`, which is how a prompt says for how long to think."""
+READ, REASONING, ANSWER = range(3)
+"""The spans of a conversation."""
+MEASURED = 2048
+"""How many conversations `Dialect.find_thirds` needs to know what is usual."""
+
+_NAMES = {
+    "<|startoftext|>": TEXT_TOKENS,
+    "<|endoftext|>": 199_999,
+    "<|return|>": RETURN,
+    "<|constrain|>": 200_003,
+    "<|channel|>": CHANNEL,
+    "<|start|>": START,
+    "<|end|>": END,
+    "<|message|>": MESSAGE,
+    "<|call|>": 200_012,
+}
+_SYSTEM = (
+    "You are ChatGPT, a large language model trained by OpenAI.\nKnowledge cutoff: 2024-06\n\n"
+    "Reasoning: medium\n\n"
+    "# Valid channels: analysis, commentary, final. Channel must be included for every message."
+)
+_CONTRACTED = "(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
+_UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+_WORDS = "|".join(
+    (
+        rf"[^\r\n\p{{L}}\p{{N}}]?{_UPPER}*{_LOWER}+{_CONTRACTED}",
+        rf"[^\r\n\p{{L}}\p{{N}}]?{_UPPER}+{_LOWER}*{_CONTRACTED}",
+        r"\p{N}{1,3}",
+        r" ?[^\s\p{L}\p{N}]+[\r\n/]*",
+        r"\s*[\r\n]+",
+        r"\s+(?!\S)",
+        r"\s+",
+    )
+)
+
+
+class HarmonyEncoder:
+    """Makes conversations of pieces that hold a question, a reasoning and an answer as JSON."""
+
+    vocab_size = VOCAB_SIZE
+    separator = "<|return|>"
+
+    @cached_property
+    def digest(self) -> bytes:
+        return hash_parts("data encoder", b"harmony", _SYSTEM.encode(), _packed_vocabulary())
+
+    @property
+    def source(self) -> bytes:
+        return _tokenizer_file()
+
+    def encode(self, pieces: Sequence[Piece]) -> Ids:
+        """All conversations, one after the other; prompts are there as `~token`."""
+        texts = [text for piece in pieces for text in json.loads(piece.data)]
+        ids = [np.array(one, np.int64) for one in _encode_all(texts)]
+        parts = [join_conversation(*ids[at : at + 3]) for at in range(0, len(ids), 3)]
+        return np.concatenate(parts) if parts else np.empty(0, np.int64)
+
+
+def join_conversation(question: Ids, reasoning: Ids, answer: Ids) -> Ids:
+    """A conversation of texts that are tokens already; its prompt is there as `~token`."""
+    before, after, think, conclude = _frame()
+    return np.concatenate(
+        (~before, ~question, ~after, think, reasoning, conclude, answer, [RETURN])
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    """How a model writes the format: in GPT-OSS's numbers, or in those of a smaller vocabulary."""
+
+    think: Ids
+    """Begins a reasoning."""
+    conclude: Ids
+    """Ends it, and begins the answer."""
+    stop: int
+    modes: Mapping[Mode, int]
+    mode_place: int
+    """Where in a prompt the mode is."""
+    first_control: int
+
+    def spans_of(self, conversation: Ids) -> npt.NDArray[np.uint8]:
+        """To which span each token belongs: READ, REASONING or ANSWER."""
+        spans = np.where(conversation < 0, READ, REASONING).astype(np.uint8)
+        spans[np.cumsum(conversation == self.conclude[1]) > 0] = ANSWER  # a predicted <|start|>
+        return spans
+
+    def prompt_of(self, conversation: Ids, mode: Mode) -> Ids:
+        """What a model is given to have it think for so long; no longer as `~token`."""
+        prompt = ~conversation[conversation < 0]
+        prompt[self.mode_place] = self.modes[mode]
+        return prompt
+
+    def find_thirds(self, conversations: Iterable[Ids]) -> Thirds:
+        """Up to which length a reasoning is `low`, and up to which `medium`: a third is each."""
+        lengths = [self._measure(one) for one in conversations]
+        thirds: Thirds = np.quantile(lengths or [0], (1 / 3, 2 / 3))
+        return thirds
+
+    def with_own_mode(self, conversation: Ids, thirds: Thirds) -> Ids:
+        """The same, asked for as long a reasoning as it has."""
+        mode = list(MODES)[int(np.searchsorted(thirds, self._measure(conversation)))]
+        asked: Ids = conversation.copy()
+        asked[self.mode_place] = ~self.modes[mode]
+        return asked
+
+    def is_whole(self, reply: Ids) -> bool:
+        """Whether a reply is one reasoning and one answer, and has come to its end."""
+        controls = np.flatnonzero(reply >= self.first_control)
+        frame = np.concatenate((self.think, self.conclude, [self.stop]))
+        if len(controls) != np.count_nonzero(frame >= self.first_control):
+            return False
+        turn = controls[2]
+        found = (reply[: len(self.think)], reply[turn : turn + len(self.conclude)], reply[-1:])
+        return np.array_equal(np.concatenate(found), frame)
+
+    def renumbered(self, used: Ids) -> Dialect:
+        """The same for a vocabulary of these tokens alone, in rising order."""
+        return Dialect(
+            think=np.searchsorted(used, self.think),
+            conclude=np.searchsorted(used, self.conclude),
+            stop=int(np.searchsorted(used, self.stop)),
+            modes={mode: int(np.searchsorted(used, token)) for mode, token in self.modes.items()},
+            mode_place=self.mode_place,
+            first_control=int(np.searchsorted(used, self.first_control)),
+        )
+
+    def _measure(self, conversation: Ids) -> int:
+        """The length of its reasoning."""
+        return int(np.count_nonzero(self.spans_of(conversation) == REASONING))
+
+
+@cache
+def gpt_oss_dialect() -> Dialect:
+    """GPT-OSS's own numbers."""
+    before, _, think, conclude = _frame()
+    place = int(np.flatnonzero(before == MODES["medium"])[0])
+    return Dialect(think, conclude, RETURN, MODES, place, TEXT_TOKENS)
+
+
+@cache
+def load_vocabulary() -> Any:
+    """The `tokenizers.Tokenizer` of GPT-OSS, which takes seconds to make."""
+    from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, pre_tokenizers
+
+    letters = _byte_letters()
+    packed = _packed_vocabulary()
+    sizes, text = packed[:TEXT_TOKENS], packed[TEXT_TOKENS:].decode("latin-1").translate(letters)
+    ends = np.cumsum(np.frombuffer(sizes, np.uint8), dtype=np.int64).tolist()
+    names = [text[end - size : end] for size, end in zip(sizes, ends, strict=True)]
+    numbers = {name: number for number, name in enumerate(names)}
+    merges = [
+        (name[:cut], name[cut:])
+        for name in names  # the lower a token's number, the earlier its parts are merged
+        for cut in range(1, len(name))
+        if name[:cut] in numbers and name[cut:] in numbers
+    ]
+    tokenizer = Tokenizer(models.BPE(numbers, merges, ignore_merges=True))
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
+        [
+            pre_tokenizers.Split(Regex(_WORDS), "isolated"),
+            pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+        ]
+    )
+    tokenizer.decoder = decoders.ByteLevel()
+    controls = {number: name for name, number in _NAMES.items()}
+    tokenizer.add_special_tokens(
+        [
+            AddedToken(controls.get(number, f"<|reserved_{number}|>"), normalized=False)
+            for number in range(TEXT_TOKENS, VOCAB_SIZE)
+        ]
+    )
+    tokenizer.encode_special_tokens = True  # as text: nothing in the data may steer a model
+    return tokenizer
+
+
+@cache
+def _tokenizer_file() -> bytes:
+    return bytes(load_vocabulary().to_str().encode())
+
+
+@cache
+def _packed_vocabulary() -> bytes:
+    return lzma.decompress(resources.files(__package__).joinpath("o200k_base.xz").read_bytes())
+
+
+def _byte_letters() -> dict[int, str]:
+    """By which letter byte-level vocabularies write each byte: itself, if it is printable."""
+    printable = {*range(33, 127), *range(161, 173), *range(174, 256)}
+    others = (byte for byte in range(256) if byte not in printable)
+    return {byte: chr(256 + number) for number, byte in enumerate(others)}
+
+
+@cache
+def _frame() -> tuple[Ids, Ids, Ids, Ids]:
+    """What stands before the question, after it, before the reasoning and before the answer."""
+    texts = ("system", _SYSTEM, "user", "assistant", "analysis", "final")
+    system, rules, user, assistant, analysis, final = _encode_all(texts)
+    frame = (
+        [START, *system, MESSAGE, *rules, END, START, *user, MESSAGE],
+        [END, START, *assistant],
+        [CHANNEL, *analysis, MESSAGE],
+        [END, START, *assistant, CHANNEL, *final, MESSAGE],
+    )
+    before, after, think, conclude = (np.array(part, np.int64) for part in frame)
+    return before, after, think, conclude
+
+
+def _encode_all(texts: Sequence[str]) -> list[list[int]]:
+    encodings = load_vocabulary().encode_batch_fast(texts, add_special_tokens=False)
+    return [encoding.ids for encoding in encodings]

@@ -1,0 +1,109 @@
+"""Rows of PleIAs/SYNTH (huggingface.co/datasets/PleIAs/SYNTH): a question, a reasoning, an answer.
+
+A row in which one of them is missing is skipped, and so is one that is longer than a run's sample:
+the next sample would begin in the middle of it. Of an exercise in reading (`rag`), the sources are
+in a column of their own, and belong to the question.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from psyche_p2p.data.parquet import parquet_errors
+from psyche_p2p.data.prepare.documents import Cursor, Piece, Source, find_sources
+from psyche_p2p.data.prepare.harmony import MEASURED, RETURN, HarmonyEncoder, gpt_oss_dialect
+from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, Batch, Plan, group_pieces
+from psyche_p2p.errors import DataError, require_library
+
+_TEXTS = ("query", "synthetic_reasoning", "synthetic_answer")
+_KIND, _SOURCES = "exercise", "constraints"
+_ROWS_AT_ONCE = 256
+_BLANK = "without a question, a reasoning or an answer"
+_LONG = "that are longer than a sample"
+
+
+def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
+    """Conversations of the rows in these places."""
+    found = find_sources(places, (".parquet",))
+    return Plan(
+        found.sources,
+        "",
+        HarmonyEncoder(),
+        shard_bytes,
+        read=read_synth,
+        left_out=found.left_out,
+        make_batches=_make_batches,
+    )
+
+
+def read_synth(sources: Sequence[Source], start: Cursor, _field: str) -> Iterator[Piece]:
+    """A piece for every row from a cursor on, as `HarmonyEncoder` takes it; empty if a text is."""
+    for number in range(start.input, len(sources)):
+        first = start.position if number == start.input else 0
+        for row, values in _rows(sources[number], first):
+            texts = [values[column] or "" for column in _TEXTS]
+            is_whole = all(text.strip() for text in texts)
+            if values[_KIND] == "rag" and values[_SOURCES]:
+                texts[0] += f"\n\n{values[_SOURCES]}"
+            data = json.dumps(texts, ensure_ascii=False).encode(errors="replace")
+            after = Cursor(number, row + 1)
+            yield Piece(data if is_whole else b"", ends_document=is_whole, after=after)
+
+
+def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
+    """Prompts say for how long to think by how long the reasoning is. What is long is measured by
+    the first rows, so that it is the same wherever preparing goes on."""
+    dialect, begin = gpt_oss_dialect(), Cursor(0, 0)
+    first = list(islice(plan.read(plan.sources, begin, plan.field), MEASURED))
+    thirds = dialect.find_thirds(_make_batch(plan, first, begin).tokens)
+    for rows, after in group_pieces(plan, start):
+        batch = _make_batch(plan, rows, after)
+        yield replace(batch, tokens=[dialect.with_own_mode(one, thirds) for one in batch.tokens])
+
+
+def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
+    whole = [row for row in rows if row.data]
+    joined = plan.encoder.encode(whole)
+    conversations = np.split(joined, np.flatnonzero(joined == RETURN) + 1)[:-1]
+    made = list(zip(whole, conversations, strict=True))
+    longest = plan.sample_tokens or sys.maxsize
+    fitting = [(row, ids) for row, ids in made if len(ids) <= longest]
+    skipped = [(_BLANK, row) for row in rows if not row.data]
+    skipped += [(_LONG, row) for row, ids in made if len(ids) > longest]
+    return Batch(
+        pieces=[row for row, _ in fitting],
+        tokens=[ids for _, ids in fitting],
+        after=after,
+        skipped=[(reason, _place_of(row, plan)) for reason, row in skipped],
+    )
+
+
+def _place_of(row: Piece, plan: Plan) -> str:
+    assert row.after is not None, "every row can be read alone"
+    return f"{plan.sources[row.after.input].name} row {row.after.position - 1}"
+
+
+def _rows(source: Source, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
+    """Rows from `first` on, and their numbers."""
+    with parquet_errors(source.name), source.open() as content:
+        parquet = require_library("pyarrow.parquet", "data", "parquet")
+        with parquet.ParquetFile(content) as file:
+            columns = [*_TEXTS, _KIND, _SOURCES]
+            missing = set(columns) - set(file.schema_arrow.names)
+            if missing:
+                cause = f"{source.name} has no column {min(missing)!r}, as SYNTH has"
+                raise DataError(cause, "give SYNTH's own files, or leave out --format synth")
+            begin = 0
+            for batch in file.iter_batches(_ROWS_AT_ONCE, columns=columns):
+                if begin + len(batch) > first:
+                    rows = enumerate(batch.to_pylist(), start=begin)
+                    yield from ((row, values) for row, values in rows if row >= first)
+                begin += len(batch)

@@ -1,0 +1,289 @@
+"""`data.provider = "http"`: tokens that stay on web servers until a sample needs them.
+
+The run's download directory looks like the one that `data prepare` made: files of the right
+sizes, holes where nothing was fetched yet. No list of what is there is kept, because the hashes say
+it: a block is read from the folder, and fetched if it is not the right one. So a folder survives
+anything, can be shared by processes, and can be filled by copying.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path, PurePosixPath
+
+import numpy as np
+
+from psyche_p2p.config.schema import MAX_INTEGER, DataPlace
+from psyche_p2p.data.http import Mirrors
+from psyche_p2p.data.manifest import (
+    BLOCK_BYTES,
+    BLOCKS_SUFFIX,
+    Manifest,
+    ManifestEntry,
+    count_blocks,
+    decode_manifest,
+    encode_manifest,
+    is_block,
+    require_manifest,
+)
+from psyche_p2p.data.tokens import (
+    BIN_TYPES,
+    MANIFEST,
+    MAX_MANIFEST_BYTES,
+    JoinedTokens,
+    Tokens,
+    are_hashes_of,
+    encoding_of,
+    ids_of,
+    open_regular,
+    require_in_vocabulary,
+)
+from psyche_p2p.errors import DataError, PsycheError
+from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.hashing import DIGEST_BYTES
+
+_AT_ONCE = 8
+_LATER_S = 30.0
+_MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
+_FREE_PATHS, _BYTES_PER_PATH = 4096, 1 << 20
+"""A download may create this many files and directories, and one more per MiB of its size."""
+
+
+class RemoteFile:
+    """One file of tokens, of which any number of blocks may be on this disk."""
+
+    def __init__(
+        self, path: Path, entry: ManifestEntry, mirrors: Mirrors, token_bytes: int, vocab_size: int
+    ) -> None:
+        self._path = path
+        self._entry = entry
+        self._mirrors = mirrors
+        self._vocab_size = vocab_size
+        self._mapped = _map(path, entry)
+        self._hashes = b""
+        self._lock = threading.Lock()
+        self._is_good = bytearray(count_blocks(entry.size_bytes))
+        self.tokens: Tokens = np.frombuffer(self._mapped, dtype=BIN_TYPES[token_bytes])
+
+    def missing(self, start: int, stop: int) -> Iterator[int]:
+        """The blocks of tokens `start` to `stop` that this process has not seen to be right."""
+        width = self.tokens.itemsize
+        for number in range(start * width // BLOCK_BYTES, count_blocks(stop * width)):
+            if not self._is_good[number]:
+                yield number
+
+    def require(self, number: int) -> None:
+        """Have a block in the file, right in every bit and every token in the vocabulary."""
+        hashes = self._require_hashes()
+        start = number * BLOCK_BYTES
+        size = min(BLOCK_BYTES, self._entry.size_bytes - start)
+        if not is_block(hashes, number, self._mapped[start : start + size]):
+
+            def check(data: bytes) -> str:
+                return "" if is_block(hashes, number, data) else "its bytes have another hash"
+
+            name = self._entry.name
+            data = self._mirrors.get_range(name, start, size, self._entry.size_bytes, check)
+            self._write(start, data)
+        first = start // self.tokens.itemsize
+        tokens = self.tokens[first : first + size // self.tokens.itemsize]
+        require_in_vocabulary(self._entry.name, ids_of(tokens), first, self._vocab_size)
+        self._is_good[number] = 1
+
+    def _require_hashes(self) -> bytes:
+        with self._lock:
+            if not self._hashes:
+                self._hashes = self._stored_hashes() or self._fetch_hashes()
+            return self._hashes
+
+    def _stored_hashes(self) -> bytes:
+        path = self._path.with_name(self._path.name + BLOCKS_SUFFIX)
+        try:
+            hashes = path.read_bytes()
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            raise storage_error("cannot read", path, error) from error
+        return hashes if are_hashes_of(hashes, self._entry) else b""
+
+    def _fetch_hashes(self) -> bytes:
+        def check(data: bytes) -> str:
+            return "" if are_hashes_of(data, self._entry) else "its hashes are not the manifest's"
+
+        size = count_blocks(self._entry.size_bytes) * DIGEST_BYTES
+        name = self._entry.name + BLOCKS_SUFFIX
+        hashes = self._mirrors.get_file(name, size, check)
+        write_atomically(self._path.with_name(self._path.name + BLOCKS_SUFFIX), hashes)
+        return hashes
+
+    def _write(self, start: int, data: bytes) -> None:
+        try:
+            with self._path.open("r+b") as file:
+                os.pwrite(file.fileno(), data, start)
+        except OSError as error:
+            raise storage_error("cannot keep what was fetched in", self._path, error) from error
+
+
+class RemoteTokens:
+    """The tokens of all files as one sequence; what is missing is fetched when it is read."""
+
+    def __init__(self, files: Sequence[RemoteFile]) -> None:
+        self._files = files
+        self._joined = JoinedTokens([file.tokens for file in files])
+        self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="fetch")
+
+    def __len__(self) -> int:
+        return len(self._joined)
+
+    def __getitem__(self, span: slice) -> Tokens:
+        self.fetch([span])
+        return self._joined[span]
+
+    def fetch(self, spans: Sequence[slice]) -> None:
+        """Have all of these spans on this disk, several blocks at a time."""
+        wanted = {(part, number) for span in spans for part, number in self._missing(span)}
+        for _ in self._pool.map(lambda one: self._files[one[0]].require(one[1]), sorted(wanted)):
+            pass
+
+    def fetch_rest(self) -> None:
+        """Have all of it, in the background and with a quarter of the line."""
+        threading.Thread(target=self._fetch_rest, name="rest of the data", daemon=True).start()
+
+    def _fetch_rest(self) -> None:
+        wanted = deque(self._missing(slice(None)))
+        while wanted:
+            part, number = wanted[0]
+            began_s = time.monotonic()
+            try:
+                self._files[part].require(number)
+                wanted.popleft()
+                pause_s = 3 * (time.monotonic() - began_s)
+            except PsycheError:  # somebody may have the next one
+                wanted.rotate(-1)
+                pause_s = _LATER_S
+            time.sleep(pause_s)
+
+    def _missing(self, span: slice) -> Iterator[tuple[int, int]]:
+        start, stop, _ = span.indices(len(self))
+        for part, begin, end in self._joined.places(start, stop):
+            for number in self._files[part].missing(begin, end):
+                yield part, number
+
+
+def open_remote_tokens(
+    folder: Path, mirrors: Mirrors, place: DataPlace, vocab_size: int
+) -> tuple[Manifest, RemoteTokens]:
+    """Return the pinned manifest and its tokens, which are downloaded into `folder` when read.
+
+    Nothing is written until the manifest has passed every check. Without a pin, as in `run create`,
+    the first mirror's manifest is taken.
+    """
+    manifest = stored = _read_manifest(folder)
+    if manifest is None or manifest.digest.hex() != place.manifest:
+        manifest = _fetch_manifest(mirrors, place.manifest)
+    if stored not in (None, manifest):
+        raise DataError(f"{str(folder)!r} holds other data than the run's", "move it away")
+    _require_within_bounds(manifest, place.size_bytes or manifest.size_bytes)
+    _require_token_files(manifest, place.token_bytes)
+    _require_no_links(manifest, folder)
+    if stored is None:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise storage_error("cannot create", folder, error) from error
+        write_atomically(folder / MANIFEST, encode_manifest(manifest))
+    files = [
+        RemoteFile(folder / entry.name, entry, mirrors, place.token_bytes, vocab_size)
+        for entry in manifest.entries
+    ]
+    return manifest, RemoteTokens(files)
+
+
+def _read_manifest(folder: Path) -> Manifest | None:
+    try:
+        return decode_manifest((folder / MANIFEST).read_bytes(), MANIFEST)
+    except (OSError, DataError):  # not there, or not whole: it is fetched
+        return None
+
+
+def _fetch_manifest(mirrors: Mirrors, pinned: str) -> Manifest:
+    def check(data: bytes) -> str:
+        try:
+            require_manifest(decode_manifest(data, MANIFEST), pinned, "")
+        except DataError as error:
+            return error.cause
+        return ""
+
+    return decode_manifest(mirrors.get_file(MANIFEST, MAX_MANIFEST_BYTES, check), MANIFEST)
+
+
+def _require_within_bounds(manifest: Manifest, size_bytes: int) -> None:
+    """Refuse a manifest that would take more disk than the operator was shown."""
+    cure = "ask the run's founder to create the run again"
+    if manifest.size_bytes != size_bytes:
+        cause = f"the manifest lists {manifest.size_bytes} bytes, the run declares {size_bytes}"
+        raise DataError(cause, cure)
+    if size_bytes > MAX_INTEGER:
+        raise DataError("the manifest lists more bytes than any disk holds", cure)
+    path_count = sum(entry.name.count("/") + 1 for entry in manifest.entries)
+    if path_count > _FREE_PATHS + size_bytes // _BYTES_PER_PATH:
+        cause = f"the manifest lists {path_count} files and directories for {size_bytes} bytes"
+        raise DataError(cause, f"{cure}, with larger shards")
+    if any(len(entry.name.encode()) > _MAX_NAME_BYTES for entry in manifest.entries):
+        raise DataError(f"the manifest has a file name of more than {_MAX_NAME_BYTES} bytes", cure)
+
+
+def _require_no_links(manifest: Manifest, folder: Path) -> None:
+    """Refuse to write through a symbolic link, which could lead to the operator's own files."""
+    root = os.path.realpath(folder)
+    for entry in manifest.entries:
+        if os.path.realpath(folder / entry.name) != f"{root}/{entry.name}":
+            raise DataError(f"{str(folder / entry.name)!r} is behind a link", "remove the link")
+
+
+def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
+    """The names become paths here, so they must stay below the folder."""
+    expected = encoding_of(token_bytes)
+    if manifest.encoding != expected:
+        cause = f"the mirrors' data is {manifest.encoding[:40]}, the run's is {expected}"
+        raise DataError(cause, "correct data.token_bytes")
+    if not manifest.entries:
+        raise DataError("the mirrors' manifest names no files", "prepare the data again")
+    if len({entry.name for entry in manifest.entries}) < len(manifest.entries):
+        raise DataError("the mirrors' manifest names a file twice", "prepare the data again")
+    for entry in manifest.entries:
+        path = PurePosixPath(entry.name)
+        is_plain = str(path) == entry.name and not path.is_absolute() and ".." not in path.parts
+        if not is_plain or path.suffix != ".bin":
+            cause = f"the mirrors' manifest names {entry.name!r}, which is no .bin file of theirs"
+            raise DataError(cause, "ask whoever made the run for the right manifest")
+        if entry.size_bytes == 0 or entry.size_bytes % token_bytes:
+            cause = f"{entry.name} has {entry.size_bytes} bytes, not a multiple of {token_bytes}"
+            raise DataError(cause, "ask whoever made the run for the right manifest")
+
+
+def _map(path: Path, entry: ManifestEntry) -> memoryview:
+    """The file, made as one large hole if it is not there."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            if file.tell() < entry.size_bytes:
+                file.truncate(entry.size_bytes)
+        descriptor = open_regular(path)
+        try:
+            size_bytes = os.fstat(descriptor).st_size
+            mapped = mmap.mmap(descriptor, size_bytes, access=mmap.ACCESS_READ)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise storage_error("cannot keep fetched data in", path, error) from error
+    if size_bytes != entry.size_bytes:
+        cause = f"{str(path)!r} has {size_bytes} bytes, the manifest says {entry.size_bytes}"
+        raise DataError(cause, "move it away")
+    return memoryview(mapped)

@@ -1,0 +1,1 @@
+"""Checkpoint formats: safetensors, Hugging Face directories and peft adapters."""

@@ -1,0 +1,315 @@
+"""A checkpoint on disk: opened and checked without reading its weights, then loaded at any tier.
+
+Opening checks everything that can be known without the values: hashes of all files (if they were
+recorded), config, headers, names, shapes, and which tier the tensors are. Reading checks that the
+values are finite.
+
+A `LoadStrategy` says what the operator believes the checkpoint to be. `auto` finds out; `universal`
+takes it for a full model of which a tier is cut; `sliced` for one that was cut already. Cutting a
+slice again at the same tier would halve the FFN twice, so that is refused rather than guessed at.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.config.rules import has_tiers
+from psyche_p2p.config.schema import CUSTOM_PREFIX
+from psyche_p2p.errors import ModelError
+from psyche_p2p.ids import MAX_TIER, ParamRoot, Tier
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.checkpoint.manifest import CheckpointManifest, read_manifest, verify_files
+from psyche_p2p.model.checkpoint.peft import find_adapters, is_adapter
+from psyche_p2p.model.checkpoint.safetensors import (
+    StoredDtype,
+    StoredTensor,
+    find_tensors,
+    read_tensor,
+)
+from psyche_p2p.model.nn.custom import describe_parameters
+from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.hf_config import (
+    CONFIG_FILE,
+    StoredConfig,
+    check_config,
+    is_superfluous,
+    read_values,
+)
+from psyche_p2p.model.nn.transformer import Transformer, model_from_state
+from psyche_p2p.model.spec.hf_names import with_our_names
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.schema import Schema, model_schema, parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
+
+_FIRST_MLP, _FIRST_GATE = "model.layers.0.mlp.", "gate_proj.weight"
+_CURE = "fetch the checkpoint again, or mend its config.json"
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A checkpoint whose structure is known to be sound. `config` is the tier-0 form."""
+
+    folder: Path
+    config: ModelConfig
+    held_tier: Tier
+    tensors: dict[str, StoredTensor]
+    manifest: CheckpointManifest | None
+    suffix_gate: SuffixGate | None = None
+
+    @property
+    def is_sliced(self) -> bool:
+        return self.held_tier != UNIVERSAL
+
+    @property
+    def dtype(self) -> StoredDtype:
+        """The one number format of all tensors; float32, which loses nothing, if they differ."""
+        types = {tensor.type.name for tensor in self.tensors.values()}
+        return types.pop() if len(types) == 1 else "float32"
+
+    @property
+    def schema(self) -> Schema:
+        """The schema of the universal model this is (a slice of)."""
+        types = {name: tensor.type.name for name, tensor in self.tensors.items()}
+        return model_schema(self.config, types)
+
+    def read_state(self, tier: Tier | None = None) -> dict[str, Tensor]:
+        """Every parameter as float32, at the held tier or only the prefix of a smaller one."""
+        wanted = self.held_tier if tier is None else tier
+        self.require_tier(wanted)
+        width = tier_width(self.config, wanted)
+        return {name: self._read(name, width).float() for name in sorted(self.tensors)}
+
+    def read_tensor(self, name: str) -> Tensor:
+        """One parameter at the held tier, in the type that it is stored in."""
+        return self._read(name, tier_width(self.config, self.held_tier))
+
+    def compute_roots(self, model: ModelConfig) -> tuple[ParamRoot, ...]:
+        """The roots of what is stored as a run on this model has them, the smallest tier's first.
+
+        The run says how many tiers there are, on which every root depends.
+        """
+        tree = ParamTree(model, self.held_tier)
+        for name in self.tensors:  # one at a time: the model may be large
+            tree.update({name: self.read_tensor(name).float()})
+        tiers = range(model.max_tier, self.held_tier - 1, -1)
+        return tuple(tree.root(Tier(tier)) for tier in tiers)
+
+    def require_tier(self, tier: Tier) -> None:
+        """ModelError if the model is not stored up to this tier."""
+        if tier < self.held_tier:
+            raise ModelError(
+                f"{str(self.folder)!r} holds tier {self.held_tier}, not the larger tier {tier}",
+                "use the universal checkpoint it was sliced from",
+            )
+        tier_width(self.config, tier)
+
+    def _read(self, name: str, width: int) -> Tensor:
+        tensor = self.tensors[name]
+        dimension = matformer_prefix_dim(name)
+        value = read_tensor(tensor, dimension, width)
+        if not all(map(torch.isfinite, torch.aminmax(value))):  # a hundredth of a look at each
+            count = int((~torch.isfinite(value)).sum())
+            raise ModelError(
+                f"tensor {name!r} in {str(tensor.path)!r} holds {count} values that are not "
+                "finite numbers",
+                "use an earlier checkpoint",
+            )
+        return value
+
+
+class LoadStrategy(Enum):
+    """What the operator says a checkpoint is."""
+
+    AUTO = "auto"
+    UNIVERSAL = "universal"
+    SLICED = "sliced"
+
+
+@dataclass(frozen=True, slots=True)
+class LoadPlan:
+    """How a checkpoint will be loaded, decided before any weight is read."""
+
+    checkpoint: Checkpoint
+    strategy: LoadStrategy
+    tier: Tier
+    requested_tier: Tier | None
+
+    @property
+    def effective_tier(self) -> Tier:
+        """How far loading cuts what the checkpoint stores: 0 for a slice loaded as it is."""
+        return Tier(self.tier - self.checkpoint.held_tier)
+
+    @property
+    def width(self) -> int:
+        return tier_width(self.checkpoint.config, self.tier)
+
+    @property
+    def stored_width(self) -> int:
+        return tier_width(self.checkpoint.config, self.checkpoint.held_tier)
+
+
+def open_checkpoint(
+    folder: Path, *, base_width: int | None = None, verify_hashes: bool = True
+) -> Checkpoint:
+    """The checkpoint in a folder.
+
+    `base_width` is the run's FFN width: it tells the tier of a slice whose config.json does not.
+    Adapters are one whose config says so, if a peer took them of a run.
+    """
+    if is_adapter(folder):
+        return _open_adapter(folder, verify_hashes=verify_hashes)
+    if not (folder / CONFIG_FILE).is_file():
+        raise ModelError(
+            f"{str(folder)!r} is not a checkpoint: it has no {CONFIG_FILE}",
+            "give a folder written by `psyche-peer checkpoint` or by transformers",
+        )
+    tensors = find_tensors(folder)
+    if all(name.startswith(CUSTOM_PREFIX) for name in tensors):
+        config = describe_parameters({name: one.shape for name, one in tensors.items()})
+        return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
+    values = read_values(folder)
+    tensors = with_our_names(tensors, values)
+    stored = check_config(values, folder)
+    is_tied = stored.model.tie_word_embeddings
+    for name in [name for name in tensors if is_superfluous(name, is_tied=is_tied)]:
+        del tensors[name]
+    config, held_tier = _infer_tier(folder, stored, tensors, base_width)
+    _require_tensors(folder, config, held_tier, tensors)
+    manifest = read_manifest(folder)
+    if manifest is None:
+        _log.debug("checkpoint without a manifest: contents not verified", folder=str(folder))
+    elif verify_hashes:
+        needed = {tensor.path.name for tensor in tensors.values()} | {CONFIG_FILE}
+        verify_files(folder, manifest, needed)
+    return Checkpoint(folder, config, held_tier, tensors, manifest, stored.suffix_gate)
+
+
+def _open_adapter(folder: Path, *, verify_hashes: bool) -> Checkpoint:
+    manifest, tensors = read_manifest(folder), find_adapters(folder)
+    if manifest is None or manifest.origin is None:
+        raise ModelError(
+            f"{str(folder)!r} holds adapters that no peer took of a run",
+            "put them into their model first: psyche-peer checkpoint merge ADAPTERS MODEL OUT",
+        )
+    config = manifest.origin.config.model
+    return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
+
+
+def _open_whole(
+    folder: Path, config: ModelConfig, tensors: dict[str, StoredTensor], *, verify_hashes: bool
+) -> Checkpoint:
+    """One of a model without tiers."""
+    _require_tensors(folder, config, UNIVERSAL, tensors)
+    manifest = read_manifest(folder)
+    if verify_hashes and manifest is not None:
+        verify_files(folder, manifest, {tensor.path.name for tensor in tensors.values()})
+    return Checkpoint(folder, config, UNIVERSAL, tensors, manifest)
+
+
+def plan_load(
+    checkpoint: Checkpoint,
+    tier: Tier | None = None,
+    strategy: LoadStrategy = LoadStrategy.AUTO,
+) -> LoadPlan:
+    """How to load a checkpoint at a tier (its own, if none is given), or why that cannot be."""
+    wanted = checkpoint.held_tier if tier is None else tier
+    validate_no_double_slicing(checkpoint, wanted, strategy)
+    checkpoint.require_tier(wanted)
+    if strategy is LoadStrategy.SLICED and wanted != checkpoint.held_tier:
+        raise ModelError(
+            f"{str(checkpoint.folder)!r} holds tier {checkpoint.held_tier}, so it is not sliced to "
+            f"tier {wanted}",
+            f"use strategy auto, or first: psyche-peer checkpoint slice --tier {wanted}",
+        )
+    return LoadPlan(checkpoint, strategy, wanted, tier)
+
+
+def load_model(plan: LoadPlan) -> Transformer:
+    """The model of a plan, which holds only the tier it runs."""
+    state = plan.checkpoint.read_state(plan.tier)
+    model = model_from_state(plan.checkpoint.config, state, plan.tier)
+    model.suffix_gate = plan.checkpoint.suffix_gate
+    return model
+
+
+def validate_no_double_slicing(checkpoint: Checkpoint, tier: Tier, strategy: LoadStrategy) -> None:
+    """ModelError if a slice would be taken for a full model and cut once more."""
+    if strategy is LoadStrategy.UNIVERSAL and checkpoint.is_sliced and tier > 0:
+        raise ModelError(
+            f"{str(checkpoint.folder)!r} is already sliced to tier {checkpoint.held_tier}: loading "
+            f"it as universal at tier {tier} would slice it twice",
+            "use strategy auto or sliced, or give the universal checkpoint",
+        )
+
+
+def _infer_tier(
+    folder: Path,
+    stored: StoredConfig,
+    tensors: dict[str, StoredTensor],
+    base_width: int | None,
+) -> tuple[ModelConfig, Tier]:
+    """The tier-0 form and the held tier: by metadata, else by the ratio of the FFN's widths."""
+    if not has_tiers(stored.model):
+        return stored.model, UNIVERSAL
+    name = _FIRST_MLP + "shared_experts." * bool(stored.model.num_experts) + _FIRST_GATE
+    gate = tensors.get(name)
+    if gate is None or len(gate.shape) != 2:
+        raise _missing(folder, name)
+    width, base = gate.shape[0], stored.model.intermediate_size
+    if base_width is not None and not stored.names_base and stored.claimed_tier is None:
+        base = base_width
+    tier = next((t for t in range(MAX_TIER + 1) if width << t == base), None)
+    if tier is None:
+        raise ModelError(
+            f"tensor {name!r} in {str(gate.path)!r} has {width} FFN units, "
+            f"which is no tier of {base}",
+            _CURE,
+        )
+    claimed = stored.claimed_tier
+    if claimed is not None and claimed != tier:
+        raise ModelError(
+            f"{str(folder / CONFIG_FILE)!r} claims tier {claimed} ({base >> claimed} FFN units), "
+            f"but tensor {name!r} in {str(gate.path)!r} has {width}: tier {tier}",
+            _CURE,
+        )
+    if stored.width not in (width, base):
+        raise ModelError(
+            f"{str(folder / CONFIG_FILE)!r} claims intermediate_size {stored.width}, "
+            f"but tensor {name!r} in {str(gate.path)!r} has {width} FFN units",
+            _CURE,
+        )
+    changes = {"intermediate_size": base, "max_tier": max(tier, stored.model.max_tier)}
+    return stored.model.model_copy(update=changes), Tier(tier)
+
+
+def _require_tensors(
+    folder: Path, config: ModelConfig, held_tier: Tier, tensors: dict[str, StoredTensor]
+) -> None:
+    expected = parameter_shapes(config, held_tier)
+    for name in sorted(expected.keys() | tensors.keys()):
+        if name not in tensors:
+            raise _missing(folder, name)
+        tensor = tensors[name]
+        if name not in expected:
+            raise ModelError(
+                f"tensor {name[:200]!r} in {str(tensor.path)!r} is not part of the model that "
+                f"{CONFIG_FILE} describes",
+                _CURE,
+            )
+        if tensor.shape != expected[name]:
+            raise ModelError(
+                f"tensor {name!r} in {str(tensor.path)!r} has shape {list(tensor.shape)} "
+                f"instead of {list(expected[name])}",
+                _CURE,
+            )
+
+
+def _missing(folder: Path, name: str) -> ModelError:
+    return ModelError(f"tensor {name!r} is missing from {str(folder)!r}", _CURE)

@@ -1,0 +1,135 @@
+"""Writing a checkpoint: a Hugging Face folder that appears whole or not at all."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.errors import StorageError
+from psyche_p2p.files import new_folder, write_atomically
+from psyche_p2p.ids import ParamRoot, Tier
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
+from psyche_p2p.model.checkpoint.safetensors import (
+    STORED_TYPES,
+    StoredDtype,
+    shard_name,
+    write_index,
+)
+from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.hf_config import CONFIG_FILE, to_hugging_face, without_own_keys
+from psyche_p2p.model.nn.transformer import require_state
+from psyche_p2p.model.spec.hf_names import with_stored_names
+from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tokenizer_files import OWN_GENERATION, Companions
+from psyche_p2p.model.spec.tokenizer_settings import GENERATION_FILE, sanitize_settings
+
+_TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values()}
+
+
+@dataclass(frozen=True, slots=True)
+class WriteOptions:
+    """How a checkpoint is written.
+
+    `companions` are a tokenizer's files, which are taken along with their allowlisted settings.
+    `plain` leaves out everything of our own: what remains is a model that knows of no tiers.
+    `suffix_gate` is that of the round the parameters belong to.
+    """
+
+    dtype: StoredDtype = "float32"
+    max_shard_bytes: int = 4 << 30
+    replace: bool = False
+    companions: Companions = field(default_factory=dict)
+    suffix_roots: tuple[bytes, ...] = ()
+    plain: bool = False
+    suffix_gate: SuffixGate | None = None
+
+
+_DEFAULTS = WriteOptions()
+
+
+def write_checkpoint(
+    folder: Path,
+    config: ModelConfig,
+    state: Mapping[str, Tensor],
+    held_tier: Tier = UNIVERSAL,
+    options: WriteOptions = _DEFAULTS,
+) -> CheckpointManifest:
+    """Write the parameters of a model that holds `held_tier`; `config` is its tier-0 form."""
+    require_state(parameter_shapes(config, held_tier), state)
+    if options.replace and folder.exists() and not (folder / CONFIG_FILE).is_file():
+        raise StorageError(f"{str(folder)!r} is not a checkpoint", "it will not be replaced")
+    stored = {
+        name: tensor.detach().to("cpu", _TORCH_TYPES[options.dtype]).contiguous()
+        for name, tensor in sorted(state.items())
+    }
+    with new_folder(folder, replace=options.replace) as partial:
+        values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
+        _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
+        _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
+        for name, data in sanitize_settings(options.companions).items():
+            (partial / name).write_bytes(data)
+        can_generate = config.architecture != "custom" and not config.imported.config
+        if can_generate and GENERATION_FILE not in options.companions:
+            (partial / GENERATION_FILE).write_bytes(OWN_GENERATION)
+        manifest = CheckpointManifest(
+            schema_hash(model_schema(config, dict.fromkeys(stored, options.dtype))),
+            _stored_root(config, stored, held_tier),
+            options.suffix_roots,
+            {path.name: digest_file(path) for path in partial.iterdir()},
+        )
+        if not options.plain:
+            write_atomically(partial / MANIFEST_FILE, manifest.to_json())
+    return manifest
+
+
+def _stored_root(config: ModelConfig, stored: Mapping[str, Tensor], held_tier: Tier) -> ParamRoot:
+    """The root of what a reader will have: float32 again, one tensor at a time."""
+    tree = ParamTree(config, held_tier)
+    for name, tensor in stored.items():
+        tree.update({name: tensor.to(torch.float32)})
+    return tree.root()
+
+
+def _write_shards(folder: Path, stored: Mapping[str, Tensor], max_shard_bytes: int) -> None:
+    shards = _split(stored, max_shard_bytes)
+    names = [shard_name(number, len(shards)) for number in range(1, len(shards) + 1)]
+    for name, shard in zip(names, shards, strict=True):
+        _write_shard(folder / name, shard)
+    if len(shards) > 1:
+        write_index(folder, names)
+
+
+def _write_shard(path: Path, shard: dict[str, Tensor]) -> None:
+    try:
+        save_file(shard, path, metadata={"format": "pt"})
+        path.chmod(0o644)  # safetensors makes it readable by its owner alone
+    except SafetensorError as error:
+        cure = "free some space on that disk"
+        raise StorageError(f"cannot write {str(path)!r}: {error}", cure) from error
+
+
+def _split(stored: Mapping[str, Tensor], max_shard_bytes: int) -> list[dict[str, Tensor]]:
+    shards: list[dict[str, Tensor]] = [{}]
+    used = 0
+    for name, tensor in stored.items():
+        if shards[-1] and used + tensor.nbytes > max_shard_bytes:
+            shards.append({})
+            used = 0
+        shards[-1][name] = tensor
+        used += tensor.nbytes
+    return shards
+
+
+def _write_json(path: Path, values: Mapping[str, Any]) -> None:
+    path.write_text(json.dumps(values, indent=2) + "\n")

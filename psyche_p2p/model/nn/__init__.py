@@ -1,0 +1,1 @@
+"""The torch modules: decoders, MoE, LoRA and quantized layers, loss and inference."""

@@ -1,0 +1,94 @@
+"""A model that stays as it is, with adapters beside its matrices as its only parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.nn.quantized import FrozenMatrix
+from psyche_p2p.model.nn.transformer import Transformer, empty_model, require_state
+from psyche_p2p.model.spec.lora import BasePrecision, is_adapted, without_adapter
+from psyche_p2p.model.spec.schema import parameter_shapes
+
+ReadTensor = Callable[[str], Tensor]
+"""One tensor of the base, in any type."""
+
+
+class AdaptedLinear(nn.Module):
+    """A frozen layer to which a product of two small matrices is added."""
+
+    bias: Tensor | None
+
+    def __init__(self, frozen: FrozenMatrix, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
+        super().__init__()
+        self.frozen = frozen
+        self.register_buffer("bias", bias, persistent=False)
+        self.lora_A, self.lora_B = _linear(a), _linear(b)
+        self.scale = 1.0
+
+    def forward(self, x: Tensor) -> Tensor:
+        out: Tensor = self.frozen(x) + self.scale * self.lora_B(self.lora_A(x))
+        return out if self.bias is None else out + self.bias
+
+
+def adapted_model(
+    config: ModelConfig,
+    adapters: Mapping[str, Tensor],
+    read: ReadTensor | None,
+    precision: BasePrecision = BasePrecision.FLOAT32,
+    device: torch.device | None = None,
+) -> Transformer:
+    """A model with these adapters; without `read` it has no base, and nothing can be run."""
+    require_state(parameter_shapes(config), adapters)
+    model = empty_model(config)
+    for name, shape in parameter_shapes(without_adapter(config)).items():
+        path, _, kind = name.rpartition(".")
+        value = torch.empty(shape, device="meta") if read is None else read(name).to(device)
+        layer = model.get_submodule(path)
+        if is_adapted(name, shape):
+            small = [adapters[f"{path}.lora_{one}.weight"].to(device) for one in "AB"]
+            bias = dict(layer.named_buffers()).get("bias")  # frozen before, in the order of names
+            adapted = AdaptedLinear(FrozenMatrix(value.float(), precision), bias, *small)
+            adapted.scale = _find_scale(config)
+            model.set_submodule(path, adapted)
+        else:
+            _freeze(layer, kind, value, precision)
+    return model if read is None else model.to(device)
+
+
+def add_adapters(theirs: nn.Module, config: ModelConfig, precision: BasePrecision) -> None:
+    """Put adapters that say nothing beside the matrices of the transformers library's model."""
+    shapes = parameter_shapes(config)
+    for path in {name.rpartition(".lora_")[0] for name in shapes}:
+        layer = theirs.get_submodule(path)
+        small = [torch.zeros(shapes[f"{path}.lora_{one}.weight"]) for one in "AB"]
+        frozen = FrozenMatrix(cast("Tensor", layer.weight).detach(), precision)
+        adapted = AdaptedLinear(frozen, cast("Tensor | None", layer.bias), *small)
+        adapted.scale = _find_scale(config)
+        theirs.set_submodule(path, adapted)
+
+
+def _find_scale(config: ModelConfig) -> float:
+    """What the product of an adapter's matrices counts."""
+    return config.adapter.alpha / config.adapter.rank
+
+
+def _linear(weight_oi: Tensor) -> nn.Linear:
+    layer = nn.Linear(weight_oi.shape[1], weight_oi.shape[0], bias=False, device="meta")
+    layer.weight = nn.Parameter(weight_oi)
+    return layer
+
+
+def _freeze(layer: nn.Module, kind: str, value: Tensor, precision: BasePrecision) -> None:
+    """Have a tensor that is no parameter any more; what an embedding says stays float32."""
+    if value.ndim == 2 and precision is not BasePrecision.FLOAT32:
+        value = value.to(torch.bfloat16)
+        layer.register_forward_hook(lambda _layer, _inputs, out: out.float())
+    else:
+        value = value.float()
+    delattr(layer, kind)
+    layer.register_buffer(kind, value, persistent=False)

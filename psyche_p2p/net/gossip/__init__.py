@@ -1,0 +1,1 @@
+"""Dissemination of signed statements: gossipsub, and anti-entropy for what it loses."""

@@ -1,0 +1,166 @@
+"""Anti-entropy: members compare what they hold, so that everyone has it though gossip loses some.
+
+Every period a peer compares its digest with that of one random member; where they differ, both
+sides end with the union (push-pull: Demers et al., 1987, whose analysis says that what a share `p`
+of the peers lack is lacked by about `p * p` of them one exchange later).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.errors import PsycheError
+from psyche_p2p.ids import Height, PeerId, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
+from psyche_p2p.wire.requests import PullRequest
+
+MAX_BLOCKS_AT_ONCE = 64
+_STRIKES = 3
+_PENALTY_S = 60.0
+_LONGEST_PENALTY_S = 3600.0
+EXCHANGE_S = 60.0
+"""Who gives a little now and then would otherwise hold up the comparing for ever."""
+_log = get_logger(__name__)
+FindMembers = Callable[[], Mapping[PeerId, Contact]]
+OnBlocks = Callable[[PeerId, Sequence[DecidedBlock]], None]
+OnHeight = Callable[[PeerId, Height], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """What to ask a member for, now that its digest is known."""
+
+    pull: PullRequest | None
+    """Our sets that differ from its own."""
+    first_block: Height | None
+    """Its log is longer than ours: blocks are missing from here on."""
+    block_count: int = 0
+
+
+class AntiEntropy:
+    """When to compare with whom, and what to do with the answer: without IO or a clock."""
+
+    def __init__(
+        self,
+        pool: StatementPool,
+        period_s: float,
+        choose: Callable[[Sequence[PeerId]], PeerId],
+    ) -> None:
+        self._pool = pool
+        self._period_s = period_s
+        self._choose = choose
+        self._next_at: float | None = None
+        self._strikes: dict[PeerId, int] = {}
+        self._shunned_until: dict[PeerId, float] = {}
+
+    def next_deadline(self) -> float | None:
+        """When to call `on_due`; None before the first time."""
+        return self._next_at
+
+    def on_due(self, members: Sequence[PeerId], now: float) -> PeerId | None:
+        """The member to compare with now, of those that have not wasted our time."""
+        self._next_at = now + self._period_s
+        partners = [peer for peer in members if self._shunned_until.get(peer, 0.0) <= now]
+        return self._choose(partners) if partners else None
+
+    def on_digest(self, theirs: AntiEntropyDigest) -> Exchange:
+        """Compare."""
+        height = self._pool.frontier.height
+        pull = self._pool.differing(theirs)
+        behind = max(0, theirs.height - height)
+        return Exchange(
+            pull=pull if pull.sets else None,
+            first_block=Height(height + 1) if behind else None,
+            block_count=min(behind, MAX_BLOCKS_AT_ONCE),
+        )
+
+    def on_pulled(self, wanted: PullRequest, envelopes: Sequence[bytes]) -> list[bytes]:
+        """Keep what is new; what to push, because the member asked for it.
+
+        A WireError if the member sent something that is no statement, and so is at fault itself.
+        """
+        for envelope in envelopes:
+            self._pool.accept(envelope)
+        return self._pool.named(wanted)
+
+    def on_failure(self, peer: PeerId, now: float) -> None:
+        """The member could not be asked, or what it sent was not acceptable."""
+        strikes = self._strikes[peer] = self._strikes.get(peer, 0) + 1
+        if strikes >= _STRIKES:  # and again with every failure, until it answers
+            self._shunned_until = {
+                one: until for one, until in self._shunned_until.items() if until > now
+            }
+            penalty_s = _PENALTY_S * 2.0 ** min(strikes - _STRIKES, 10)
+            self._shunned_until[peer] = now + min(penalty_s, _LONGEST_PENALTY_S)
+
+    def on_success(self, peer: PeerId) -> None:
+        """An exchange went well: what was before is forgiven."""
+        self._strikes.pop(peer, None)
+
+    def forgive(self, peer: PeerId) -> None:
+        """It is reached another way now: what failed before says nothing."""
+        self._strikes.pop(peer, None)
+        self._shunned_until.pop(peer, None)
+
+
+class Reconciler:
+    """Compares with one member after the other, over the bulk plane, for as long as `run` runs."""
+
+    def __init__(
+        self,
+        pool: StatementPool,
+        core: AntiEntropy,
+        client: BulkClient,
+        clock: Clock,
+        find_members: FindMembers,
+        on_blocks: OnBlocks,
+        on_height: OnHeight = lambda _peer, _height: None,
+    ) -> None:
+        self._pool = pool
+        self._core = core
+        self._client = client
+        self._clock = clock
+        self._find_members = find_members
+        self._on_blocks = on_blocks
+        self._on_height = on_height
+
+    async def run(self) -> None:
+        """Until cancelled; a member that fails costs one period."""
+        while True:
+            await self._wait_until_due()
+            members = self._find_members()
+            peer = self._core.on_due(sorted(members), self._clock.monotonic_s())
+            if peer is not None:
+                await self._compare_with(members[peer])
+
+    async def _wait_until_due(self) -> None:
+        due_at = self._core.next_deadline()
+        if due_at is not None:
+            await asyncio.sleep(max(0.0, due_at - self._clock.monotonic_s()))
+
+    async def _compare_with(self, contact: Contact) -> None:
+        try:
+            await asyncio.wait_for(self._exchange(contact), EXCHANGE_S)
+            self._core.on_success(contact.peer)
+        except (PsycheError, asyncio.TimeoutError) as error:
+            _log.debug("anti-entropy failed", peer=short_id(contact.peer), cause=str(error))
+            self._core.on_failure(contact.peer, self._clock.monotonic_s())
+
+    async def _exchange(self, contact: Contact) -> None:
+        theirs = await self._client.compare(contact, self._pool.digest())
+        exchange = self._core.on_digest(theirs)
+        if exchange.first_block is not None:
+            blocks = await self._client.log(contact, exchange.first_block, exchange.block_count)
+            self._on_blocks(contact.peer, blocks)
+        self._on_height(contact.peer, Height(theirs.height + 1))
+        if exchange.pull is not None:
+            wanted, envelopes = await self._client.pull(contact, exchange.pull)
+            offered = self._core.on_pulled(wanted, envelopes)
+            if offered:
+                await self._client.push(contact, offered)

@@ -1,0 +1,264 @@
+"""Admission outside the log: serving only invited keys, and inviting a machine on the LAN.
+
+The log alone admits a peer (`coordinator/state/invitations.py`), but a joiner downloads the run's data
+before it can ask the log. So it shows a signed pass with every such call, and first asks the run's
+peers whether its join would be accepted: a refusal then costs no download and writes no file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.coordinator import Roster, Rules
+from psyche_p2p.coordinator.state.invitations import explain_denial, make_ticket, sign_invitation
+from psyche_p2p.errors import ConfigError, PsycheError, Rejected, WireCode, WireError
+from psyche_p2p.identity import Identity, verify
+from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.protocol import NotTrusted, UnknownRun
+from psyche_p2p.node.network.invite_code import DEFAULT_LIFE_MS, make_voucher, open_voucher
+from psyche_p2p.node.options import OWNER_KEY, PeerOptions, parse_name
+from psyche_p2p.wire.messages import Denial, Invitation, SignedInvitation, Ticket, Voucher
+from psyche_p2p.wire.requests import AdmissionReply, AdmissionRequest, JoinerPass
+
+_PASS_CONTEXT = "joiner-pass"
+_TOKEN_BYTES = 16
+_MAX_GUESTS = 64
+"""Keys on the LAN that the operator is asked about in one process: a flood must end."""
+_ASKED_PEERS = 8
+_ASK_AGAIN_S = 1.0
+_log = get_logger(__name__)
+
+
+# The joining side
+
+
+def find_ticket(
+    options: PeerOptions, rules: Rules, identity: Identity, owner: Identity | None, now_ms: int
+) -> Ticket | None:
+    """Return the ticket for this peer's join: made with the owner's key, or from an invite code."""
+    me, code = identity.peer_id, options.invite_code
+    if owner is not None:
+        return make_ticket(_invite_by_name(rules.run_id, owner, me, now_ms), identity, me)
+    if code is None or code.voucher is None:
+        return None
+    return make_ticket(*open_voucher(code.run_id, code.voucher), me)
+
+
+def require_may_begin(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms: int) -> None:
+    """Raise an error with its remedy unless this peer may be the first one of a run."""
+    denial = Roster(rules).find_denial(peer, ticket, now_ms)
+    if denial is Denial.NOT_INVITED and rules.owner is not None:
+        cure = f"put {OWNER_KEY} beside the run file, or join a running peer: psyche-peer join"
+        raise Rejected(explain_denial(denial, peer, rules).cause, cure)
+    if denial is Denial.NOT_INVITED and not rules.allow:
+        raise ConfigError(
+            "this run admits no peer: it has no owner to invite one, and members.open is false",
+            "make a run of the file, with an owner: psyche-peer run create FILE --out my-run",
+        )
+    if denial is not None:
+        raise explain_denial(denial, peer, rules)
+
+
+def make_pass(
+    identity: Identity, run_id: RunId, ticket: Ticket | None, server: PeerId
+) -> JoinerPass:
+    """Sign a pass for calls to one peer, which can therefore not present it to another."""
+    signature = identity.sign(_PASS_CONTEXT, run_id + public_key_from_peer_id(server))
+    return JoinerPass(identity.peer_id, ticket, signature)
+
+
+@dataclass(frozen=True, slots=True)
+class Joiner:
+    """A peer that is about to join a run."""
+
+    identity: Identity
+    rules: Rules
+    options: PeerOptions
+    ticket: Ticket | None
+
+    async def seek_admission(
+        self, client: BulkClient, contacts: Sequence[Contact], now_ms: int
+    ) -> Ticket | None:
+        """Ask the run's peers whether a join would be accepted, and wait for the owner if asked.
+
+        One peer's yes is enough to go on, since the log decides later and a no could be a lie.
+
+        Returns:
+            The ticket to join with: this joiner's, or one that the owner granted on the LAN.
+
+        Raises:
+            Rejected: every peer that answered refuses, or none answered and the rules refuse.
+        """
+        me, has_waited = self.identity.peer_id, False
+        named = {address.peer for address in self.options.bootstrap}
+        contacts = sorted(contacts, key=lambda contact: contact.peer not in named)[:_ASKED_PEERS]
+        while True:
+            replies = await self._ask_all(client, contacts)
+            for reply in replies:
+                if reply.denial is None:
+                    granted = reply.granted
+                    return make_ticket(granted, self.identity, me) if granted else self.ticket
+            if not any(reply.is_pending for reply in replies):
+                break
+            if not has_waited:
+                has_waited = True
+                _log.info("waiting for the run's owner to admit this machine", peer=me)
+            await asyncio.sleep(_ASK_AGAIN_S)
+        denials = Counter(reply.denial for reply in replies).most_common(1)
+        denial = (
+            denials[0][0] if denials else Roster(self.rules).find_denial(me, self.ticket, now_ms)
+        )
+        if denial is not None:
+            raise explain_denial(denial, me, self.rules)
+        return self.ticket
+
+    async def _ask_all(
+        self, client: BulkClient, contacts: Sequence[Contact]
+    ) -> list[AdmissionReply]:
+        """Collect replies until one is a yes, so that a peer that hangs delays no admission."""
+        calls = [asyncio.create_task(self._ask(client, contact)) for contact in contacts]
+        replies: list[AdmissionReply] = []
+        try:
+            for call in asyncio.as_completed(calls):
+                reply = await call
+                replies += [] if reply is None else [reply]
+                if reply is not None and (reply.denial is None or reply.is_pending):
+                    break
+        finally:
+            await cancel_all(calls)
+        return replies
+
+    async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply | None:
+        run_id, code = self.rules.run_id, self.options.invite_code
+        # The token must stay on the LAN: only the peer that multicast it gets it back.
+        token = code.lan_token if code and code.doors[0].peer == contact.peer else b""
+        shown = make_pass(self.identity, run_id, self.ticket, contact.peer)
+        try:
+            reply = await client.admission(
+                contact, AdmissionRequest(run_id, shown, self.options.name, token)
+            )
+        except PsycheError as error:
+            _log.debug("no answer about admission", peer=short_id(contact.peer), cause=str(error))
+            return None
+        # Any other peer could keep this one waiting, or replace a good ticket by a forged one.
+        return reply if token else AdmissionReply(reply.denial)
+
+
+# The serving side
+
+
+class Inviter:
+    """Invites peers with the owner's key: by a printed invite code, and on the LAN by a prompt."""
+
+    def __init__(
+        self,
+        owner: Identity,
+        rules: Rules,
+        clock: Clock,
+        confirm: Callable[[str], Awaitable[bool]] | None,
+    ) -> None:
+        """`confirm` asks the operator a question. Without it, no machine on the LAN can apply."""
+        self._owner = owner
+        self._rules = rules
+        self._clock = clock
+        self._confirm = confirm
+        self.lan_token = secrets.token_bytes(_TOKEN_BYTES) if confirm else b""
+        """Multicast with the invite code, so that only the LAN can raise a prompt."""
+        self._voucher: Voucher | None = None
+        self._replies: dict[PeerId, AdmissionReply] = {}
+        self._questions = asyncio.Queue[tuple[PeerId, str]]()
+
+    def take_spent_voucher(self, roster: Roster) -> bool:
+        """Forget the last voucher and return True if it is used up, revoked or expired."""
+        if self._voucher is None:
+            return False
+        invitation = open_voucher(self._rules.run_id, self._voucher)[0].invitation
+        record = roster.find_record(invitation)
+        is_expired = self._clock.time_ms() >= invitation.expires_ms
+        if is_expired or record.is_revoked or len(record.admitted) >= invitation.uses:
+            self._voucher = None
+        return self._voucher is None
+
+    def find_voucher(self, roster: Roster, uses: int) -> Voucher:
+        """Return the voucher to print: the last one, or a new one for `uses` keys."""
+        self.take_spent_voucher(roster)
+        if self._voucher is None:
+            expires_ms = self._clock.time_ms() + DEFAULT_LIFE_MS
+            self._voucher = make_voucher(self._rules.run_id, self._owner, expires_ms, uses)
+        return self._voucher
+
+    def on_request(self, request: AdmissionRequest) -> AdmissionReply:
+        """Answer an uninvited key, and queue a prompt if it knows the LAN token."""
+        peer = request.shown.peer
+        if not self.lan_token or not hmac.compare_digest(request.lan_token, self.lan_token):
+            return AdmissionReply(Denial.NOT_INVITED)
+        if peer not in self._replies and len(self._replies) < _MAX_GUESTS:
+            try:
+                name = parse_name(request.name)
+            except ConfigError as error:
+                raise WireError(WireCode.OUT_OF_RANGE, "not a peer's name") from error
+            self._replies[peer] = AdmissionReply(Denial.NOT_INVITED, is_pending=True)
+            self._questions.put_nowait((peer, name))
+        return self._replies.get(peer, AdmissionReply(Denial.NOT_INVITED))
+
+    async def run(self) -> None:
+        """Ask the operator about each machine that applies, one at a time, until cancelled."""
+        while True:
+            peer, name = await self._questions.get()
+            assert self._confirm is not None, "only a request with the token is queued"
+            is_admitted = await self._confirm(
+                f"Peer {peer}{f' ({name!r})' if name else ''} on this LAN asks to join. "
+                "Does your machine show this id, and shall it be a full member?"
+            )
+            invitation = _invite_by_name(
+                self._rules.run_id, self._owner, peer, self._clock.time_ms()
+            )
+            self._replies[peer] = (
+                AdmissionReply(granted=invitation)
+                if is_admitted
+                else AdmissionReply(Denial.NOT_INVITED)
+            )
+
+
+class Gatekeeper:
+    """Checks joiners' passes against the newest roster that this peer knows."""
+
+    def __init__(self, rules: Rules, me: PeerId, clock: Clock, inviter: Inviter | None) -> None:
+        self.roster = Roster(rules)
+        self._signed = rules.run_id + public_key_from_peer_id(me)
+        self._clock = clock
+        self._inviter = inviter
+
+    def require_invited(self, shown: JoinerPass | None) -> None:
+        """Raise NotTrusted unless the caller may download the run's data and parameters."""
+        if not self.roster.rules.is_open and (shown is None or self._find_denial(shown)):
+            raise NotTrusted("this run serves only invited peers")
+
+    def answer(self, request: AdmissionRequest) -> AdmissionReply:
+        """Say whether a join of the caller would be accepted."""
+        if request.run_id != self.roster.rules.run_id:
+            raise UnknownRun(f"not in run {short_id(request.run_id)}")
+        denial = self._find_denial(request.shown)
+        if denial is Denial.NOT_INVITED and self._inviter is not None:
+            return self._inviter.on_request(request)
+        return AdmissionReply(denial)
+
+    def _find_denial(self, shown: JoinerPass) -> Denial | None:
+        if not verify(shown.peer, _PASS_CONTEXT, self._signed, shown.signature):
+            raise NotTrusted("this pass is not signed by the peer that it names")
+        return self.roster.find_denial(shown.peer, shown.ticket, self._clock.time_ms())
+
+
+def _invite_by_name(run_id: RunId, owner: Identity, peer: PeerId, now_ms: int) -> SignedInvitation:
+    """Sign an invitation whose key is the peer's own, so that no secret has to travel."""
+    invitation = Invitation(run_id, owner.peer_id, peer, now_ms + DEFAULT_LIFE_MS, 1)
+    return sign_invitation(invitation, owner)

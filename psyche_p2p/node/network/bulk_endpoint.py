@@ -1,0 +1,211 @@
+"""The peer's side of the bulk plane: its two servers, its two clients, its store and downloads."""
+
+from __future__ import annotations
+
+import math
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+
+from typing_extensions import Self
+
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.certificate import TlsCertificate
+from psyche_p2p.clock import Clock
+from psyche_p2p.config import RunConfig, canonical_bytes, run_id
+from psyche_p2p.coordinator import State, rules_of
+from psyche_p2p.coordinator.log_format import LogHead
+from psyche_p2p.data.serving import BaseShelf, DataShelf
+from psyche_p2p.errors import DataError, StorageError
+from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
+from psyche_p2p.model.spec.schema import encode_schema, model_schema
+from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
+from psyche_p2p.net.bulk.client import BulkClient, Patience
+from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
+from psyche_p2p.net.bulk.services import (
+    BlobMethods,
+    Log,
+    admission_service,
+    download_service,
+    joiner_service,
+    member_service,
+)
+from psyche_p2p.net.dial_back import DialBack, JoinedServices, dial_back_service
+from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
+from psyche_p2p.net.limits import CallLimiter, CallLimits, Pace
+from psyche_p2p.net.relay.client import LocalDoors, RelayedCallers, RelayPaths, RelayUser
+from psyche_p2p.net.sync.parameters import ParameterOffers
+from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
+from psyche_p2p.net.transport.auth import (
+    AddressGate,
+    MemberGate,
+    MemberTrust,
+    PassGate,
+    joiner_server_credentials,
+    member_server_credentials,
+)
+from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.node.network.admission import Gatekeeper, Inviter, make_pass
+from psyche_p2p.node.options import Listen
+from psyche_p2p.node.reporting import report_losses
+from psyche_p2p.observe.run_history import Course
+from psyche_p2p.wire import DecidedBlock, Phase, encode
+from psyche_p2p.wire.messages import Ticket
+from psyche_p2p.wire.requests import RunDescription
+
+FETCH_DEADLINE_S = 60.0
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), ())
+"""Of a run that has not begun, as far as we know."""
+JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
+
+
+class ServedRun:
+    """What this peer tells of its run: the configuration, and the rest as soon as it knows it."""
+
+    def __init__(
+        self, config: RunConfig, store: BlobStore, statements: StatementPool, clock: Clock
+    ) -> None:
+        self.config = config
+        self.store = store
+        self.statements = statements
+        self.offers = ParameterOffers(clock)
+        self.head: LogHead | None = None
+        self.log: Log | None = None
+        self.height = Height(0)
+        self.course = Course()
+        """What this peer has seen of the run since it was started."""
+        self.manifest = b""
+        """Of our training data, encoded; empty while we have none."""
+        self.data: DataShelf | None = None
+        """The token files that this peer serves, if any."""
+        self.base: BaseShelf | None = None
+        """The LoRA base model that this peer serves, if any."""
+        self.model_schema = model_schema(config.model)
+
+    @property
+    def run_id(self) -> RunId:
+        return run_id(self.config)
+
+    def follow(self, state: State, view: View) -> None:
+        """The log moved: keep and compare statements about what is open now."""
+        self.height = state.height
+        rounds = [(state.epoch, one.round) for one in state.open_rounds]
+        if state.phase is Phase.COOLDOWN:  # the final attestations name the round after the last
+            rounds.append((state.epoch, state.next_round))
+        frontier = Frontier(state.height, state.block_hash, view, tuple(rounds), state.genesis)
+        self.statements.move_to(frontier)
+
+    def data_files(self) -> bytes:
+        return self.manifest
+
+    def read_data(self, name: str, start: int) -> bytes:
+        shelf = self.base if self.base is not None and name in self.base else self.data
+        if shelf is not None:
+            with suppress(DataError, StorageError):  # their messages name local paths
+                return shelf.read(name, start)
+        raise NotHeld("this peer does not serve that part of that file")
+
+    def schema(self) -> bytes:
+        return encode_schema(self.model_schema)
+
+    def describe(self, wanted: Tier | None) -> RunDescription:
+        if wanted is not None:
+            self.offers.note_wanted(wanted)
+        head = self.head
+        founding = head.founding if head is not None else None
+        return RunDescription(
+            config=canonical_bytes(self.config),
+            genesis=None if head is None else encode(head.genesis),
+            founding=None if founding is None else encode(founding),
+            height=self.height,
+            offers=self.offers.current(),
+            losses=report_losses(self.course),
+        )
+
+    def blocks(self, first: Height, count: int) -> list[DecidedBlock]:
+        """The decided blocks, once there are any."""
+        return [] if self.log is None else list(self.log.blocks(first, count))
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """What this peer proves itself with on the bulk plane, and whom it believes."""
+
+    user: RelayUser
+    certificate: TlsCertificate
+    trust: MemberTrust
+    ticket: Ticket | None = None
+
+
+class BulkEndpoint:
+    """Serves and fetches while it is entered."""
+
+    def __init__(
+        self,
+        listen: Listen,
+        credentials: Credentials,
+        served: ServedRun,
+        clock: Clock,
+        parameters_bytes_per_s: float = math.inf,
+        inviter: Inviter | None = None,
+    ) -> None:
+        own, trust, offers = credentials.certificate, credentials.trust, served.offers
+        shelf = ChunkReader(served.store)
+        pace = Pace(parameters_bytes_per_s, offers.was_made)
+        self._host = listen.host
+        self._detours = RelayedCallers()
+        dial_back = DialBack(clock, is_detoured=self._detours.is_one)
+        cache = ChunkCache(CACHED_BYTES)  # one for both: what strangers may fetch, members may, too
+        member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
+        identity, limiter = credentials.user.identity, CallLimiter(JOINER_LIMITS)
+        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
+        joiner_calls = CallWrapper(AddressGate(), limiter, clock)
+        invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
+        self.members = BulkServer(
+            (listen.members,),
+            partial(member_server_credentials, own, trust),
+            member_service(member_calls, shelf, served, served.statements, served, cache, pace),
+            ServerLimits(),
+        )
+        joiners = JoinedServices(
+            joiner_service(joiner_calls, served, served),
+            admission_service(joiner_calls, self.gatekeeper.answer),
+            download_service(
+                invited_calls, BlobMethods(shelf, offers.is_public, cache, pace), served
+            ),
+            dial_back_service(joiner_calls, dial_back),
+        )
+        self.joiners = BulkServer(
+            (listen.joiners,),
+            partial(joiner_server_credentials, own),
+            joiners,
+            # anybody may hold connections here, and must not keep newcomers out with few
+            ServerLimits(max_connections=1024, max_calls=128, idle_s=20.0),
+        )
+        self._paths = RelayPaths(credentials.user)
+        self.client = BulkClient(own, Patience(), self._paths)
+        own_pass = partial(make_pass, identity, served.run_id, credentials.ticket)
+        self.joiner_client = BulkClient(None, Patience(), self._paths, own_pass)
+        limits = SwarmLimits(served.config.network.max_blob_bytes, deadline_s=FETCH_DEADLINE_S)
+        self.swarm = Swarm(served.store, shelf, self.client, clock, limits)
+        self._stack = AsyncExitStack()
+
+    @property
+    def doors(self) -> LocalDoors:
+        """Where circuits from a relay end."""
+        members, joiners = self.members.ports[0], self.joiners.ports[0]
+        host = _LOOPBACK.get(self._host, self._host)
+        return LocalDoors(members, joiners, host, self._detours)
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            clients = (self._paths, self.client, self.joiner_client)
+            for part in (self.members, self.joiners, *clients):
+                await stack.enter_async_context(part)
+            stack.push_async_callback(self.swarm.close)
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *details: object) -> None:
+        await self._stack.aclose()

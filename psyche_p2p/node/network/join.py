@@ -1,0 +1,332 @@
+"""A peer's place in the network of one run: discovery, who is there, bulk plane, gossip."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+from psyche_p2p import events
+from psyche_p2p.certificate import TlsCertificate
+from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.coordinator import Roster
+from psyche_p2p.errors import ConfigError, LocalError, ModelError
+from psyche_p2p.identity import Identity, load_key
+from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema, schema_hash
+from psyche_p2p.net.bulk.client import BulkClient, Patience
+from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied, DaemonEvent
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr, require_address
+from psyche_p2p.net.libp2p.ports import can_listen
+from psyche_p2p.net.relay.client import RelayPaths, RelayUser
+from psyche_p2p.net.relay.host import RelayPlace, best_host, relaying
+from psyche_p2p.net.transport.relay_address import join_host_port
+from psyche_p2p.node.network.admission import Joiner
+from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint
+from psyche_p2p.node.network.find_run import describe, fetch_config, find_run, parse_run_id
+from psyche_p2p.node.network.invite_code import choose_addresses
+from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.options import OWNER_KEY, PeerOptions, Reached
+from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.wire import Capabilities, Join, PeerRecord
+from psyche_p2p.wire.messages import Role, Ticket
+
+_ANY_HOST = ("0.0.0.0", "::")
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Network:
+    """The peer's daemon and its place in the DHT."""
+
+    daemon: Daemon
+    discovery: Discovery
+
+    async def multiaddrs(self) -> tuple[str, ...]:
+        """Where the daemon can be reached, for others to use as bootstrap addresses."""
+        addresses = await self.discovery.own_addresses()
+        return tuple(f"{address}/p2p/{self.daemon.peer_id}" for address in addresses)
+
+
+async def enter_network(
+    stack: AsyncExitStack,
+    options: PeerOptions,
+    identity: Identity,
+    emit: Callable[[events.Event], None],
+) -> Network:
+    """Start the daemon and reach the bootstrap peers."""
+
+    def on_event(event: DaemonEvent) -> None:
+        if isinstance(event, DaemonDied):
+            emit(events.Restarted("daemon", event.last_line[:200] or f"exit {event.exit_code}"))
+
+    home = Home(options.home)
+    listen = options.listen.libp2p
+    if not listen.port and can_listen(listen.with_port(home.read_port())):
+        listen = listen.with_port(home.read_port())  # where others look for us
+    config = DaemonConfig(
+        identity,
+        listen=(listen,),
+        announce=find_announced(options),
+        relay_service=options.relay,
+        is_private=options.reach.how is Reached.RELAY,
+    )
+    daemon = await stack.enter_async_context(Daemon(config, on_event))
+    home.write_port(daemon.listen[0].port)
+    is_exact = parse_run_id(options.run) is not None
+    told = " ".join(map(str, (options.run,) if is_exact else (options.run, *options.bootstrap)))
+    met, on_met = home.read_met(told), partial(home.write_met, told)
+    discovery = await stack.enter_async_context(
+        Discovery(daemon, options.bootstrap, met_before=met, on_met=on_met)
+    )
+    network = Network(daemon, discovery)
+    if options.relay:
+        find_host = partial(_advertised_host, network, options)
+        place = RelayPlace(options.listen.host, options.listen.relay_port, find_host)
+        _, address = await stack.enter_async_context(relaying(identity.peer_id, discovery, place))
+        _log.info("relaying for peers that nobody can dial", relay=str(address))
+    return network
+
+
+def find_announced(options: PeerOptions) -> tuple[Multiaddr, ...]:
+    """The libp2p address to tell others, if the operator names the host, perhaps by a name."""
+    if not options.announce:
+        return ()
+    try:
+        return (replace(options.listen, host=options.announce).libp2p,)
+    except ValueError:
+        return (require_address(f"/dns4/{options.announce}/tcp/{options.listen.port}"),)
+
+
+def load_config(path: Path, wanted: str | None) -> RunConfig:
+    """The configuration in an operator's file, if it is of the run that is wanted."""
+    config = load_run_config(path)
+    require_asked_for(config, wanted)
+    return config
+
+
+def find_owner_key(run_file: Path | None, config: RunConfig) -> Identity | None:
+    """The key of the run's owner, if it lies beside the operator's file."""
+    path = None if run_file is None else run_file.with_name(OWNER_KEY)
+    if path is None or not config.run.owner or not path.exists():
+        return None
+    key = load_key(path)
+    if key.peer_id != config.run.owner:
+        raise ConfigError(
+            f"the key in {str(path)!r} is of {key.peer_id}, the run's owner is {config.run.owner}",
+            "move the file away, or put the owner's there",
+        )
+    return key
+
+
+async def require_own_run(
+    network: Network,
+    options: PeerOptions,
+    directory_of: Callable[[RunId], PeerDirectory],
+    config: RunConfig,
+) -> None:
+    """A ConfigError if the operator's file would begin a second run of a name that is taken."""
+    is_chosen = options.run == run_id(config).hex()
+    if options.bootstrap and not is_chosen and not Home(options.home).knows(run_id(config)):
+        await require_no_namesake(network.discovery, directory_of, config)
+
+
+def find_own_config(options: PeerOptions) -> RunConfig | None:
+    """The configuration in this peer's own log, if it was in exactly the run that is wanted.
+
+    So whoever comes back needs nobody: after an evening when all went, somebody has to be first.
+    """
+    wanted, home = parse_run_id(options.run), Home(options.home)
+    if wanted is None or not home.knows(wanted):
+        return None
+    with closing(BlockLog.open(home.run_folder(wanted).log)) as log:
+        return log.head.config
+
+
+async def find_config(
+    network: Network, options: PeerOptions, directory_of: Callable[[RunId], PeerDirectory]
+) -> RunConfig:
+    """The run's configuration, from a peer that is in it."""
+    wanted = await find_run(network.discovery, options.run)
+    user = RelayUser(network.daemon.config.identity, wanted)
+    async with (
+        RelayPaths(user) as paths,
+        BulkClient(None, Patience(), paths=paths) as client,
+    ):
+        config = await fetch_config(client, directory_of(wanted), wanted)
+    _log.info("run found", name=config.run.name, run_id=wanted.hex())
+    return config
+
+
+async def seek_admission(
+    network: Network, joiner: Joiner, directory: PeerDirectory, now_ms: int
+) -> Ticket | None:
+    """Check with the run's peers that this peer may join, and return the ticket to join with."""
+    me, rules = joiner.identity.peer_id, joiner.rules
+    if joiner.ticket is None and Roster(rules).find_denial(me, None, now_ms) is None:
+        return None
+    await directory.look_patiently()
+    async with (
+        RelayPaths(RelayUser(network.daemon.config.identity, rules.run_id)) as paths,
+        BulkClient(None, Patience(), paths=paths) as client,
+    ):
+        return await joiner.seek_admission(client, list(directory.open_doors().values()), now_ms)
+
+
+async def announce(
+    network: Network,
+    options: PeerOptions,
+    config: RunConfig,
+    bulk: BulkEndpoint,
+    own: TlsCertificate,
+    emit: Callable[[events.Event], None],
+) -> PeerRecord:
+    """Publish where this peer can be asked, until further notice, and say so.
+
+    A peer that nobody can dial says where once it knows a relay (node/network/reachability.py).
+    """
+    record = PeerRecord(
+        instance=secrets.randbits(62),
+        roles=roles_of(options),
+        tier=options.tier or Tier(0),
+        addresses=(),
+        bulk_addresses=(),
+        certificate=own.certificate_der,
+        certificate_signature=Signature(own.signature),
+        joiner_addresses=(),
+    )
+    record = await locate(network, options, bulk, record)
+    life_s = config.network.record_life_s
+    await network.discovery.announce(run_id(config), record, life_s, config.run.name)
+    await _report_started(network, options, record, emit)
+    return record
+
+
+async def locate(
+    network: Network, options: PeerOptions, bulk: BulkEndpoint, record: PeerRecord
+) -> PeerRecord:
+    """The same record with where this peer is at present."""
+    host = await _advertised_host(network, options)
+    can_be_dialled = options.reach.how is not Reached.RELAY
+    return replace(
+        record,
+        addresses=await network.discovery.own_addresses(),
+        bulk_addresses=(join_host_port(host, bulk.members.ports[0]),) * can_be_dialled,
+        joiner_addresses=(join_host_port(host, bulk.joiners.ports[0]),) * can_be_dialled,
+    )
+
+
+async def _report_started(
+    network: Network,
+    options: PeerOptions,
+    record: PeerRecord,
+    emit: Callable[[events.Event], None],
+) -> None:
+    """Say where this peer can be found."""
+    peer, addresses = network.daemon.peer_id, await network.multiaddrs()
+    role: Literal["trainer", "witness"] = "witness" if options.is_witness else "trainer"
+    emit(events.Started(peer, record.tier, role, addresses, record.bulk_addresses))
+    _log.info("listening", peer=peer)
+    if options.reach.how is Reached.RELAY:
+        return  # nobody could use them
+    for one in choose_addresses(map(parse_multiaddr, addresses)):
+        _log.info("the address of this peer", bootstrap=str(one))
+
+
+def roles_of(options: PeerOptions) -> tuple[Role, ...]:
+    """What a peer does: everyone witnesses, and who has a tier trains."""
+    return (Role.WITNESS,) if options.is_witness else (Role.TRAINER, Role.WITNESS)
+
+
+async def _advertised_host(network: Network, options: PeerOptions) -> str:
+    """The host to tell others: the operator's word, the one we listen on, or the daemon's guess."""
+    if options.announce:
+        return options.announce
+    if options.listen.host not in _ANY_HOST:
+        return options.listen.host
+    _, addresses = await network.daemon.control.identify()
+    return best_host(addresses)
+
+
+_CURE = "join it with --run and without --run-file, or give yours another name (run.name)"
+
+
+def require_asked_for(config: RunConfig, wanted: str | None) -> None:
+    """ConfigError if --run and --run-file name two runs."""
+    found = run_id(config).hex()
+    if wanted not in (None, config.run.name, found):
+        raise ConfigError(
+            f"--run {wanted} is not the run of --run-file, which is {config.run.name} ({found})",
+            "give only one of them",
+        )
+
+
+async def require_no_namesake(
+    discovery: Discovery, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
+) -> None:
+    """An error that says what differs, if the network is in another run of this name."""
+    ours = run_id(config)
+    for run in await discovery.find_runs():
+        if run.name == config.run.name and run.run_id != ours:
+            directory = directory_of(run.run_id)
+            await directory.look()
+            async with BulkClient(None, Patience()) as client:
+                doors = list(directory.open_doors().values())
+                for description in await describe(client, doors, run.run_id):
+                    raise explain_difference(config, description.config)
+
+
+def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
+    """What sets two runs of one name apart; a model that differs comes first."""
+    run = f"the run {theirs.run.name!r} of this network"
+    here, there = model_schema(ours.model), model_schema(theirs.model)
+    field = describe_schema_difference(here, there)
+    if field:
+        hashes = schema_hash(there).hex(), schema_hash(here).hex()
+        cause = f"schema mismatch: {run} has {hashes[0]}, the run file {hashes[1]}"
+        return ModelError(f"{cause}; {field}", _CURE)
+    here_by_key = dict(_flat(ours.model_dump()))
+    key, value = next(
+        (key, value) for key, value in _flat(theirs.model_dump()) if here_by_key[key] != value
+    )
+    cause = f"{run} is {run_id(theirs).hex()}, the run file's {run_id(ours).hex()}"
+    return ConfigError(f"{cause}; {key} is {value!r} there, {here_by_key[key]!r} here", _CURE)
+
+
+def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flat(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
+def make_join(
+    options: PeerOptions, ready: Ready | None, fingerprint: bytes, schema: SchemaHash
+) -> Join:
+    """What this machine is and can do; `ready` is what its trainer said, if it has one.
+
+    Whoever says it gives it a nonce that is newer than every earlier one.
+    """
+    return Join(
+        roles=roles_of(options),
+        tier=options.tier or Tier(0),
+        capabilities=Capabilities(
+            tokens_per_s=0,
+            memory_bytes=0 if ready is None else ready.memory_bytes,
+            device="none" if ready is None else ready.device,
+        ),
+        addresses=(),
+        tls_fingerprint=BlobHash(fingerprint),
+        schema_hash=schema,
+        nonce=0,
+        name=options.name,
+    )

@@ -1,0 +1,1 @@
+"""Obtaining the block log: genesis, catch-up and the light client."""

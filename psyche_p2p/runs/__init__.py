@@ -1,0 +1,1 @@
+"""The Python API for creating, resuming, auditing and evaluating runs. The CLI builds on it."""

@@ -1,0 +1,72 @@
+"""The folder of a run that is being made, and its configuration in there."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig, toml_lines
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.errors import StorageError
+from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.node.options import BASE_FOLDER, OWNER_KEY
+
+RUN_FILE = "run.toml"
+
+
+def require_free_name(out: Path) -> None:
+    """StorageError if there is something already."""
+    if out.exists():
+        cure = "choose another name, or move the old folder away"
+        raise StorageError(f"{str(out)!r} exists already", cure)
+
+
+def make_run_folder(out: Path) -> None:
+    """A new folder; StorageError if there is something already."""
+    require_free_name(out)
+    try:
+        out.mkdir(parents=True)
+    except OSError as error:
+        raise storage_error("cannot create", out, error) from error
+
+
+def write_run_file(folder: Path, config: RunConfig) -> Path:
+    """The configuration for whoever begins the run, and for reading."""
+    path = folder / RUN_FILE
+    write_atomically(path, ("\n".join(toml_lines(config)).lstrip() + "\n").encode())
+    return path
+
+
+def link_base(folder: Path, model: Path) -> None:
+    """Link the LoRA base model beside the run file, where `start` finds and shares it."""
+    try:
+        (folder / BASE_FOLDER).symlink_to(model.resolve())
+    except OSError as error:
+        raise storage_error("cannot create", folder / BASE_FOLDER, error) from error
+
+
+def add_owner(config: RunConfig, folder: Path) -> RunConfig:
+    """Give a run that has no owner a new one, whose key goes into the run's directory."""
+    if config.run.owner:
+        return config
+    owner = Identity.generate()
+    save_key(owner, folder / OWNER_KEY)
+    return config.model_copy(update={"run": config.run.model_copy(update={"owner": owner.peer_id})})
+
+
+def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> RunConfig:
+    """Apply `--trainers` and `--open`. An open run begins alone: founders need invitations."""
+    members = config.members.model_dump()
+    if is_open:
+        members |= {"open": True, "init_min_members": config.members.min_members}
+    if trainers is not None:
+        members["init_min_members"] = trainers
+    return check_run_config(config.model_dump() | {"members": members}, "the new run")
+
+
+def pin_beginning(config: RunConfig, first: Checkpoint) -> RunConfig:
+    """The run that begins with these parameters, and no others."""
+    *smaller, root = (one.hex() for one in first.compute_roots(config.model))
+    roots = {"param_root": root, "smaller_roots": tuple(smaller)}
+    return config.model_copy(update={"beginning": config.beginning.model_copy(update=roots)})

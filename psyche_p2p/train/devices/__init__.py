@@ -1,0 +1,1 @@
+"""Device selection, memory estimates and CPU offload."""

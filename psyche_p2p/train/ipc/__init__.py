@@ -1,0 +1,1 @@
+"""The messages and pipe between the node and its trainer process. Imports no torch."""

@@ -1,0 +1,64 @@
+"""What a blob of a run's parameters has to be. Torch-free, for who fetches them."""
+
+from __future__ import annotations
+
+from psyche_p2p.blobs import MAX_BLOB_BYTES, Expectation, list_tensors
+from psyche_p2p.blobs.layout import estimate_header_bytes
+from psyche_p2p.config import ModelConfig, RunConfig, run_id
+from psyche_p2p.errors import ModelError
+from psyche_p2p.ids import EpochIndex, RoundIndex, Tier
+from psyche_p2p.model.spec.schema import (
+    count_parameters,
+    model_schema,
+    parameter_shapes,
+    schema_hash,
+)
+from psyche_p2p.model.spec.tokenizer_files import companion_entries
+from psyche_p2p.wire import BlobHeader, BlobKind, max_encoded_bytes
+
+ANY_EPOCH = EpochIndex(0)
+"""Parameters belong to a number of rounds, whichever epoch that fell into."""
+_BESIDE_BYTES = 256 << 20  # the blob's header, and the tokenizer's files
+MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 4
+
+
+def require_possible_size(model: ModelConfig) -> None:
+    """ModelError if no blob can hold the parameters, so that nobody could get them from others."""
+    count = count_parameters(model)
+    if count > MAX_PARAMETERS:
+        raise ModelError(
+            f"this model has {count / 1e9:.2f} billion parameters, a run can train "
+            f"{MAX_PARAMETERS / 1e9:.2f} billion at most",
+            "choose a smaller model, or train adapters of this one (run create --adapter)",
+        )
+    tensors = list_tensors(parameter_shapes(model))
+    if estimate_header_bytes(tensors) > max_encoded_bytes(BlobHeader):
+        raise ModelError(
+            f"this model has {len(tensors)} tensors, more than a blob's header can list",
+            "choose one with fewer layers or experts",
+        )
+
+
+def expect_parameters(
+    config: RunConfig, tier: Tier, param_round: RoundIndex | None, size_bytes: int
+) -> Expectation:
+    """What a blob of the run's parameters at a tier must be, of a round or of any."""
+    return Expectation(
+        max_bytes=size_bytes,
+        kind=BlobKind.PARAMETERS,
+        run_id=run_id(config),
+        epoch=ANY_EPOCH,
+        round=param_round,
+        batch=None,
+        producer=None,
+        tier=tier,
+        schema_hash=schema_hash(model_schema(config.model)),
+        codec=None,
+        tensors=(
+            *companion_entries(config.model),
+            *list_tensors(parameter_shapes(config.model, tier)),
+        ),
+        tokens=None,
+        payload_hash=None,
+        vocab_size=None,
+    )

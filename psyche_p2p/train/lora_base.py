@@ -1,0 +1,124 @@
+"""Training adapters: the model beside them, which is not trained, as this machine has it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.errors import ModelError, ResourceError
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
+from psyche_p2p.model.checkpoint.peft import write_adapter
+from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.transformer import Transformer, initial_state, recompute_activations
+from psyche_p2p.model.spec.lora import BaseForm, without_adapter
+from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
+from psyche_p2p.model.spec.tokenizer_files import read_companions
+from psyche_p2p.train.base_files import download_base, fetch_base
+from psyche_p2p.train.devices.memory import choose_base_form, return_freed_memory
+from psyche_p2p.train.ipc.messages import Setup
+
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenBase:
+    """The model that a run's adapters are for."""
+
+    checkpoint: Checkpoint
+    form: BaseForm
+
+
+def open_frozen_base(
+    config: RunConfig, setup: Setup, devices: Sequence[torch.device]
+) -> FrozenBase:
+    """The run's own, or an error that says why this machine cannot train beside it."""
+    if len(devices) > 1:
+        raise ResourceError(
+            "a peer trains adapters on one device", "name one, and start a peer for each other"
+        )
+    form = choose_base_form(config, setup.base_precision, devices[0])
+    base = _find_base(config.model, setup)
+    _require_declared_model(config.model, base)
+    return FrozenBase(base, form)
+
+
+def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
+    """Refuse base files that have the pinned hashes but hold another model than the run declares.
+
+    The founder chooses both, and memory was planned for the declared model.
+    """
+    declared, stored = model_schema(without_adapter(model)), model_schema(base.config)
+    if base.is_sliced or declared != stored:
+        difference = describe_schema_difference(stored, declared)[:200] or "it is a slice"
+        raise ModelError(
+            f"the run's base model is not the model that its configuration declares: {difference}",
+            "do not join this run; its founder can create it again with `run create`",
+        )
+
+
+def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
+    """Open the operator's copy of the base model, or else download one into the run's directory."""
+    if setup.base:
+        return open_base(model, locate_base(setup.base))
+    folder = Path(setup.base_dir)
+    if not (setup.base_dir and (setup.base_url or setup.base_peers or folder.exists())):
+        raise ModelError(
+            "this run trains LoRA adapters, and its base model is not here",
+            "give the model's directory with --base",
+        )
+    if setup.base_url:
+        try:
+            download_base(folder, model, setup.base_url, setup.allowed_hosts)
+        except ModelError as error:
+            if not setup.base_peers:
+                raise
+            _log.warning("downloading the base model from the run's peers", cause=error.cause)
+        else:
+            return open_base(model, folder)
+    if setup.base_peers:
+        fetch_base(folder, model, setup.base_peers)
+    return open_base(model, folder)
+
+
+def load_adapted(
+    config: RunConfig,
+    checkpoint: Checkpoint | None,
+    base: FrozenBase | None,
+    device: torch.device,
+) -> Transformer:
+    """The model with a checkpoint's adapters, or the run's first ones.
+
+    Without a base nothing can be computed with it: for who only applies what others say.
+    """
+    adapters = (
+        initial_state(config.model, config.run.seed)
+        if checkpoint is None
+        else checkpoint.read_state()
+    )
+    if base is None:
+        return adapted_model(config.model, adapters, None)
+    read = base.checkpoint.read_tensor
+    model = adapted_model(config.model, adapters, read, base.form.precision, device)
+    return_freed_memory(device)
+    if base.form.recomputes:
+        recompute_activations(model)
+    return model
+
+
+def save_adapters(
+    folder: Path, model: ModelConfig, masters: Mapping[str, Tensor], base: FrozenBase | None
+) -> None:
+    """Write the agreed adapters, with the tokenizer of the model that they are for."""
+    if base is None:
+        write_adapter(folder, model, masters, model.imported.name, {})
+        return
+    place = base.checkpoint.folder
+    name = model.imported.name or str(place.resolve())
+    write_adapter(folder, model, masters, name, read_companions(place))
