@@ -76,6 +76,10 @@ _LONGEST = (
     "model",
 )
 
+# Processes that tests start import this tree, the lab and the tests' own programs.
+_ROOT = Path(__file__).parents[1]
+os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (_ROOT, _ROOT / "tools")))
+
 # A shell's background job ignores Ctrl-C, and so would everything that the tests start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

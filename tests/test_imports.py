@@ -24,12 +24,14 @@ LINT = Path(sys.executable).parent / "lint-imports"
         ("train/__init__.py", "import asyncio", "Training knows no network"),
         ("net/__init__.py", "import torch", "Agreement and network run without torch"),
         ("net/__init__.py", "import google.protobuf", "Only the wire touches protobuf"),
+        ("cli/__init__.py", "import lab.sim", "The package does not import the lab"),
         ("identity.py", "import psyche_p2p.novelty", "Imports point down"),
     ],
 )
 def test_a_forbidden_import_is_found(tmp_path: Path, module: str, line: str, contract: str) -> None:
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     shutil.copytree(ROOT / "psyche_p2p", tmp_path / "psyche_p2p")
+    shutil.copytree(ROOT / "tools" / "lab", tmp_path / "lab")
     (tmp_path / "psyche_p2p" / "novelty.py").write_text('"""A module in no layer."""\n')
     if "novelty" not in line:
         (tmp_path / "psyche_p2p" / "novelty.py").unlink()

@@ -63,7 +63,7 @@ def test_two_peers_train_the_guides_model(tmp_path: Path) -> None:
     ]
     words += ["--program", f"{sys.executable} {program}", "--set", "rounds.cooldown_s=0.5"]
     words += ["--keep", tmp_path / "net", "--json", tmp_path / "result.json", "--headless"]
-    run("-m", "psyche_p2p.lab.localnet", *words, "--exit-after-steps", str(ROUNDS))
+    run("-m", "psyche_p2p.cli.localnet", *words, "--exit-after-steps", str(ROUNDS))
     result = json.loads((tmp_path / "result.json").read_text())
     assert result["roots_equal"], result
     assert result["rounds"] == ROUNDS

@@ -32,20 +32,21 @@ _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
 
 
 TOOLS = {
-    "bench": ("dev", "-m", "psyche_p2p.lab.bench"),
-    "compare-distillation": ("run", "-m", "psyche_p2p.lab.compare_distillation"),
-    "distill-in-miniature": ("dev", "-m", "psyche_p2p.lab.distill_in_miniature"),
-    "distill-on-network": ("dev", "-m", "psyche_p2p.lab.distill_on_network"),
-    "experiments": ("run", "-m", "psyche_p2p.lab.experiments"),
+    "bench": ("dev", "-m", "lab.bench"),
+    "compare-distillation": ("run", "-m", "lab.compare_distillation"),
+    "distill-in-miniature": ("dev", "-m", "lab.distill_in_miniature"),
+    "distill-on-network": ("dev", "-m", "lab.distill_on_network"),
+    "experiments": ("run", "-m", "lab.experiments"),
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
-    "gpu-check": ("run", "-m", "psyche_p2p.lab.gpu_check"),
+    "gpu-check": ("run", "-m", "lab.gpu_check"),
     "inspect-blob": ("run", "-m", "psyche_p2p.cli", "inspect-blob"),
-    "localnet": ("run", "-m", "psyche_p2p.lab.localnet"),
+    "localnet": ("run", "-m", "psyche_p2p.cli.localnet"),
     "lock": ("dev", str(ROOT / "tools" / "_lock.py")),
-    "simulate-training": ("run", "-m", "psyche_p2p.lab.simulate_training"),
-    "soak": ("run", "-m", "psyche_p2p.lab.soak"),
+    "sim": ("run", "-m", "lab.sim"),
+    "simulate-training": ("run", "-m", "lab.simulate_training"),
+    "soak": ("run", "-m", "lab.soak"),
     "test": ("dev", str(ROOT / "tools" / "_checks.py")),
-    "wan": ("run", "-m", "psyche_p2p.lab.wan"),
+    "wan": ("run", "-m", "lab.wan"),
 }
 """By launcher: the profile that its program needs, and what the interpreter is given."""
 
@@ -223,4 +224,7 @@ def launch(launcher: str) -> NoReturn:
     except KeyboardInterrupt:
         _say("interrupted: the next start makes .venv again")
         sys.exit(130)
+    # The lab is not installed: its programs, and the processes that they start, import it from here.
+    paths = [str(ROOT / "tools"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    os.environ["PYTHONPATH"] = os.pathsep.join(paths)
     os.execv(python, [python, *words, *sys.argv[1:]])

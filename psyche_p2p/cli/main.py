@@ -26,7 +26,7 @@ _COMMANDS = {
     ),
     # by its name alone: it is made of whole peers, and nothing depends on it
     "localnet": LazyCommand(
-        "psyche_p2p.lab.localnet.__main__:localnet",
+        "psyche_p2p.cli.localnet:localnet",
         "Try it: a whole network on this machine, watched and judged.",
     ),
     "inspect-blob": LazyCommand(

@@ -12,7 +12,7 @@ def run_program(
     name: str, *words: object, within_s: float = 1800
 ) -> subprocess.CompletedProcess[str]:
     """What a module of the lab did with these words, and said."""
-    command = [sys.executable, "-m", f"psyche_p2p.lab.{name}", *map(str, words)]
+    command = [sys.executable, "-m", f"lab.{name}", *map(str, words)]
     return subprocess.run(command, text=True, capture_output=True, timeout=within_s, check=False)
 
 

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-
-from psyche_p2p.lab.bench import counted_peer
-from psyche_p2p.lab.bench.__main__ import BENCHMARKS, bench
+from lab.bench import counted_peer
+from lab.bench.__main__ import BENCHMARKS, bench
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.bench import bf16_trainer as card_trainer
+from lab.bench.bf16_trainer import CardArithmetic
 from torch import Tensor
 
-from psyche_p2p.lab.bench import card_trainer
-from psyche_p2p.lab.bench.card_trainer import CardArithmetic
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.node.training.trainer_client import TrainerProcess

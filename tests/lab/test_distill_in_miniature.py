@@ -7,8 +7,7 @@ import json
 import pytest
 import torch
 from click.testing import CliRunner
-
-from psyche_p2p.lab import distill_in_miniature
+from lab import distill_in_miniature
 
 _TINY = {
     "_ROWS": 400,

@@ -13,13 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from lab.gpu_check import speed as speed_check
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.lab.gpu_check import speed as speed_check
-from psyche_p2p.lab.processes import children
+from psyche_p2p.localnet.processes import children
 
 ROOT = Path(__file__).parents[2]
-COMMAND = (sys.executable, "-m", "psyche_p2p.lab.gpu_check")
+COMMAND = (sys.executable, "-m", "lab.gpu_check")
 TINY = (*COMMAND, "--device", "cpu", "--tiny", "--patience", "10")
 
 
@@ -94,7 +94,7 @@ def test_a_machine_without_a_card_is_told_how_to_try_it() -> None:
 
 def test_it_needs_no_network() -> None:
     code = (
-        "import sys, psyche_p2p.lab.gpu_check.__main__\n"
+        "import sys, lab.gpu_check.__main__\n"
         "print([name for name in ('hivemind', 'grpc', 'psyche_p2p.net') if name in sys.modules])\n"
     )
     assert run(sys.executable, "-c", code).stdout.strip() == "[]"

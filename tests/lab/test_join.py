@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.lab.wan.network import why_unavailable
+from psyche_p2p.localnet.wan.network import why_unavailable
 from tests.lab.programs import run_bench
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+from lab.attacks.behaviour import Lie, order_lie
+from lab.attacks.byzantine_trainer import BentSamples
 
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.lab.liar_trainer import BentSamples
-from psyche_p2p.lab.lie import Lie, order_lie
 
 
 def test_it_reads_other_data_when_told_to(tmp_path: Path) -> None:

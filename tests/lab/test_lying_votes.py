@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from lab.attacks.poisoning import LIES
 
 from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
 from psyche_p2p.ids import Tier
-from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.optim import aggregation as counting
 from tests.optim.rounds import MODEL, make_contributions, make_layout
 

@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from lab.bench.race import CONTESTANTS, Race
+from lab.race import trainer as racing
+from lab.race.judge import Result, table_lines
 
-from psyche_p2p.lab.bench.race import CONTESTANTS, Race
-from psyche_p2p.lab.race import trainer as racing
-from psyche_p2p.lab.race.judge import Result, table_lines
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train import audit, trainer
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from lab.simulate_training import Setting, simulate_training
+from lab.simulate_training import simulate as simulate_run
 
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
-from psyche_p2p.lab.simulate_training import Setting, simulate_training
-from psyche_p2p.lab.simulate_training import simulate as simulate_run
 from tests.lab.programs import run_program
 
 simulate = partial(run_program, "simulate_training")

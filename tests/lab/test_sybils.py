@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 from click.testing import CliRunner
-
-from psyche_p2p.lab.bench.sybils import ATTACKS, MAX_COST, bench, play, train
+from lab.bench.sybils import ATTACKS, MAX_COST, bench, play, train
 
 ROUNDS = 16
 

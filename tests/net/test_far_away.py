@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from psyche_p2p.lab.wan.links import PathProfile
-from psyche_p2p.lab.wan.proxy import TcpProxy
+from lab.wan.proxy import TcpProxy
+
+from psyche_p2p.localnet.wan.links import PathProfile
 from psyche_p2p.net.bulk.client import Contact
 from tests.net.builders import make_blob, make_person, member_client, serve_members
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from lab.sim import world as simulation
+from lab.sim.byzantine import Liar
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.coordinator import Statements, tolerated_liars
 from psyche_p2p.ids import View
-from psyche_p2p.sim import world as simulation
-from psyche_p2p.sim.liars import Liar
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire import Envelope, Proposal, Vote, VoteStep
 
 PEERS, ROUNDS = 7, 6

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from lab.sim.schedule import Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.coordinator.audits import MAX_FALSE_ACCUSATIONS
-from psyche_p2p.sim.schedule import Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire.records import Account
 
 LIARS = (1, 4)

@@ -1,4 +1,4 @@
-"""`python -m psyche_p2p.sim`: what it prints, draws, and says of a failure."""
+"""`tools/sim`: what it prints, draws, and says of a failure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from lab.sim import __main__ as command
+from lab.sim.monitor import Violation
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, Lie, Schedule, random_schedule
+from lab.sim.shrink import reduce_schedule, replay_command, shrink
+from lab.sim.world import Result, World
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.sim import __main__ as command
-from psyche_p2p.sim.monitor import Violation
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Fault, FaultKind, Lie, Schedule, random_schedule
-from psyche_p2p.sim.shrink import reduce_schedule, replay_command, shrink
-from psyche_p2p.sim.world import Result, World
 
 FIGURES = {
     "rounds_decided",
@@ -75,7 +75,7 @@ def test_a_failing_seed_is_shrunk_and_can_be_run_again(monkeypatch: pytest.Monke
     arguments = ["--random", "--peers", "7", "--liars", "2", "--schedules", "50"]
     result = CliRunner().invoke(command.simulate, arguments)
     assert result.exit_code == ExitCode.INVALID
-    described, _, again = result.stdout.rpartition("again: python -m psyche_p2p.sim ")
+    described, _, again = result.stdout.rpartition("again: tools/sim ")
     assert described.count("lies:") == 1
     assert "Fault(" not in described
     assert CliRunner().invoke(command.simulate, again.split()).exit_code == ExitCode.INVALID

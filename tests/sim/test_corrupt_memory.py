@@ -6,13 +6,13 @@ from dataclasses import replace
 from functools import lru_cache
 
 import pytest
+from lab.sim.duties import stub_param_roots
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.coordinator import decode_command
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex
-from psyche_p2p.sim.duties import stub_param_roots
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Fault, FaultKind, Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire.commands import CloseRound
 
 ROUNDS = 8

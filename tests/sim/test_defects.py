@@ -8,6 +8,9 @@ from functools import cache
 from typing import Any
 
 import pytest
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
 from psyche_p2p.consensus.effects import reject
@@ -19,9 +22,6 @@ from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import View
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Fault, FaultKind, Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire import Attestation
 from tests.consensus import test_agreement, test_chain, test_recovery
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Lie, Schedule
-from psyche_p2p.sim.world import World
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Lie, Schedule
+from lab.sim.world import World
 
 FAST = LinkModel(latency_ms=20, jitter_ms=5)
 SLOW = replace(FAST, bandwidth_bytes_per_ms=70)

@@ -6,16 +6,16 @@ import statistics
 from itertools import pairwise
 
 import pytest
+from lab.sim import world as simulation
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, Schedule
+from lab.sim.trace import Mark, Trace
+from lab.sim.world import World
 
 from psyche_p2p.consensus import Timeouts
 from psyche_p2p.coordinator import tolerated_liars
 from psyche_p2p.member.effects import SetTimer
 from psyche_p2p.member.inputs import TimerFired
-from psyche_p2p.sim import world as simulation
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Fault, FaultKind, Schedule
-from psyche_p2p.sim.trace import Mark, Trace
-from psyche_p2p.sim.world import World
 
 LATENCY_MS = 50
 LINKS = LinkModel(latency_ms=LATENCY_MS, jitter_ms=10)

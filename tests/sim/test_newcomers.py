@@ -5,12 +5,12 @@ from __future__ import annotations
 from statistics import median
 
 import pytest
+from lab.sim.duties import stub_param_roots
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.coordinator import committee_at
-from psyche_p2p.sim.duties import stub_param_roots
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Lie, Schedule
-from psyche_p2p.sim.world import World
 from tests.sim.test_one_liar import list_durations_ms
 
 LIMIT_MS = 300_000

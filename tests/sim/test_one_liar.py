@@ -10,6 +10,12 @@ from itertools import pairwise, product
 from statistics import median
 
 import pytest
+from lab.sim import world as simulation
+from lab.sim.byzantine import Liar
+from lab.sim.duties import stub_param_roots
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.consensus.run_application import MAX_CLOCK_BEHIND_MS
 from psyche_p2p.coordinator import (
@@ -23,12 +29,6 @@ from psyche_p2p.coordinator.committee import proposer_at
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, View
-from psyche_p2p.sim import world as simulation
-from psyche_p2p.sim.duties import stub_param_roots
-from psyche_p2p.sim.liars import Liar
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Fault, FaultKind, Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire import Commitment, Envelope, Phase, Proposal
 from psyche_p2p.wire.records import MemberStatus
 

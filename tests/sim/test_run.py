@@ -7,6 +7,8 @@ from itertools import product
 from statistics import mean
 
 import pytest
+from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.world import World
 
 from psyche_p2p.consensus import (
     Agreement,
@@ -27,8 +29,6 @@ from psyche_p2p.consensus.run_application import (
 from psyche_p2p.coordinator import State, Statements, encode_state
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.ids import View
-from psyche_p2p.sim.schedule import Fault, FaultKind, Lie, Schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire import Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import OpenEpoch
 from tests.consensus.test_admission import SIGNERS

@@ -6,10 +6,9 @@ import os
 from dataclasses import replace
 
 import pytest
-
-from psyche_p2p.sim.schedule import random_schedule
-from psyche_p2p.sim.shrink import describe, replay_command, shrink
-from psyche_p2p.sim.world import World
+from lab.sim.schedule import random_schedule
+from lab.sim.shrink import describe, replay_command, shrink
+from lab.sim.world import World
 
 SAMPLES = os.environ.get("PSYCHE_TEST_SAMPLES", "default")
 COUNT = {"fast": 40, "default": 500, "long": 10_000}[SAMPLES]

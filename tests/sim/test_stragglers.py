@@ -6,10 +6,9 @@ from itertools import pairwise
 from statistics import median
 
 import pytest
-
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Lie, Schedule
-from psyche_p2p.sim.world import World
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Lie, Schedule
+from lab.sim.world import World
 
 ROUNDS = 24
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Lie, Schedule, random_schedule
+from lab.sim.world import World
 
 from psyche_p2p.coordinator import State, apply
-from psyche_p2p.sim.network import LinkModel
-from psyche_p2p.sim.schedule import Lie, Schedule, random_schedule
-from psyche_p2p.sim.world import World
 from psyche_p2p.wire.records import MemberStatus
 
 ROUNDS = 8

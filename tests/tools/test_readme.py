@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.lab.wan.links import PathProfile
-from psyche_p2p.lab.wan.network import Wan, why_unavailable
+from psyche_p2p.localnet.wan.links import PathProfile
+from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 from tests.model.trained_model import loss_of, train_small_model
 
 ROOT = Path(__file__).parents[2]

@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from lab.gpu_check.bits import check_bits
+from lab.gpu_check.runs import TINY, Finding, Setting
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 from typing_extensions import Self
 
-from psyche_p2p.lab.gpu_check.bits import check_bits
-from psyche_p2p.lab.gpu_check.runs import TINY, Finding, Setting
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state

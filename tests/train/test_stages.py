@@ -12,6 +12,13 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from lab.distill_in_miniature import (
+    SmallConversations,
+    examine,
+    make_rows,
+    make_student,
+    prepare_rows,
+)
 
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import Mode
@@ -19,13 +26,6 @@ from psyche_p2p.distill.rollouts import draw_replies
 from psyche_p2p.distill.teachers import ModelTeacher, Opinion, Reply
 from psyche_p2p.errors import DataError
 from psyche_p2p.events import Event, Learned
-from psyche_p2p.lab.distill_in_miniature import (
-    SmallConversations,
-    examine,
-    make_rows,
-    make_student,
-    prepare_rows,
-)
 from psyche_p2p.offline_distill import stages
 from psyche_p2p.offline_distill.batches import Lessons
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from lab.attacks.poisoning import LIES
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -25,7 +26,6 @@ from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash
-from psyche_p2p.lab.lying_votes import LIES
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.spec import param_root
 from psyche_p2p.train import gradients as gradient_maker

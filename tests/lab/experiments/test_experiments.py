@@ -12,17 +12,17 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from lab.experiments.record import Cell, Record, find_record, make_record, save_record
+from lab.experiments.report import curves_of, make_rows, table_lines
+from lab.plot import plot_lines
 
 from psyche_p2p.errors import StorageError
 from psyche_p2p.events import RoundClosed, Trained
 from psyche_p2p.ids import PeerId
-from psyche_p2p.lab.experiments.record import Cell, Record, find_record, make_record, save_record
-from psyche_p2p.lab.experiments.report import curves_of, make_rows, table_lines
-from psyche_p2p.lab.plot import plot_lines
 from psyche_p2p.observe.event_log import EventLog
 
 ROOT = Path(__file__).parents[3]
-COMMAND = [sys.executable, "-m", "psyche_p2p.lab.experiments"]
+COMMAND = [sys.executable, "-m", "lab.experiments"]
 MIXES = ("0,0,0", "0,1,1")
 
 
@@ -129,7 +129,7 @@ def test_quick_runs_real_networks_and_skips_what_is_done(tmp_path: Path) -> None
     results = [
         subprocess.run(
             [*COMMAND, *words],
-            env={**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)},
+            env={**os.environ, "TMPDIR": str(tmp_path)},
             text=True,
             capture_output=True,
             timeout=300,

@@ -21,9 +21,9 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.lab.localnet.outcome import find_differences, judge, last_root
-from psyche_p2p.lab.localnet.peer import Peer, Tally
-from psyche_p2p.lab.localnet.plan import identity_of
+from psyche_p2p.localnet.outcome import find_differences, judge, last_root
+from psyche_p2p.localnet.peer import Peer, Tally
+from psyche_p2p.localnet.plan import identity_of
 
 
 def tally_of(number: int, *events: Event, tier: int = 0) -> Tally:

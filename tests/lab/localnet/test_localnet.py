@@ -18,12 +18,12 @@ from urllib.request import urlopen
 import pytest
 
 from psyche_p2p.config import load_run_config, run_id
-from psyche_p2p.lab.localnet.plan import identity_of
-from psyche_p2p.lab.wan.network import why_unavailable
+from psyche_p2p.localnet.plan import identity_of
+from psyche_p2p.localnet.wan.network import why_unavailable
 
 ROOT = Path(__file__).parents[3]
 STAND_IN = Path(__file__).with_name("stand_in.py")
-LOCALNET = [sys.executable, "-m", "psyche_p2p.lab.localnet"]
+LOCALNET = [sys.executable, "-m", "psyche_p2p.cli.localnet"]
 PROGRAM = ["--program", f"{sys.executable} {STAND_IN}"]
 NANO = ["--config", str(ROOT / "configs" / "nano.toml"), "--headless"]
 ENDLESS = {
@@ -39,7 +39,6 @@ pytestmark = pytest.mark.slow
 def environment(misfortunes: dict[str, Any] | None, folder: Path) -> dict[str, str]:
     return {
         **os.environ,
-        "PYTHONPATH": str(ROOT),
         "STAND_IN": json.dumps(misfortunes or {}),
         "TMPDIR": str(folder),
     }

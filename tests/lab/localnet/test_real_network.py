@@ -35,7 +35,7 @@ SHAPES = {
 def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
     """The network's summary; fails with what the tool said if the network did."""
     result = folder / "result.json"
-    command = [sys.executable, "-m", "psyche_p2p.lab.localnet", "--config", "nano"]
+    command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
     command += ["--headless", *arguments]
     command += ["--exit-after-steps", str(rounds), "--json", str(result)]
     here = {**os.environ, "TMPDIR": str(folder)}

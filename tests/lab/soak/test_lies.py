@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from lab.attacks.behaviour import Lie
+from lab.soak.lies import Liar
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.events import Recorded, RoundClosed
-from psyche_p2p.lab.lie import Lie
-from psyche_p2p.lab.localnet.network import LocalNetwork
-from psyche_p2p.lab.localnet.outcome import Wait, list_waits
-from psyche_p2p.lab.localnet.peer import Tally
-from psyche_p2p.lab.localnet.plan import Plan, identity_of
-from psyche_p2p.lab.soak.lies import Liar
+from psyche_p2p.localnet.network import LocalNetwork
+from psyche_p2p.localnet.outcome import Wait, list_waits
+from psyche_p2p.localnet.peer import Tally
+from psyche_p2p.localnet.plan import Plan, identity_of
 from tests.node.faults.network import NANO
 
 LONG_S = 3600.0

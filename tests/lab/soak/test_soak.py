@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lab.attacks.behaviour import Lie
 
-from psyche_p2p.lab.lie import Lie
 from tests.lab.localnet.test_localnet import STAND_IN
 
 ROOT = Path(__file__).parents[3]
-SOAK = [sys.executable, "-m", "psyche_p2p.lab.soak", "--headless", "--kill-every", "10"]
+SOAK = [sys.executable, "-m", "lab.soak", "--headless", "--kill-every", "10"]
 PEER = f"{Path(sys.executable).with_name('psyche-peer')}"
 # the time around it: start-up, and the last one's way back (twice the limit of the watchdog)
 _AROUND_S = 600
@@ -27,7 +27,7 @@ def soak(folder: Path, minutes: float, *arguments: str, **misfortunes: Any) -> d
     words = ["--minutes", str(minutes), "--json", str(report), "--keep", str(folder / "work")]
     result = subprocess.run(
         [*SOAK, *words, *arguments],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "STAND_IN": json.dumps(misfortunes)},
+        env={**os.environ, "STAND_IN": json.dumps(misfortunes)},
         text=True,
         capture_output=True,
         timeout=60 * minutes + _AROUND_S,

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.lab.wan import links
-from psyche_p2p.lab.wan.links import Delivery, PathProfile, ShapedNetwork, parse_profile
+from psyche_p2p.localnet.wan import links
+from psyche_p2p.localnet.wan.links import Delivery, PathProfile, ShapedNetwork, parse_profile
 
 profiles = st.builds(
     PathProfile,

@@ -11,13 +11,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from lab.wan.probe import measure
 
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.lab.wan.links import PathProfile
-from psyche_p2p.lab.wan.network import Wan, why_unavailable
-from psyche_p2p.lab.wan.probe import measure
+from psyche_p2p.localnet.wan.links import PathProfile
+from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 
-TOOL = [sys.executable, "-m", "psyche_p2p.lab.wan"]
+TOOL = [sys.executable, "-m", "lab.wan"]
 REASON = why_unavailable()
 needs_namespaces = pytest.mark.skipif(bool(REASON), reason=REASON)
 

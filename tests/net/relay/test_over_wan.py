@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.lab.wan.links import PathProfile
-from psyche_p2p.lab.wan.network import Wan, why_unavailable
+from psyche_p2p.localnet.wan.links import PathProfile
+from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 
 ROOT = Path(__file__).parents[3]
 REASON = why_unavailable()

@@ -1,6 +1,6 @@
 """A real peer with faults: `python -m tests.node.faults.liar FAULT,FAULT,... start ...`.
 
-It is the liar of the lab (psyche_p2p/lab/liar.py), which tests can also have do what no network
+It is the liar of the lab (tools/lab/attacks/byzantine_peer.py), which tests can also have do what no network
 should be left with for long. `TWO_BLOBS`, `DIE_PROPOSING`, `CORRUPT` and `FLIP_SERVED` wait for a
 file of their name in the peer's home.
 """
@@ -15,13 +15,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+from lab.attacks.byzantine_peer import Liar, origin_of
 
 from psyche_p2p import events
 from psyche_p2p.blobs import read_layout, read_teacher_targets, seal_run_targets
 from psyche_p2p.cli.main import main
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.lab.liar import Liar, origin_of
 from psyche_p2p.member.effects import Effect, Send
 from psyche_p2p.member.inputs import Input, TargetsMade
 from psyche_p2p.model.spec.schema import Schema, model_schema

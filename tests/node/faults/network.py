@@ -18,12 +18,12 @@ from typing_extensions import Self
 from psyche_p2p.config import load_run_config
 from psyche_p2p.events import Accused, Diverged, Event, MemberChanged, Restarted
 from psyche_p2p.ids import PeerId
-from psyche_p2p.lab.localnet.network import LocalNetwork
-from psyche_p2p.lab.localnet.outcome import find_differences
-from psyche_p2p.lab.localnet.peer import Peer, end_all
-from psyche_p2p.lab.localnet.plan import Plan, identity_of, make_run_config
-from psyche_p2p.lab.processes import children
-from psyche_p2p.lab.wan.network import Wan
+from psyche_p2p.localnet.network import LocalNetwork
+from psyche_p2p.localnet.outcome import find_differences
+from psyche_p2p.localnet.peer import Peer, end_all
+from psyche_p2p.localnet.plan import Plan, identity_of, make_run_config
+from psyche_p2p.localnet.processes import children
+from psyche_p2p.localnet.wan.network import Wan
 
 ROOT = Path(__file__).parents[3]
 NANO = ROOT / "configs" / "nano.toml"
@@ -80,7 +80,6 @@ class Network:
         self._expected_ends = set(expected_ends)
 
     def __enter__(self) -> Self:
-        os.environ["PYTHONPATH"] = str(ROOT)  # of the peers: this tree, and the liars in it
         self.peers = self._cast.assemble()
         try:
             self.start_all()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 
 from psyche_p2p.identity import Identity
-from tests.node.faults.network import PEER, ROOT
+from tests.node.faults.network import PEER
 
 WAIT_S = 120
 NOBODY = Identity.from_seed(b"n" * 32)
@@ -21,7 +20,6 @@ def begin(
     listen = [] if "--listen" in words else ["--listen", "127.0.0.1:0"]
     return subprocess.Popen(
         [*program, command, "--home", str(home), "--yes", *listen, *words],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -65,7 +63,6 @@ def ask(command: str, *words: str) -> subprocess.CompletedProcess[str]:
     """What `psyche-peer run COMMAND` says, which takes part in nothing."""
     return subprocess.run(
         [*PEER, "run", command, *words],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=WAIT_S,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing_extensions import Self
 
 from psyche_p2p.identity import Identity, save_key
-from psyche_p2p.lab.wan.network import Wan
+from psyche_p2p.localnet.wan.network import Wan
 from psyche_p2p.net.libp2p.multiaddr import require_peer_address
 from psyche_p2p.net.transport.relay_address import parse_relay_address
 

@@ -6,7 +6,6 @@ it must not even notice.
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import shlex
@@ -24,7 +23,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
 from psyche_p2p.node.sync.genesis import NOT_TOLD
-from tests.node.faults.network import OPEN_NANO, PEER, ROOT, Network, liar
+from tests.node.faults.network import OPEN_NANO, PEER, Network, liar
 from tests.node.faults.operator import begin, end, read_until, refuse
 from tests.node.faults.other_python import make_stdlib
 from tests.small_disk import small_disk
@@ -124,7 +123,6 @@ def impatient(
         begin(forger_home, "witness", "--run-file", str(run_file), program=liar("other-config")),
         subprocess.Popen(
             [*PEER, "bootstrap", "--listen", "/ip4/127.0.0.1/tcp/0"],
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,

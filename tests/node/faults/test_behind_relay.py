@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.lab.wan.links import PathProfile
-from psyche_p2p.lab.wan.network import Wan, why_unavailable
+from psyche_p2p.localnet.wan.links import PathProfile
+from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 from tests.node.faults.network import Network
 from tests.node.faults.seed_node import SeedNode
 

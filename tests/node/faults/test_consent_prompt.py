@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.errors import ExitCode
-from tests.node.faults.network import PEER, ROOT
+from tests.node.faults.network import PEER
 from tests.node.faults.operator import WAIT_S, begin, end, read_until, refuse
 from tests.node.living import make_config, write_run_file
 
@@ -36,7 +36,9 @@ def bootstrap(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @contextmanager
 def witness(home: Path, bootstrap: str, stdin: int) -> Iterator[subprocess.Popen[str]]:
     words = ["witness", "--home", str(home), "--listen", "127.0.0.1", "--bootstrap", bootstrap]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {
+        **os.environ,
+    }
     with subprocess.Popen(
         [*PEER, *words], env=environment, stdin=stdin, stderr=subprocess.PIPE, text=True
     ) as process:

@@ -15,13 +15,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from lab.attacks.behaviour import Lie, order_lie
 
 from psyche_p2p.coordinator import decode_command
 from psyche_p2p.events import Diverged, Resynced
 from psyche_p2p.ids import Height
-from psyche_p2p.lab.lie import Lie, order_lie
-from psyche_p2p.lab.localnet.peer import Peer
-from psyche_p2p.lab.processes import children
+from psyche_p2p.localnet.peer import Peer
+from psyche_p2p.localnet.processes import children
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire.commands import Admit
 from tests.node.faults.network import Network, liar, processes_of, standing_still

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.identity import Identity, save_key
-from psyche_p2p.lab.localnet.plan import identity_of
+from psyche_p2p.localnet.plan import identity_of
 from tests.node.faults.network import Network
 
 pytestmark = pytest.mark.slow

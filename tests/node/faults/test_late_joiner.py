@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.events import MemberChanged, Resynced
-from psyche_p2p.lab.localnet.peer import Peer
+from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.node.training.scheduler import MOST_REPLAYED
 from psyche_p2p.node.training.snapshots import read_offers
 from tests.node.faults.network import Network

@@ -15,13 +15,13 @@ from pathlib import Path
 from statistics import median
 
 import pytest
+from lab.attacks.behaviour import Lie, order_lie
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, LeftOut
 from psyche_p2p.ids import PeerId
-from psyche_p2p.lab.lie import Lie, order_lie
-from psyche_p2p.lab.localnet.outcome import list_waits
-from psyche_p2p.lab.localnet.peer import Peer
+from psyche_p2p.localnet.outcome import list_waits
+from psyche_p2p.localnet.peer import Peer
 from tests.node.faults.liar import FLIP_SERVED, TWO_BLOBS
 from tests.node.faults.network import Network, liar, standing_still
 from tests.node.faults.test_faults import SHORT_EPOCHS, TIERS

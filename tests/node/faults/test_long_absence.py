@@ -13,7 +13,7 @@ import pytest
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import MemberChanged
-from psyche_p2p.lab.processes import children
+from psyche_p2p.localnet.processes import children
 from tests.node.faults.network import Network, liar, processes_of, standing_still
 from tests.node.faults.test_faults import TIERS
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.lab.localnet.peer import Peer
-from psyche_p2p.lab.localnet.plan import identity_of
-from psyche_p2p.lab.processes import children
+from psyche_p2p.localnet.peer import Peer
+from psyche_p2p.localnet.plan import identity_of
+from psyche_p2p.localnet.processes import children
 from psyche_p2p.train.ipc.messages import Save
 from tests.node.faults.network import Network, standing_still
 from tests.node.faults.test_faults import SHORT_EPOCHS

@@ -1,0 +1,226 @@
+"""A local network: the peers' homes and commands, and who lets them run and ends them all."""
+
+from __future__ import annotations
+
+import random
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import LocalError
+from psyche_p2p.identity import save_key
+from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.localnet.display import Display, Lines, laggards
+from psyche_p2p.localnet.outcome import Outcome, judge
+from psyche_p2p.localnet.peer import Peer, Tally, end_all
+from psyche_p2p.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
+from psyche_p2p.localnet.wan.network import Wan
+
+KEY_FILE = "peer.key"
+RUN_FILE = "run.toml"
+_LOOPBACK = "127.0.0.1"
+_TICK_S = 0.1
+
+
+class LocalNetwork:
+    """The peers of one network.
+
+    The first peer is given the run's file and no address; every other one the first peer's address
+    and the run's id, and nothing else, as a newcomer on another machine would be.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        config: RunConfig,
+        folder: Path,
+        wan: Wan | None,
+        programs: Mapping[int, Sequence[str]] | None = None,
+        words: Mapping[int, Sequence[str]] | None = None,
+    ) -> None:
+        """`programs` and `words`: what starts a peer instead, and what it is told besides."""
+        self.plan = plan
+        self.config = config
+        self.folder = folder
+        self._wan = wan
+        self._programs = programs or {}
+        self._words = words or {}
+        self.peers: list[Peer] = []
+
+    def assemble(self) -> list[Peer]:
+        """Everyone, with a home and a key, and not started yet."""
+        write_run_file(self.config, self.folder / RUN_FILE)
+        self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
+        return self.peers
+
+    def add(self, tier: int) -> Peer:
+        """Another trainer, which has never been here."""
+        peer = self._make_trainer(len(self.peers), tier)
+        self.peers.append(peer)
+        return peer
+
+    def start(self, peer: Peer) -> None:
+        """Start a peer, for the first time or again."""
+        command = self._command(peer)
+        if self._wan is not None:
+            command = self._wan.command(peer.number, command)
+        peer.start(command)
+
+    def _make_peer(self, number: int) -> Peer:
+        tiers = self.plan.tiers
+        if number < len(tiers):
+            return self._make_trainer(number, tiers[number])
+        home, peer = self._make_home(number)
+        return Peer(number, Tally(peer, 0, "witness"), home)
+
+    def _make_trainer(self, number: int, tier: int) -> Peer:
+        home, peer = self._make_home(number)
+        return Peer(number, Tally(peer, tier, "trainer"), home)
+
+    def _make_home(self, number: int) -> tuple[Path, PeerId]:
+        home = self.folder / f"peer{number}"
+        home.mkdir()
+        identity = identity_of(self.plan.seed, number)
+        save_key(identity, home / KEY_FILE)
+        return home, identity.peer_id
+
+    def _command(self, peer: Peer) -> list[str]:
+        host = self._wan.addresses[peer.number] if self._wan is not None else _LOOPBACK
+        words = ["--home", str(peer.home), "--listen", f"{host}:0"]
+        words += ["--events", str(peer.events_path), "--page", "off", "--yes"]
+        others = [other for other in self.peers if other is not peer and other.is_up]
+        known = [address for other in others for address in other.tally.addresses]
+        if peer.number > 0:
+            known += self.peers[0].tally.addresses  # where it was, if nobody is up
+            words += ["--run", run_id(self.config).hex()]
+        else:
+            words += ["--run-file", str(self.folder / RUN_FILE)]
+        words += ["--bootstrap", known[0]] if known else []
+        program = self._programs.get(peer.number, self.plan.program)
+        own = self._words.get(peer.number, ())
+        if peer.tally.role == "witness":
+            return [*program, "witness", *words, *own]
+        words += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
+        if self.plan.data_dir is not None:
+            words += ["--data-dir", str(self.plan.data_dir)]
+        for host in list_mirror_hosts(self.config):
+            words += ["--allow-host", host]
+        if self.plan.checkpoint is not None:
+            words += ["--checkpoint", str(self.plan.checkpoint)]
+        if self.plan.base:
+            precisions = self.plan.base_precision
+            words += ["--base", self.plan.base]
+            words += ["--base-precision", precisions[peer.number % len(precisions)]]
+        return [*program, "start", *words, *own]
+
+
+class Supervisor:
+    """One network that is assembled, from its first peer's start to its last peer's end."""
+
+    def __init__(self, network: LocalNetwork, display: Display) -> None:
+        self._network = network
+        self._plan = network.plan
+        self._display = display
+        self._random = random.Random(network.plan.seed)
+        self._problems: list[str] = []
+        self._began_s = self._progressed_s = self._next_kill_s = 0.0
+        self._progress: tuple[int, ...] = ()
+
+    def run(self, rounds_wanted: int) -> Outcome:
+        """Run the network to its end, or until it is interrupted, and judge it."""
+        self._began_s = self._progressed_s = time.monotonic()
+        is_interrupted = False
+        peers = self._network.peers
+        try:
+            self._network.start(peers[0])
+            while not self._is_over():
+                self._turn()
+                time.sleep(_TICK_S)
+        except KeyboardInterrupt:
+            is_interrupted, rounds_wanted = True, 0
+        finally:
+            self._display.close()
+            self._problems += end_all(peers)
+            for peer in peers:
+                peer.close()
+        seconds = time.monotonic() - self._began_s
+        return judge(peers, self._problems, rounds_wanted, seconds, is_interrupted)
+
+    def _is_over(self) -> bool:
+        if self._problems:
+            return True
+        limit_s = self._plan.exit_after_s
+        if limit_s is not None and time.monotonic() - self._began_s >= limit_s:
+            return True
+        return all(peer.exit_code == 0 for peer in self._network.peers)
+
+    def _turn(self) -> None:
+        for peer in self._network.peers:
+            if peer.update():
+                self._on_end(peer)
+        if self._network.peers[0].tally.addresses:
+            for peer in self._network.peers:
+                if not peer.is_up and peer.exit_code is None:
+                    self._network.start(peer)
+        self._look_for_progress()
+        self._kill_one_if_due()
+        self._display.show(self._network.peers, time.monotonic() - self._began_s)
+
+    def _on_end(self, peer: Peer) -> None:
+        if peer.exit_code != 0:
+            words = peer.last_words()
+            self._problems.append(
+                f"peer {peer.number} ended with exit code {peer.exit_code}: {words}"
+            )
+        elif peer.tally.finished_at is None:
+            self._problems.append(f"peer {peer.number} ended before the run was finished")
+
+    def _look_for_progress(self) -> None:
+        """Give up if nothing that leads to the end has happened for long."""
+        tallies = [peer.tally for peer in self._network.peers]
+        progress = (
+            sum(tally.has_started for tally in tallies),
+            sum(bool(tally.run_id) for tally in tallies),
+            sum(tally.has_trained for tally in tallies),
+            max(tally.last_round or 0 for tally in tallies),
+            max(tally.param_round or 0 for tally in tallies),
+            sum(peer.exit_code == 0 for peer in self._network.peers),
+        )
+        now_s = time.monotonic()
+        if progress != self._progress:
+            self._progress, self._progressed_s = progress, now_s
+        elif now_s - self._progressed_s >= self._plan.give_up_after_s:
+            self._problems.append(
+                f"no progress for {self._plan.give_up_after_s:g} s: {laggards(self._network.peers)}"
+            )
+
+    def _kill_one_if_due(self) -> None:
+        """Kill a random peer and start it again, once all have come back from the last time."""
+        every_s, now_s = self._plan.kill_every_s, time.monotonic()
+        if every_s is None or not all(p.is_up and p.tally.is_in_step for p in self._network.peers):
+            return
+        if any(peer.tally.finished_at is not None for peer in self._network.peers):
+            return
+        if self._next_kill_s == 0.0:
+            self._next_kill_s = now_s + every_s
+        if now_s < self._next_kill_s:
+            return
+        self._next_kill_s = now_s + every_s
+        peer = self._random.choice(self._network.peers)
+        self._display.say(f"killing peer {peer.number} ({short_id(peer.tally.peer)})")
+        peer.kill()
+        peer.kills += 1
+        self._network.start(peer)
+
+
+def train_to_end(network: LocalNetwork) -> list[Peer]:
+    """Train all rounds, with a line now and then; LocalError if anything was wrong."""
+    peers, rounds = network.assemble(), network.config.run.total_rounds
+    outcome = Supervisor(network, Lines(sys.stderr, rounds)).run(rounds)
+    if outcome.interrupted:
+        raise KeyboardInterrupt
+    if not outcome.ok:
+        raise LocalError("; ".join(outcome.problems), f"look at the logs in {network.folder}")
+    return peers

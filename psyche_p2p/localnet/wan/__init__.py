@@ -1,0 +1,1 @@
+"""WAN emulation for local networks: network namespaces joined by shaped links."""

@@ -1,0 +1,243 @@
+"""The process in the middle: owns the peers' network namespaces and moves packets between them.
+
+    python -m psyche_p2p.localnet.wan.switch '{"profiles": [...], "mtu": 1500, "seed": 0}'
+
+It says on standard output which files of its own are the namespaces, and ends when its standard
+input does: so it outlives whoever started it, by just enough to end every process that still lives
+in one of its namespaces.
+
+Namespaces have no names, and each has one TUN device; the kernel forgets both with this process. A
+namespace lives as long as a process or an open file refers to it, and a TUN device as long as its
+file is open, so there is nothing to clean up but processes. Linux only, and only for root (network
+namespaces, ioctls of netdevice(7), /dev/net/tun).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import json
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.localnet.wan.links import PathProfile, ShapedNetwork
+
+MAX_PEERS = 200
+TUN_DEVICE = Path("/dev/net/tun")
+DEVICE_NAME = "wan0"
+NETMASK = "255.255.0.0"
+_OWN_NAMESPACE = "/proc/self/ns/net"
+_CLONE_NEWNET = 0x40000000
+_TUNSETIFF = 0x400454CA
+_IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
+_SIOCGIFFLAGS, _SIOCSIFFLAGS = 0x8913, 0x8914
+_SIOCSIFADDR, _SIOCSIFNETMASK = 0x8916, 0x891C
+_SIOCSIFMTU, _SIOCSIFTXQLEN = 0x8922, 0x8943
+_IFF_UP = 0x1
+_TX_QUEUE_PACKETS = 2000
+_KILL_S = 5.0
+_LIFELINE_FD = 0
+_PACKETS_PER_TURN = 64
+_MAX_PACKET_BYTES = 65536
+_IPV4 = 4
+_TCP, _TCP_FLAGS_OFFSET, _SYN, _ACK = 6, 13, 0x02, 0x10
+
+
+def address_of(peer: int) -> str:
+    """The address of a peer in the emulated network."""
+    return f"10.77.0.{peer + 1}"
+
+
+class Switch:
+    """Reads every device, hands packets to the shaped network, writes what has arrived."""
+
+    def __init__(
+        self, namespaces: list[Namespace], network: ShapedNetwork, closed: frozenset[int]
+    ) -> None:
+        self._network = network
+        self._closed = closed
+        self._devices = [namespace.tun_fd for namespace in namespaces]
+        self._peer_of_device = {device: peer for peer, device in enumerate(self._devices)}
+
+    def run(self) -> None:
+        """Until the lifeline ends."""
+        files = [_LIFELINE_FD, *self._devices]
+        while True:
+            readable, _, _ = select.select(files, [], [], self._wait_s())
+            if _LIFELINE_FD in readable and not os.read(_LIFELINE_FD, 4096):
+                return
+            for device in readable:
+                if device != _LIFELINE_FD:
+                    self._read(device)
+            self._deliver()
+
+    def _wait_s(self) -> float | None:
+        deadline_s = self._network.next_deadline()
+        return None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
+
+    def _read(self, device: int) -> None:
+        source = self._peer_of_device[device]
+        for _ in range(_PACKETS_PER_TURN):
+            try:
+                packet = os.read(device, _MAX_PACKET_BYTES)
+            except BlockingIOError:
+                return
+            target = _target_peer(packet, len(self._devices))
+            if target in self._closed and _begins_connection(packet):
+                continue
+            if target is not None and target != source:
+                self._network.send(source, target, packet, time.monotonic())
+
+    def _deliver(self) -> None:
+        for delivery in self._network.advance(time.monotonic()):
+            # the device's own queue is full: a real network would drop it, too
+            with suppress(BlockingIOError):
+                os.write(self._devices[delivery.target], delivery.packet)
+
+
+def _target_peer(packet: bytes, peers: int) -> int | None:
+    """To which peer an IPv4 packet goes; None for broadcasts, IPv6 and strange addresses."""
+    if len(packet) < 20 or packet[0] >> 4 != _IPV4 or packet[16:19] != bytes([10, 77, 0]):
+        return None
+    peer = packet[19] - 1
+    return peer if 0 <= peer < peers else None
+
+
+def _begins_connection(packet: bytes) -> bool:
+    """Whether an IPv4 packet is the first of a TCP connection."""
+    flags_at = 4 * (packet[0] & 0x0F) + _TCP_FLAGS_OFFSET
+    if packet[9] != _TCP or len(packet) <= flags_at:
+        return False
+    return packet[flags_at] & (_SYN | _ACK) == _SYN
+
+
+@dataclass(frozen=True, slots=True)
+class Namespace:
+    """A namespace and the packet end of its device, both open files of this process."""
+
+    namespace_fd: int
+    tun_fd: int
+    inode: int
+
+
+def make_namespace(address: str, mtu: int) -> Namespace:
+    """A new namespace whose only way out is a TUN device with this address."""
+    with _own_namespace_kept():
+        _unshare_network()
+        namespace_fd = os.open(_OWN_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
+        tun_fd = _open_tun()
+        _bring_up("lo")
+        _set_address(address)
+        _set_number(_SIOCSIFMTU, mtu)
+        _set_number(_SIOCSIFTXQLEN, _TX_QUEUE_PACKETS)
+        _bring_up(DEVICE_NAME)
+    return Namespace(namespace_fd, tun_fd, os.fstat(namespace_fd).st_ino)
+
+
+def kill_everyone_in(inodes: frozenset[int]) -> None:
+    """End every process that lives in one of these namespaces, and wait until none is left."""
+    deadline_s = time.monotonic() + _KILL_S
+    while (found := list(_processes_in(inodes))) and time.monotonic() < deadline_s:
+        for pid in found:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(0.01)
+
+
+def _processes_in(inodes: frozenset[int]) -> Iterator[int]:
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit():
+            with suppress(OSError):
+                if (entry / "ns" / "net").stat().st_ino in inodes:
+                    yield int(entry.name)
+
+
+@contextmanager
+def _own_namespace_kept() -> Iterator[None]:
+    home = os.open(_OWN_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        yield
+    finally:
+        _call("setns", home, _CLONE_NEWNET)
+        os.close(home)
+
+
+def _unshare_network() -> None:
+    _call("unshare", _CLONE_NEWNET)
+
+
+def _call(name: str, *arguments: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if getattr(libc, name)(*arguments) != 0:
+        code = ctypes.get_errno()
+        raise OSError(code, f"{name}: {os.strerror(code)}")
+
+
+def _open_tun() -> int:
+    descriptor = os.open(TUN_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    request = struct.pack("16sH22x", DEVICE_NAME.encode(), _IFF_TUN | _IFF_NO_PI)
+    fcntl.ioctl(descriptor, _TUNSETIFF, request)
+    return descriptor
+
+
+def _set_address(address: str) -> None:
+    for request, value in ((_SIOCSIFADDR, address), (_SIOCSIFNETMASK, NETMASK)):
+        sockaddr = struct.pack("=HH4s8x", socket.AF_INET, 0, socket.inet_aton(value))
+        _interface_ioctl(request, DEVICE_NAME, sockaddr)
+
+
+def _set_number(request: int, value: int) -> None:
+    _interface_ioctl(request, DEVICE_NAME, struct.pack("=i", value))
+
+
+def _bring_up(device: str) -> None:
+    raw = _interface_ioctl(_SIOCGIFFLAGS, device, b"")
+    (flags,) = struct.unpack_from("=H", raw, 16)
+    _interface_ioctl(_SIOCSIFFLAGS, device, struct.pack("=H", flags | _IFF_UP))
+
+
+def _interface_ioctl(request: int, device: str, value: bytes) -> bytes:
+    """One request of netdevice(7); `struct ifreq` is 40 bytes where pointers have eight."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+        return fcntl.ioctl(control.fileno(), request, struct.pack("16s24s", device.encode(), value))
+
+
+def main(arguments: list[str]) -> int:
+    wanted: dict[str, Any] = json.loads(arguments[0])
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the starter decides when the network goes
+    profiles = [PathProfile(**profile) for profile in wanted["profiles"]]
+    namespaces: list[Namespace] = []
+    network = ShapedNetwork(profiles, wanted["seed"])
+    try:
+        namespaces += [
+            make_namespace(address_of(peer), wanted["mtu"]) for peer in range(len(profiles))
+        ]
+        _say({"namespaces": [[each.namespace_fd, each.inode] for each in namespaces]})
+        closed = frozenset(peer for peer, one in enumerate(profiles) if one.is_closed)
+        Switch(namespaces, network, closed).run()
+    except OSError as error:
+        _say({"error": str(error)})
+        return 1
+    finally:
+        kill_everyone_in(frozenset(each.inode for each in namespaces))
+    _say({"counters": asdict(network.counters)})
+    return 0
+
+
+def _say(line: dict[str, Any]) -> None:
+    with suppress(BrokenPipeError):
+        print(json.dumps(line), flush=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

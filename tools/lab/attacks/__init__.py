@@ -1,0 +1,1 @@
+"""Byzantine peers and poisoned updates, for benchmarks and soak tests."""

@@ -1,0 +1,95 @@
+"""What the update costs beside the gradient: the private step, the votes' bytes, and applying them.
+
+    tools/bench codec                        # the 25M shape, 4 peers
+    tools/bench codec --config configs/nano.toml --repeats 3
+
+`codec.step` is a round's private optimizer step and the choice of its votes, `codec.write` and
+`codec.read` are their bytes, and `codec.apply` is one round of all peers from their bytes on, with
+the public rules and a trainer's distrust. The gradients are noise, after enough rounds that votes
+are as many as in training.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+import torch
+
+from lab.bench.report import report, time_in_turns
+from psyche_p2p.cli.localnet_options import config_option
+from psyche_p2p.codec import Votes, compute_bound_bits, decode_votes, encode_votes, iterate_votes
+from psyche_p2p.config import load_run_config
+from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.optim.aggregation import Contribution
+from psyche_p2p.optim.optimizer import Optimizer
+
+_RATE = 1e-3
+_EARLIER_ROUNDS = 12
+_SHARED = 0.5  # of every peer's gradient, so that peers agree about as often as in training
+
+
+@dataclass(frozen=True, slots=True)
+class _Written:
+    """Votes as a trainer finds them in a blob."""
+
+    sections: dict[str, bytes]
+    size: int
+
+    def segments(self) -> Iterator[Votes]:
+        return iterate_votes(self.sections, self.size)
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench codec --config nano --repeats 3")
+@config_option("nanogpt-20m")
+@click.option("--peers", default=4, show_default=True)
+@click.option("--repeats", default=7, show_default=True)
+@click.option("--threads", default=2, show_default=True)
+def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
+    torch.set_num_threads(threads)
+    config = load_run_config(path)
+    generator = torch.Generator().manual_seed(0)
+    state = initial_state(config.model, seed=0)
+
+    def draw() -> dict[str, torch.Tensor]:
+        return {n: torch.randn(value.shape, generator=generator) for n, value in state.items()}
+
+    shared = draw()
+    contributions, size = [], sum(value.numel() for value in state.values())
+    for peer in range(peers):
+        optimizer = Optimizer(
+            config.optimizer, config.model, {n: v.clone() for n, v in state.items()}
+        )
+        for index in range(_EARLIER_ROUNDS):
+            own = draw()
+            gradients = {name: own[name].lerp_(shared[name], _SHARED) for name in own}
+            votes = _run_round(optimizer, index, gradients)
+            optimizer.forget_before(index + 1)
+        sections = encode_votes(votes, size)
+        contributions.append(Contribution(Tier(0), _Written(sections, size), PeerId(str(peer))))
+    seconds = time_in_turns(
+        {
+            "step": lambda: _run_round(optimizer, _EARLIER_ROUNDS, gradients),
+            "write": lambda: encode_votes(votes, size),
+            "read": lambda: decode_votes(sections, size),
+            "apply": lambda: optimizer.apply(_EARLIER_ROUNDS, contributions, _RATE),
+        },
+        repeats,
+    )
+    for name, runs in seconds.items():
+        milliseconds = round(1e3 * statistics.median(runs), 1)
+        report(f"codec.{name}", milliseconds, "ms", peers=peers, threads=threads, parameters=size)
+    size_bytes = sum(map(len, sections.values()))
+    ratio = round(8 * size_bytes / compute_bound_bits(votes, size), 4)
+    share = round(len(votes) / size, 4)
+    report("codec.bound_ratio", ratio, "", bytes=size_bytes, voted_share=share)
+
+
+def _run_round(optimizer: Optimizer, index: int, gradients: dict[str, torch.Tensor]) -> Votes:
+    optimizer.begin_round(0, index, _RATE)
+    optimizer.step(gradients)
+    return optimizer.take_votes(index)

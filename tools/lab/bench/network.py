@@ -1,0 +1,183 @@
+"""Networks to measure: with stand-ins for trainers, and what they cost; or real, and followed."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.errors import LocalError
+from psyche_p2p.events import Recorded
+from psyche_p2p.localnet.network import LocalNetwork, Supervisor
+from psyche_p2p.localnet.outcome import Outcome
+from psyche_p2p.localnet.peer import Peer, end_all
+from psyche_p2p.localnet.plan import PSYCHE_PEER, Plan, make_run_config, write_run_file
+from psyche_p2p.localnet.processes import Sample, sample
+from psyche_p2p.localnet.wan.links import PathProfile
+from psyche_p2p.localnet.wan.network import Wan
+from psyche_p2p.observe.event_log import read_events
+
+_SAMPLE_EVERY_S = 1.0
+_GIVE_UP_AFTER_S = 120.0
+ENDLESS = ("run.total_rounds=1000000", "rounds.epoch_s=86400")
+"""What a run is told that ends when all is measured."""
+_TICK_S = 0.1
+_STALL_S = 180.0
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """What network to run."""
+
+    path: Path
+    """Of the run's configuration."""
+    peers: int
+    rounds: int
+    step_s: float
+    profile: PathProfile | None = None
+    changes: tuple[str, ...] = ()
+    program: tuple[str, ...] = PSYCHE_PEER
+    exit_after_s: float | None = None
+
+    def plan(self) -> Plan:
+        return Plan(
+            tiers=tuple(number % 3 for number in range(self.peers)),
+            exit_after_s=self.exit_after_s,
+            give_up_after_s=_GIVE_UP_AFTER_S,
+            program=self.program,
+        )
+
+    def config(self) -> RunConfig:
+        changes: tuple[str, ...] = (
+            "rounds.equal_batches=true",  # stand-ins take as long for any batch
+            f"rounds.global_batch_size_start={2 * self.peers}",
+            f"rounds.global_batch_size_end={2 * self.peers}",
+            "committee.audit_share=0.0",  # and cannot do anybody's work again
+            "rounds.epoch_s=36000",
+            "rounds.cooldown_s=1",
+            "members.waiting_for_members_extra_s=2",
+            *self.changes,
+        )
+        base = load_run_config(self.path)
+        if base.data.files:  # peers require a pin, and stand-ins read no data
+            changes += (f'data.manifest="{bytes(32).hex()}"',)
+        return make_run_config(base, self.plan(), self.rounds, changes)
+
+
+@dataclass(frozen=True, slots=True)
+class Ran:
+    """What is known of a network that has ended."""
+
+    outcome: Outcome
+    events: tuple[list[Recorded], ...]
+    samples: tuple[list[Sample], ...]
+
+
+class Sampler:
+    """A display that shows nothing, and looks at every peer's processes now and then."""
+
+    def __init__(self) -> None:
+        self.samples: dict[int, list[Sample]] = {}
+        self._next_s = 0.0
+
+    def show(self, peers: Sequence[Peer], seconds: float) -> None:
+        if seconds < self._next_s:
+            return
+        self._next_s = seconds + _SAMPLE_EVERY_S
+        for peer in peers:
+            found = sample(peer.pid) if peer.is_up else None
+            if found is not None:
+                self.samples.setdefault(peer.number, []).append(found)
+
+    def say(self, line: str) -> None:
+        print(line, file=sys.stderr)
+
+    def close(self) -> None:
+        """Nothing is held."""
+
+
+@contextmanager
+def bench_folder(keep: Path | None) -> Iterator[Path]:
+    """Where recordings, homes and logs are; gone afterwards, unless somebody wants to keep it."""
+    folder = keep or Path(tempfile.mkdtemp(prefix="psyche-bench-"))
+    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        yield folder
+    finally:
+        if keep is None:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def record_updates(scenario: Scenario, folder: Path) -> None:
+    """Have the real trainer make one update a tier, in a process of its own."""
+    run_file = folder / "run.toml"
+    write_run_file(scenario.config(), run_file)
+    tiers = sorted({str(tier) for tier in scenario.plan().tiers})
+    module = [sys.executable, "-m", "lab.bench.recordings", "updates"]
+    subprocess.run([*module, str(run_file), str(folder), *tiers], check=True)
+
+
+def run_network(scenario: Scenario, folder: Path, name: str) -> Ran:
+    """Start the peers, wait until the run is finished, and read what they wrote.
+
+    The folder has the recorded updates; homes and logs are put into one of this name below it.
+    """
+    work = folder / name
+    work.mkdir()
+    trainer = [sys.executable, "-m", "lab.bench.stand_in", str(folder)]
+    words = ("--trainer-command", shlex.join([*trainer, str(scenario.step_s)]))
+    told = dict.fromkeys(range(scenario.peers), words)
+    sampler = Sampler()
+    with Wan([scenario.profile] * scenario.peers) if scenario.profile else nullcontext() as wan:
+        network = LocalNetwork(scenario.plan(), scenario.config(), work, wan, words=told)
+        network.assemble()
+        outcome = Supervisor(network, sampler).run(scenario.rounds)
+    for problem in outcome.problems:
+        print(f"FAILED {problem}", file=sys.stderr)
+    events = tuple(read_events(peer.events_path) for peer in network.peers)
+    samples = tuple(sampler.samples.get(number, []) for number in range(scenario.peers))
+    return Ran(outcome, events, samples)
+
+
+@contextmanager
+def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
+    """The peers of a network that is not assembled yet, once they have closed so many rounds."""
+    peers = network.assemble()
+    try:
+        network.start(peers[0])
+        follow(peers[:1], lambda: bool(peers[0].tally.addresses))
+        for peer in peers[1:]:
+            network.start(peer)
+        follow(peers, lambda: last_round(peers) >= rounds)
+        yield peers
+    finally:
+        end_all(peers, grace_s=0.0)
+        for peer in peers:
+            peer.close()
+
+
+def follow(peers: Sequence[Peer], is_so: Callable[[], bool]) -> None:
+    """Until something is so; LocalError if a peer ends before, or rounds do."""
+    newest, moved_s = last_round(peers), time.monotonic()
+    while not is_so():
+        time.sleep(_TICK_S)
+        for peer in peers:
+            if peer.update():
+                raise LocalError(f"peer {peer.number} ended: {peer.last_words()}", "try it again")
+        if last_round(peers) > newest:
+            newest, moved_s = last_round(peers), time.monotonic()
+        if time.monotonic() - moved_s > _STALL_S:
+            raise LocalError(f"no round was closed for {_STALL_S:g} s", "try it again")
+
+
+def last_round(peers: Sequence[Peer]) -> int:
+    """The newest that any of them saw closed; -1 before the first."""
+    return max(-1 if peer.tally.last_round is None else peer.tally.last_round for peer in peers)

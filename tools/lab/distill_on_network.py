@@ -1,0 +1,142 @@
+"""The long distillation plan in a run: three trainers, and a peer that teaches with its own model.
+
+Data, teacher and exam are those of `distill_in_miniature`. The run learns from the data alone, then
+also from what the teacher thinks of it, then from what its own model answers and the teacher thinks
+of that. Beside it another run learns from the data alone for as many rounds.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+import numpy as np
+import torch
+
+from lab.distill_in_miniature import Miniature, SmallConversations, show_result
+from psyche_p2p.cli.localnet_options import stop_on_signals
+from psyche_p2p.cli.main import run_command
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.data.samples import PADDING, without_prediction
+from psyche_p2p.data.tokens import READ_ONLY
+from psyche_p2p.localnet.network import LocalNetwork, train_to_end
+from psyche_p2p.localnet.plan import Plan, identity_of, make_run_config
+
+_WRONG = 0.2
+_SAMPLE_TOKENS = 48
+_STAGE_ROUNDS = 120
+_STAGES = ("data", "rescored", "answers")
+_TRAINERS = (0, 1, 2)
+_TEACHER = 3
+
+
+def write_samples(conversations: SmallConversations, folder: Path) -> None:
+    """Each conversation that fits into a sample is one, with padding behind it."""
+    rows = []
+    for number in range(len(conversations)):
+        conversation = conversations[number]
+        if len(conversation) <= _SAMPLE_TOKENS:
+            room = _SAMPLE_TOKENS - len(conversation)
+            rows.append(np.concatenate((conversation, np.full(room, PADDING))))
+    tokens = np.concatenate(rows)
+    is_read = tokens < 0
+    ids = np.where(is_read, without_prediction(tokens), tokens).astype("<u4")
+    folder.mkdir()
+    (folder / "samples.bin").write_bytes((ids | is_read * np.uint32(READ_ONLY)).tobytes())
+
+
+def make_config(data: SmallConversations, plan: Plan, *, is_taught: bool) -> RunConfig:
+    """A run of a small student, in whose rounds one stage follows the other."""
+    dialect, rounds = data.dialect, _STAGE_ROUNDS
+    changes: dict[str, Any] = {
+        "model.vocab_size": len(data.used),
+        "model.hidden_size": 64,
+        "model.intermediate_size": 128,
+        "model.num_layers": 2,
+        "model.num_key_value_heads": 2,
+        "data.provider": "tokens",
+        "data.files": ["*.bin"],
+        "data.token_bytes": 4,
+        "data.sequence_length": _SAMPLE_TOKENS,
+        "rounds.global_batch_size_start": 96,
+        "rounds.global_batch_size_end": 96,
+        "rounds.epoch_s": 3600,
+        "checkpoint.every_rounds": rounds,
+        "checkpoint.keep": len(_STAGES) + 1,
+    }
+    if is_taught:
+        changes |= {
+            "distillation.enabled": True,
+            "distillation.teachers": [identity_of(plan.seed, _TEACHER).peer_id],
+            "distillation.start_round": rounds,
+            "distillation.beta_max": 1.0,
+            "distillation.top_k": 8,
+            "distillation.answers.enabled": True,
+            "distillation.answers.start_round": 2 * rounds,
+            "distillation.answers.stop_token": dialect.stop,
+            "distillation.answers.thinking_tokens": list(dialect.modes.values()),
+        }
+    words = [f"{key}={json.dumps(value)}" for key, value in changes.items()]
+    return make_run_config(load_run_config(Path("nano")), plan, len(_STAGES) * rounds, words)
+
+
+def run_network(
+    miniature: Miniature, folder: Path, seed: int, *, is_taught: bool
+) -> Iterator[Mapping[str, Any]]:
+    """What the run's model knows after each stage."""
+    tiers = (0,) * (len(_TRAINERS) + is_taught)
+    plan = Plan(tiers, seed=seed, data_dir=folder / "data")
+    config = make_config(miniature.data, plan, is_taught=is_taught)
+    work = folder / f"{seed}-{is_taught}"
+    work.mkdir()
+    words = {_TEACHER: ("--teacher", str(folder / "teacher"))}
+    network = LocalNetwork(plan, config, work, None, words=words if is_taught else None)
+    train_to_end(network)
+    for number, stage in enumerate(_STAGES, start=1):
+        found = find_checkpoint(work, number * _STAGE_ROUNDS)
+        name = stage if is_taught else f"data alone, as long as {stage}"
+        yield {"seed": seed, "after": name, **miniature.examine(open_student(found))}
+
+
+def find_checkpoint(work: Path, param_round: int) -> Path:
+    """The first trainer's, after so many rounds."""
+    return next(work.glob(f"peer0/runs/*/checkpoints/round-{param_round:08d}"))
+
+
+def open_student(folder: Path) -> Any:
+    """The run's model as the transformers library has it."""
+    from transformers import AutoModelForCausalLM
+
+    return AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float32, trust_remote_code=False
+    )
+
+
+@click.command(epilog="Example: tools/distill-on-network --seeds 3")
+@click.option("--seeds", type=click.IntRange(1, 100), default=1, show_default=True)
+@click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
+def distill_on_network(seeds: int, as_json: bool) -> None:
+    """Have a peer with a model of its own teach three trainers, and say what they learn.
+
+    right: the share of answers that are; whole: of replies in the right form; divergence: how far
+    the next word is from the teacher's, in nats a token. It takes minutes of two cores.
+    """
+    stop_on_signals()
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory(prefix="psyche-distill-") as name:
+        folder = Path(name)
+        miniature = Miniature(folder, _WRONG)
+        write_samples(miniature.data, folder / "data")
+        miniature.teacher.save_pretrained(folder / "teacher")
+        for seed in range(seeds):
+            for is_taught in (True, False):
+                for result in run_network(miniature, folder, seed, is_taught=is_taught):
+                    show_result(result, as_json=as_json)
+
+
+if __name__ == "__main__":
+    run_command(distill_on_network)

@@ -1,0 +1,368 @@
+"""Peers that cheat: the member that ships underneath, and lies in what it hears and says.
+
+A liar holds its own keys only. It may delay, drop, double, invent and repeat whatever it likes.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from lab.sim import duties
+from lab.sim.peer import Disk, SimPeer
+from lab.sim.schedule import Lie
+from psyche_p2p.coordinator import (
+    Signed,
+    build_block,
+    compute_block_hash,
+    decode_command,
+    next_seed,
+)
+from psyche_p2p.coordinator.rounds import encode_held, grace_ms
+from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
+from psyche_p2p.errors import Rejected
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
+from psyche_p2p.member.effects import Effect, FetchUpdate, MakeTargets, Train
+from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
+from psyche_p2p.member.member import Keys
+from psyche_p2p.wire import (
+    Attestation,
+    Block,
+    Commitment,
+    Envelope,
+    Join,
+    Proposal,
+    Verdict,
+    Vote,
+    VoteStep,
+)
+from psyche_p2p.wire.commands import CloseRound, Contribution
+from psyche_p2p.wire.messages import Recount, Warm
+from psyche_p2p.wire.records import Audit, OpenRound, Slot
+
+if TYPE_CHECKING:
+    from lab.sim.world import World
+
+MISCHIEF_MS = 400
+LAST_MS = 700
+"""Longer than any honest peer trains."""
+_REMEMBERED = 50
+_FLOOD = 6
+_FALSE_SIZES = (0, duties.BLOB_BYTES - 1, duties.BLOB_BYTES + 1, 1 << 40)
+_OF_AGREEMENT = (Vote, Proposal)
+_OF_ENTRY = (Join, Warm)
+_HASTE_MS = 250
+"""How long before the grace ends a sloth is done, so that everyone can hold its update in time."""
+
+
+class Liar(SimPeer):
+    """A peer with one or several ways to cheat: it bends what its member hears and wants done."""
+
+    is_honest = False
+
+    def __init__(
+        self, world: World, index: int, keys: Keys, disk: Disk, lies: tuple[Lie, ...], seed: str
+    ) -> None:
+        super().__init__(
+            world, index, FalseKeys(keys) if Lie.FALSE_PARAMETERS in lies else keys, disk
+        )
+        self._lies = frozenset(lies)
+        self._rng = random.Random(seed)
+        self._twins: dict[BlockHash, BlockHash] = {}
+        self._remembered: list[Envelope] = []
+        self._proposed: dict[Height, set[BlockHash]] = {}
+        self._is_gone = False
+
+    def start(self) -> None:
+        super().start()
+        if Lie.FORGER in self._lies:
+            self._make_mischief()
+
+    # Lies about work
+
+    def perform(self, effect: Effect) -> None:
+        if Lie.LYING_WITNESS in self._lies and isinstance(effect, FetchUpdate):
+            self._later(1, self.handle, BlobHeld(effect.signed))  # held, says it, without a look
+        else:
+            super().perform(effect)
+
+    def accepts_targets(self, blob: BlobHash) -> bool:
+        is_good = super().accepts_targets(blob)
+        return not is_good if Lie.FRAMING_WITNESS in self._lies else is_good
+
+    def make_commitment(self, train: Train) -> Commitment:
+        """What this trainer commits to instead of its work."""
+        honest = super().make_commitment(train)
+        if self._lies.intersection((Lie.FALSE_WORK, Lie.RUNAWAY)):
+            self.world.false_work.add((self.keys.peer, train.opened.round))
+        if Lie.COPYING_TRAINER in self._lies:
+            others = [one.message for one in self._commitments_of(train.opened)]
+            payload = self._rng.choice([honest, *others]).payload_hash
+            return replace(honest, payload_hash=payload)
+        if Lie.LATE_COPIER in self._lies:
+            return replace(honest, payload_hash=self._find_later_payload(train, honest))
+        if Lie.SLOTH in self._lies:
+            return replace(honest, tokens_per_s=1 << 60)
+        if Lie.LYING_WITNESS in self._lies:
+            self.world.unavailable.add(honest.blob_hash)
+        if Lie.FALSE_SIZE in self._lies:
+            return replace(honest, size_bytes=self._rng.choice(_FALSE_SIZES))
+        return honest
+
+    def make_targets(self, command: MakeTargets) -> Commitment:
+        commitment = super().make_targets(command)
+        if Lie.BAD_TEACHER in self._lies:
+            self.world.bad_targets.add(commitment.blob_hash)
+        return commitment
+
+    def finds_other_work(self, audit: Audit) -> bool:
+        found = super().finds_other_work(audit)
+        if audit.auditor == self.keys.peer:
+            return found or Lie.FALSE_ACCUSER in self._lies
+        return not found if Lie.FALSE_JUDGE in self._lies else found
+
+    def training_ms(self) -> int:
+        """As long as the lie needs, once the run knows how long a round takes."""
+        honest_ms, state = super().training_ms(), self.state
+        if not state.usual_round_ms:
+            return honest_ms
+        if Lie.SLOTH in self._lies:
+            waited_ms = self.now_ms + self.world.clock_offset_ms(self.index) - state.head_since_ms
+            return max(honest_ms, grace_ms(state) - waited_ms - _HASTE_MS)
+        return LAST_MS if Lie.LATE_COPIER in self._lies else honest_ms
+
+    def _find_later_payload(self, train: Train, honest: Commitment) -> BlobHash:
+        """The work of the one after us in the round's order who has missed the most rounds."""
+        trainers = [slot.trainer for slot in train.opened.slots]
+        later = trainers[trainers.index(self.keys.peer) + 1 :]
+        said = {one.sender: one.message for one in self._commitments_of(train.opened)}
+        victims = [
+            one
+            for one in self.state.active_members
+            if one.peer in later and one.peer in said and self.world.is_honest(one.peer)
+        ]
+        if not self.state.usual_round_ms or not victims:
+            return honest.payload_hash
+        victim = max(victims, key=lambda one: one.missed_rounds)
+        payload: BlobHash = said[victim.peer].payload_hash
+        return payload
+
+    def _commitments_of(self, opened: OpenRound) -> list[Signed]:
+        return list(self.member.mempool.commitments_of(opened.round))
+
+    # Lies in what is said
+
+    def on_envelope(self, envelope: Envelope) -> None:
+        if Lie.FORGER in self._lies and len(self._remembered) < _REMEMBERED:
+            self._remembered.append(envelope)
+        if isinstance(envelope.message, Proposal):
+            known = self._proposed.setdefault(envelope.message.height, set())
+            known.add(compute_block_hash(envelope.message.block))
+        super().on_envelope(envelope)
+        if Lie.RUNAWAY in self._lies and not self._is_gone and self._is_accused_by(envelope):
+            self.handle(LeaveRequested("found out"))
+            self._is_gone = True
+
+    def _is_accused_by(self, envelope: Envelope) -> bool:
+        said = envelope.message
+        return isinstance(said, Verdict) and said.is_other_work and said.peer == self.keys.peer
+
+    def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
+        message = envelope.message
+        if Lie.SILENT in self._lies or self._is_gone:
+            return
+        if Lie.SILENT_ONCE_WARM in self._lies and not isinstance(message, _OF_ENTRY):
+            return
+        if envelope.sender != self.keys.peer or (is_repeat and isinstance(message, _OF_AGREEMENT)):
+            super().send(envelope, is_repeat=is_repeat)
+        elif isinstance(message, Proposal):
+            self._propose(envelope, message)
+        elif isinstance(message, Vote):
+            self._vote(envelope, message)
+        else:
+            self._state(envelope, is_repeat=is_repeat)
+
+    def _state(self, envelope: Envelope, *, is_repeat: bool) -> None:
+        """A statement about a round, and perhaps another one that contradicts it."""
+        message = envelope.message
+        super().send(envelope, is_repeat=is_repeat)
+        if isinstance(message, Commitment) and Lie.EQUIVOCATING_TRAINER in self._lies:
+            other = replace(message, blob_hash=BlobHash(hash_bytes(message.blob_hash)))
+            self._send_half(self.keys.seal(other), self._half())
+
+    # Lies in agreement
+
+    def _propose(self, envelope: Envelope, proposal: Proposal) -> None:
+        if Lie.GRINDER in self._lies and proposal.block.seed[0] % 2 and proposal.valid_view is None:
+            return
+        if Lie.SEED_BORROWER in self._lies:
+            self.world.send_all(self.index, self._with_borrowed_seed(proposal))
+            return
+        if Lie.STALE_CLOSER in self._lies:
+            self.world.send_all(self.index, self._with_stale_witnesses(proposal) or envelope)
+            return
+        twin = self._make_twin(proposal)
+        if Lie.EQUIVOCATING_PROPOSER not in self._lies or twin is None:
+            self.world.send_all(self.index, envelope)
+            return
+        half = self._half()
+        self._send_half(envelope, half)
+        self._send_half(twin, [i for i in range(self.world.peer_count) if i not in half])
+        self._twins[compute_block_hash(proposal.block)] = compute_block_hash(twin.message.block)
+
+    def _vote(self, envelope: Envelope, vote: Vote) -> None:
+        if Lie.VOTE_WITHHOLDER in self._lies:
+            self._send_half(envelope, self._half()[:1])
+            return
+        twin = self._twins.get(vote.block_hash) if vote.block_hash else None
+        if twin is None and Lie.DOUBLE_VOTER not in self._lies:
+            self.world.send_all(self.index, envelope)
+            return
+        other = self.keys.seal(replace(vote, block_hash=twin or self._other_than(vote)))
+        half = self._half()
+        self._send_half(envelope, half)
+        rest = [i for i in range(self.world.peer_count) if i not in half]
+        self._send_half(other, rest if self._rng.random() < 0.5 else range(self.world.peer_count))
+
+    def _other_than(self, vote: Vote) -> BlockHash | None:
+        """Another value for the same step: nothing, or whatever block is on the table."""
+        hashes = sorted(self._proposed.get(vote.height, ()))
+        return None if vote.block_hash is not None else self._rng.choice([*hashes, None])
+
+    def _make_twin(self, proposal: Proposal) -> Envelope | None:
+        """Another valid block for the same view, a millisecond younger."""
+        block = proposal.block
+        if proposal.valid_view is not None:
+            return None
+        commands = tuple(decode_command(command) for command in block.commands)
+        try:
+            twin = build_block(
+                self.state, block.view, self.keys.peer, self.keys.sign, commands, block.time_ms + 1
+            )
+        except Rejected:
+            return None
+        return self.keys.seal(replace(proposal, block=twin))
+
+    def _with_borrowed_seed(self, proposal: Proposal) -> Envelope:
+        """The block with the seed signature of another height, to choose the next committee."""
+        if not self.disk.decided:
+            return self.keys.seal(proposal)
+        signature = self._rng.choice(self.disk.decided).block.seed_signature
+        seed = next_seed(self.state.seed, signature)
+        borrowed = replace(proposal.block, seed=seed, seed_signature=signature)
+        return self.keys.seal(replace(proposal, block=borrowed))
+
+    def _with_stale_witnesses(self, proposal: Proposal) -> Envelope | None:
+        """The round closed with a blob of ours that nobody has, "attested" in the round before."""
+        close, old = _find_close(proposal.block), self._last_close()
+        opened, me = self.state.head_round, self.keys.peer
+        if close is None or old is None or opened is None or opened.round != close.round:
+            return None
+        slot = next((one for one in opened.slots if one.trainer == me), None)
+        if slot is None:
+            return None
+        phantom = duties.make_commitment(self.state.epoch, opened.round, slot, b"phantom")
+        stale = claim_witnessed(opened, slot, close, old, self.keys.seal(phantom))
+        try:
+            block = build_block(
+                self.state,
+                proposal.block.view,
+                self.keys.peer,
+                self.keys.sign,
+                (stale,),
+                proposal.block.time_ms,
+            )
+        except Rejected:
+            return None
+        return self.keys.seal(replace(proposal, valid_view=None, block=block))
+
+    def _last_close(self) -> CloseRound | None:
+        closes = (_find_close(decided.block) for decided in reversed(self.disk.decided))
+        return next((close for close in closes if close is not None), None)
+
+    # Noise
+
+    def _make_mischief(self) -> None:
+        for envelope in self._invent():
+            self.world.send_all(self.index, envelope)
+        self._later(MISCHIEF_MS, self._make_mischief)
+
+    def _invent(self) -> list[Envelope]:
+        """Replays, forgeries in others' names, floods of our own about far heights and views."""
+        height, rng = self.state.height + 1, self._rng
+        made = [rng.choice(self._remembered)] if self._remembered else []
+        victim = self.world.peer_id(rng.randrange(self.world.peer_count))
+        for number in range(_FLOOD):
+            vote = Vote(
+                Height(height + rng.choice((0, 0, 1, 7, 1 << 40))),
+                View(rng.choice((number, rng.randrange(1 << 30)))),
+                rng.choice(list(VoteStep)),
+                rng.choice((None, BlockHash(rng.randbytes(32)))),
+            )
+            sealed = self.keys.seal(vote)
+            forged = Signature(rng.randbytes(64))
+            made.append(sealed)
+            made.append(replace(sealed, id=rng.randbytes(32), sender=victim, signature=forged))
+        return made
+
+    def _half(self) -> list[int]:
+        others = [i for i in range(self.world.peer_count) if i != self.index]
+        return self._rng.sample(others, (len(others) + 1) // 2)
+
+    def _send_half(self, envelope: Envelope, targets: Any) -> None:
+        for target in targets:
+            if target != self.index:
+                self.world.send(self.index, target, envelope)
+
+
+@dataclass(frozen=True, slots=True)
+class FalseKeys:
+    """Keys of a liar that vouches for other parameters, to itself as to everyone.
+
+    Nor does its line carry anything, it says.
+    """
+
+    true: Keys
+
+    @property
+    def peer(self) -> PeerId:
+        return self.true.peer
+
+    def sign(self, context: str, message: bytes) -> Signature:
+        return self.true.sign(context, message)
+
+    def seal(self, message: Any) -> Envelope:
+        if isinstance(message, Attestation):
+            false = duties.false_roots(message.param_roots)
+            message = replace(message, param_roots=false, transfer_percent=MAX_TRANSFER_PERCENT)
+        if isinstance(message, Recount):
+            message = replace(message, param_roots=duties.false_roots(message.param_roots))
+        return self.true.seal(message)
+
+
+def claim_witnessed(
+    opened: OpenRound, slot: Slot, close: CloseRound, old: CloseRound, phantom: Envelope
+) -> CloseRound:
+    """A CloseRound that credits our phantom with the witnesses' signatures of an earlier round."""
+    mine = opened.slots.index(slot)
+    commitment: Commitment = phantom.message
+    contribution = Contribution(
+        mine,
+        commitment.blob_hash,
+        commitment.size_bytes,
+        commitment.payload_hash,
+        commitment.tokens_per_s,
+        phantom.signature,
+    )
+    others = [one for one in close.contributions if one.slot != mine]
+    contributions = tuple(sorted((*others, contribution), key=lambda one: one.slot))
+    everything = encode_held(range(len(contributions)), len(contributions))
+    witnessings = tuple(replace(one, held=everything) for one in old.witnessings)
+    return replace(close, contributions=contributions, witnessings=witnessings)
+
+
+def _find_close(block: Block) -> CloseRound | None:
+    commands = map(decode_command, block.commands)
+    return next((one for one in commands if isinstance(one, CloseRound)), None)

@@ -1,0 +1,418 @@
+"""One simulated peer: the member that ships, with virtual time, links and training around it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from lab.sim import duties
+from lab.sim.network import Blocks, Pull
+from lab.sim.trace import Mark
+from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
+from psyche_p2p.coordinator import Signed, State
+from psyche_p2p.ids import BlobHash, Height, RoundIndex
+from psyche_p2p.member.effects import (
+    AppendBlock,
+    ApplyRounds,
+    AskForBlocks,
+    Effect,
+    FetchTargets,
+    FetchUpdate,
+    FindOddest,
+    MakeTargets,
+    PersistCommitments,
+    RecountParameters,
+    RepeatWork,
+    ReplaceParameters,
+    Report,
+    Send,
+    SetTimer,
+    Stop,
+    Train,
+)
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import (
+    BlobHeld,
+    BlobMissing,
+    BlobRefused,
+    BlocksReceived,
+    HeightTold,
+    Input,
+    MessageReceived,
+    OddestFound,
+    ParametersChanged,
+    ParametersRecounted,
+    TargetsMade,
+    TimerFired,
+    UpdateTrained,
+    WorkRepeated,
+)
+from psyche_p2p.member.member import Keys, Member, Setting, Written
+from psyche_p2p.wire import (
+    Attestation,
+    Commitment,
+    DecidedBlock,
+    Envelope,
+    Proposal,
+    Vote,
+    VoteStep,
+)
+from psyche_p2p.wire.records import Audit
+
+if TYPE_CHECKING:
+    from lab.sim.world import World
+
+PULL_MS = 1000
+LOAD_MS = 200
+RECOUNT_MS = 1000
+APPLY_MS = 10
+TEACH_MS = 100
+REPEAT_MS = 300
+GIVE_UP_MS = 2000
+"""A blob that nobody has is looked for so long."""
+MAX_PULLED_BLOCKS = 16
+_KNOWN_ROOTS = 4
+
+
+@dataclass
+class Disk:
+    """What of a peer survives a crash: the log and its state, and what binds the peer."""
+
+    states: list[State]
+    """After the genesis and after every block since."""
+    decided: list[DecidedBlock] = field(default_factory=list)
+    statements: list[WalRecord] = field(default_factory=list)
+    commitments: tuple[Commitment, ...] = ()
+    is_whole: bool = True
+    """Whether everything that was ever written is still there."""
+
+    @property
+    def state(self) -> State:
+        """What the log leads to."""
+        return self.states[-1]
+
+    def store(self, step: AppendBlock) -> None:
+        """Keep a decided block and forget the votes that led to it."""
+        self.decided.append(step.decided)
+        self.states.append(step.after)
+        height = step.after.height
+        self.statements = [record for record in self.statements if record.height > height]
+
+
+class SimPeer:
+    """Hands inputs to its member and carries out the effects, with crashes in between."""
+
+    is_honest = True
+
+    def __init__(self, world: World, index: int, keys: Keys, disk: Disk) -> None:
+        self.world = world
+        self.index = index
+        self.keys = keys
+        self.disk = disk
+        self.is_online = False
+        self.member: Member
+        self.effects_until_crash: int | None = None
+        self.incarnation = 0
+        self._heard_ms: dict[bytes, int] = {}
+        """When gossip brought an envelope the last time at this height."""
+        self._corrupt_from: RoundIndex | None = None
+        """From how many rounds on our parameters are not the run's; None if they are."""
+        self._timer_ms: int | None = None
+        self._busy_until_ms = 0
+        self._pull_offset = 0
+
+    @property
+    def now_ms(self) -> int:
+        return self.world.loop.now_ms
+
+    @property
+    def state(self) -> State:
+        return self.member.state
+
+    def start(self) -> None:
+        """Come up from the disk; without a whole one, without the right to vote."""
+        world, disk = self.world, self.disk
+        self.is_online, self.incarnation = True, self.incarnation + 1
+        self._heard_ms = {}
+        self.effects_until_crash = self._timer_ms = self._corrupt_from = None
+        self._busy_until_ms = self.now_ms
+        world.monitor.on_restart(self.keys.peer)
+        history = RoundHistory()
+        for state in disk.states:
+            history.on_state(state)
+        setting = Setting(
+            self.keys,
+            duties.make_join(0, world.schedule.tier_of(self.index)),
+            world.config.distillation,
+            SignatureChecker(world.genesis.genesis, world.notary.verify),
+            world.clock_offset_ms(self.index),
+            world.apply_to,
+        )
+        written = Written(tuple(disk.statements), disk.commitments, disk.is_whole)
+        self.member = Member(setting, disk.state, history, written)
+        self._perform_all(self.member.start(self.now_ms))
+        self._later(LOAD_MS, self._note_parameters)
+        self._pull_again()
+
+    def stop(self) -> None:
+        """Lose everything that is not on the disk."""
+        self.is_online = False
+        self.incarnation += 1
+
+    def corrupt(self) -> None:
+        """Change the parameters in memory: the next round's root is the first to tell."""
+        self._corrupt_from = RoundIndex(self.state.closed_count + 1)
+
+    def handle(self, event: Input) -> None:
+        """Tell the member, and do what it says."""
+        self._perform_all(self.member.handle(event, self.now_ms))
+
+    # What arrives
+
+    def on_message(self, source: int, message: Any) -> None:
+        """Anything another peer sent."""
+        if not self.is_online:
+            return
+        if isinstance(message, Envelope):
+            if self.listens_to(message):
+                self._heard_ms[message.id] = self.now_ms
+                self.on_envelope(message)
+        elif isinstance(message, Pull):
+            self._on_pull(source, message)
+        elif isinstance(message, Blocks):
+            self.handle(BlocksReceived(message.blocks))
+            self.handle(HeightTold(self.world.peer_id(source), message.height))
+            if len(message.blocks) == MAX_PULLED_BLOCKS:
+                self.pull_from(source)
+
+    def listens_to(self, envelope: Envelope) -> bool:
+        """Whether gossip hands this on here: what was heard just now is a duplicate."""
+        heard_ms = self._heard_ms.get(envelope.id)
+        return heard_ms is None or self.now_ms >= heard_ms + DUPLICATE_MS
+
+    def on_envelope(self, envelope: Envelope) -> None:
+        """A message whose signature is its sender's."""
+        self.handle(MessageReceived(envelope))
+
+    def _on_pull(self, source: int, pull: Pull) -> None:
+        first = pull.height
+        blocks = tuple(self.disk.decided[first - 1 : first - 1 + MAX_PULLED_BLOCKS])
+        if blocks or pull.wants_height:
+            self.world.send(self.index, source, Blocks(self._next_height, blocks))
+
+    def _pull_again(self) -> None:
+        """Now and then ask the next peer for what we lack."""
+        if self.world.peer_count > 1:
+            self._pull_offset = self._pull_offset % (self.world.peer_count - 1) + 1
+            self.pull_from((self.index + self._pull_offset) % self.world.peer_count)
+        self._later(PULL_MS, self._pull_again)
+
+    def pull_from(self, target: int) -> None:
+        """Ask a peer for the decided blocks we lack, and for its height if we forgot ours."""
+        wants_height = not self.disk.is_whole
+        self.world.send(self.index, target, Pull(self._next_height, wants_height))
+
+    @property
+    def _next_height(self) -> Height:
+        return Height(self.state.height + 1)
+
+    # What the member wants done
+
+    def _perform_all(self, effects: list[Effect]) -> None:
+        """Every effect in its order; a crash may strike between any two of them."""
+        for effect in effects:
+            if self.effects_until_crash is not None:
+                self.effects_until_crash -= 1
+                if self.effects_until_crash < 0:
+                    self.stop()
+                    return
+            self.perform(effect)
+
+    def perform(self, effect: Effect) -> None:
+        """One effect; what needs no simulation (snapshots, evaluation, reports) is left out."""
+        match effect:
+            case Persist(record):
+                self.disk.statements.append(record)
+            case PersistCommitments(commitments):
+                self.disk.commitments = commitments
+            case Send(envelope, is_repeat):
+                self.send(envelope, is_repeat=is_repeat)
+            case AppendBlock():
+                self._append(effect)
+            case FetchUpdate(signed) | FetchTargets(signed):
+                self._fetch(signed, is_targets=isinstance(effect, FetchTargets))
+            case FindOddest():
+                self._later(APPLY_MS, self._find_oddest, effect)
+            case Train() | MakeTargets() | RepeatWork():
+                self._compute(effect)
+            case ApplyRounds() | ReplaceParameters() | RecountParameters():
+                self._change_parameters(effect)
+            case AskForBlocks(peer):
+                self.pull_from(self.world.index_of(peer))
+            case SetTimer(time_ms):
+                self._timer_ms = time_ms
+                self.world.loop.call_at(time_ms, self._fire, self.incarnation, time_ms)
+            case Report() | Stop():
+                self.world.on_told(self, effect)
+
+    def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
+        """Gossip something, of ourselves or of others."""
+        message = envelope.message
+        if envelope.sender == self.keys.peer:
+            if self.is_honest and isinstance(message, (Vote, Proposal)):
+                self.world.monitor.on_said(envelope)  # a liar's core may repeat both of its votes
+            if not is_repeat:
+                self._mark_said(envelope)
+        self.world.send_all(self.index, envelope)
+
+    def _append(self, step: AppendBlock) -> None:
+        self._heard_ms.clear()  # anti-entropy brings what was of no use before
+        self.disk.store(step)
+        self.world.on_appended(self, step)
+
+    def _fire(self, incarnation: int, time_ms: int) -> None:
+        if incarnation == self.incarnation and time_ms == self._timer_ms:
+            self._timer_ms = None
+            self.handle(TimerFired())
+
+    # Training that only takes time, and blobs that only take bandwidth
+
+    def _fetch(self, signed: Signed, *, is_targets: bool) -> None:
+        """Get a blob; it is held once its bytes have come through."""
+        world, commitment = self.world, signed.message
+        if commitment.blob_hash in world.unavailable:
+            self._later(GIVE_UP_MS, self.handle, BlobMissing(signed))
+            return
+        ends_ms = world.network.transfer_ends_ms(self.index, duties.BLOB_BYTES)
+        checked: BlobHeld | BlobRefused = BlobHeld(signed, (ends_ms - self.now_ms) / 1000)
+        if commitment.size_bytes != duties.BLOB_BYTES:
+            checked = BlobRefused(
+                signed, f"{duties.BLOB_BYTES} bytes, {commitment.size_bytes} said"
+            )
+        elif is_targets and not self.accepts_targets(commitment.blob_hash):
+            checked = BlobRefused(signed, "no probabilities")
+        self._later(ends_ms - self.now_ms, self._on_fetched, checked)
+
+    def accepts_targets(self, blob: BlobHash) -> bool:
+        """Whether this peer says that targets are good."""
+        return blob not in self.world.bad_targets
+
+    def _on_fetched(self, checked: BlobHeld | BlobRefused) -> None:
+        if isinstance(checked, BlobHeld):
+            self.world.monitor.on_holding(self.keys.peer, checked.signed.message.blob_hash)
+        self.handle(checked)
+
+    def _compute(self, effect: Train | MakeTargets | RepeatWork) -> None:
+        match effect:
+            case Train():
+                self._train(effect)
+            case MakeTargets():
+                self._later(TEACH_MS, self._teach, effect)
+            case RepeatWork(audit):
+                self._later(REPEAT_MS * audit.rounds, self._judge_work, audit)
+
+    def _train(self, train: Train) -> None:
+        """One batch after the other; a student without good targets contributes nothing."""
+        taught = self.world.schedule.is_distilling and train.slot.tier > 0
+        if taught and (train.targets is None or train.targets in self.world.bad_targets):
+            return
+        began_ms = max(self.now_ms, self._busy_until_ms)
+        self._busy_until_ms = began_ms + self.training_ms() * train.opened.stretch
+        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train)
+
+    def training_ms(self) -> int:
+        """How long a batch takes that is begun now."""
+        return self.world.train_ms(self.index)
+
+    def _on_trained(self, train: Train) -> None:
+        if self.member.is_open(train.opened.round):
+            commitment = self.make_commitment(train)
+            self.world.monitor.on_holding(self.keys.peer, commitment.blob_hash)
+            self.handle(UpdateTrained(commitment))
+
+    def make_commitment(self, train: Train) -> Commitment:
+        """The update that training came to."""
+        return duties.make_commitment(train.epoch, train.opened.round, train.slot)
+
+    def _teach(self, command: MakeTargets) -> None:
+        self.handle(TargetsMade(self.make_targets(command)))
+
+    def make_targets(self, command: MakeTargets) -> Commitment:
+        """The targets of a student of ours."""
+        return duties.make_targets(command, self.keys.peer)
+
+    def _find_oddest(self, asked: FindOddest) -> None:
+        """Whoever did other work in any of these rounds; else somebody."""
+        rounds = range(asked.first_round, asked.first_round + asked.rounds)
+        odd = {peer for peer, index in self.world.false_work if index in rounds}
+        for peer in sorted(asked.suspects & odd or asked.suspects)[:1]:
+            self.handle(OddestFound(asked.first_round, peer))
+
+    def _judge_work(self, audit: Audit) -> None:
+        is_other_work = self.finds_other_work(audit)
+        self.handle(WorkRepeated(audit.peer, audit.first_round, is_other_work))
+
+    def finds_other_work(self, audit: Audit) -> bool:
+        """What comes of doing audited rounds again."""
+        repeated = range(audit.first_round, audit.first_round + audit.rounds)
+        return any((audit.peer, index) in self.world.false_work for index in repeated)
+
+    def _change_parameters(
+        self, effect: ApplyRounds | ReplaceParameters | RecountParameters
+    ) -> None:
+        if isinstance(effect, RecountParameters):
+            self._later(RECOUNT_MS, self._recount, effect)
+            return
+        if isinstance(effect, ReplaceParameters):
+            self._corrupt_from = None
+        self._later(APPLY_MS, self._note_parameters)
+
+    def _recount(self, effect: RecountParameters) -> None:
+        """Possible while somebody honest who holds them is there to give what was agreed last."""
+        if self.world.is_held(effect.tier):
+            count = duties.count_roots(effect.tier)
+            roots = duties.stub_param_roots(effect.rounds, count)
+            self.handle(ParametersRecounted(effect.epoch, roots))
+
+    def _note_parameters(self) -> None:
+        """Everything that was settled is applied now."""
+        applied = self.state.closed_count
+        count = duties.count_roots(self.world.schedule.tier_of(self.index))
+        first = max(self.member.history.beginning, applied - _KNOWN_ROOTS)
+        rounds = (RoundIndex(index) for index in range(first, applied + 1))
+        roots = {one: duties.stub_param_roots(one, count) for one in rounds}
+        if self._corrupt_from is not None:
+            wrong = range(self._corrupt_from, applied + 1)
+            roots |= {one: duties.false_roots(roots[one]) for one in roots if one in wrong}
+        self.handle(ParametersChanged(applied, roots))
+
+    def _later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
+        """Call after a delay, unless the peer has stopped by then."""
+        incarnation = self.incarnation
+
+        def run() -> None:
+            if self.is_online and self.incarnation == incarnation:
+                call(*arguments)
+
+        self.world.loop.call_at(self.now_ms + delay_ms, run)
+
+    def _mark_said(self, envelope: Envelope) -> None:
+        trace, message = self.world.trace, envelope.message
+        if not trace.is_enabled:
+            return
+        text = type(message).__name__.lower()
+        mark = _MARKS.get(type(message), Mark.STATEMENT)
+        if isinstance(message, (Vote, Proposal)):
+            text = f"height {message.height} view {message.view}"
+        if isinstance(message, Vote):
+            mark = Mark.PREVOTE if message.step is VoteStep.PREVOTE else Mark.PRECOMMIT
+            mark = Mark.NIL_VOTE if message.block_hash is None else mark
+        trace.add(self.now_ms, self.index, mark, text)
+
+
+_MARKS = {
+    Proposal: Mark.PROPOSAL,
+    Commitment: Mark.COMMITMENT,
+    Attestation: Mark.ATTESTATION,
+}

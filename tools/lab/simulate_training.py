@@ -1,0 +1,561 @@
+"""tools/simulate-training: peers of all tiers train in one process, without a network.
+
+Every peer has its own sliced model, optimizer and masters; contributions go through their bytes,
+and at the end all peers must hold the same parameters. Teachers speak from their masters, as in a
+network, and from before the round in which their students hear them.
+
+Data, model and defaults are those of the experiments in docs/experiments.md: 0.85M parameters, byte
+by byte, 512 tokens a peer and step. With --dense one model learns from all peers' batches, as in a
+data centre: that is what peers are measured against.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import click
+import torch
+from torch import Tensor
+
+from lab.attacks.poisoning import LIES
+from lab.race.racer import clip_and_step, make_optimizer, set_learning_rate
+from psyche_p2p.cli.localnet_options import config_option
+from psyche_p2p.cli.main import run_command
+from psyche_p2p.cli.options import PATH
+from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
+from psyche_p2p.config import (
+    DataConfig,
+    DistillationConfig,
+    ModelConfig,
+    OptimizerConfig,
+    ScheduleConfig,
+    load_run_config,
+)
+from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.schedule import (
+    compute_distillation_beta,
+    compute_learning_rate,
+    learning_rate_from_bits,
+    learning_rate_to_bits,
+)
+from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.samples import SampleSource, load_builtin_samples
+from psyche_p2p.distill.loss import StudentLoss, compute_gate, plan_distillation
+from psyche_p2p.distill.stats import DistillationStats
+from psyche_p2p.distill.targets import TeacherTargets, make_targets
+from psyche_p2p.errors import LocalError
+from psyche_p2p.ids import BatchInterval, PeerId, Tier
+from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision, compute_loss
+from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.optim.aggregation import Contribution
+from psyche_p2p.optim.optimizer import Optimizer
+
+_LOGITS_AT_ONCE = 1 << 22
+"""For a held-out loss: new memory takes longer to get than to use."""
+_STATS_EVERY_ROUNDS = 50
+_PROGRESS_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Teaching:
+    """How a simulated teacher teaches, beside what a run's configuration says."""
+
+    average: float = 0.0
+    """Teach from a running mean of the masters with this decay; 0 for the masters themselves."""
+    shared_batches: bool = False
+    """Students train on the teacher's own batches."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One simulated run."""
+
+    model: ModelConfig
+    data: DataConfig
+    optimizer: OptimizerConfig
+    schedule: ScheduleConfig
+    tiers: tuple[int, ...]
+    steps: int
+    delay: int
+    seed: int
+    samples_per_step: int
+    speeds: tuple[int, ...] = ()
+    """How many times these samples each peer takes; nothing if all are alike."""
+    heldout_samples: int = 256
+    batches_a_step: int = 0
+    """Leave room for so many peers' batches in every step; 0 for those there are."""
+    distillation: DistillationConfig = field(default_factory=DistillationConfig)
+    teaching: Teaching = field(default_factory=Teaching)
+    restarts: int = 0
+    """So often one of the peers is killed: it misses that round, and forgets what is its own."""
+    lie: str = ""
+    """What the last peer hands in instead of its votes (`lying_votes.py`)."""
+    samples: SampleSource | None = None
+    """None for those that ship with the package."""
+
+    @property
+    def rounds(self) -> int:
+        return self.steps // self.optimizer.local_steps
+
+    def find_killed(self, index: int) -> int | None:
+        """Which peer is killed in this round, if any: one after the other, evenly over the run."""
+        moments = [turn * self.rounds // (self.restarts + 1) for turn in range(self.restarts + 1)]
+        return moments.index(index) % len(self.tiers) if index in moments[1:] else None
+
+    def find_batch(self, index: int, peer: int, step: int) -> BatchInterval:
+        """Batches are disjoint; another seed reads another part of the corpus."""
+        size, inner = self.samples_per_step, self.optimizer.local_steps
+        speeds = self.speeds or (1,) * (peer + 1)
+        places = self.batches_a_step or len(self.tiers)
+        place = 0 if self.teaching.shared_batches else peer
+        number = self.seed * self.steps * places + (index * places + place) * inner + step
+        first = number * max(speeds) * size
+        return BatchInterval(first, first + speeds[peer] * size)
+
+    def load_samples(self) -> SampleSource:
+        return self.samples or load_builtin_samples(self.data)
+
+
+@dataclass(slots=True)
+class Peer:
+    """One peer: a model of its tier whose parameters are its optimizer's working copy."""
+
+    number: int
+    tier: Tier
+    model: Transformer
+    optimizer: Optimizer
+    average: dict[str, Tensor]
+    sent_bytes: int = 0
+    uncounted: int = 0
+    """Rounds in which its votes broke a public rule."""
+    losses: list[float] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Simulation:
+    """A run between two rounds."""
+
+    setting: Setting
+    samples: SampleSource
+    peers: list[Peer]
+    pending: deque[tuple[int, dict[int, Contribution], float]] = field(default_factory=deque)
+    """Rounds that are not applied yet: what each peer said, and the learning rate."""
+    stats: list[tuple[int, DistillationStats]] = field(default_factory=list)
+
+
+def simulate(
+    setting: Setting, rounds: Iterable[int] | None = None
+) -> tuple[dict[str, Any], Simulation]:
+    """Train, and say how well it went."""
+    torch.manual_seed(setting.seed)
+    random.seed(setting.seed)
+    peers = [_make_peer(setting, number, Tier(tier)) for number, tier in enumerate(setting.tiers)]
+    simulation = Simulation(setting, setting.load_samples(), peers)
+    began = time.monotonic()
+    for index in rounds if rounds is not None else range(setting.rounds):
+        _run_round(simulation, index)
+    while simulation.pending:
+        _apply_oldest(simulation)
+    _require_one_model(setting, peers)
+    outcome = {
+        "heldout": _evaluate(simulation),
+        "train_loss": _mean([loss for peer in peers for loss in peer.losses[-16:]]),
+        "kilobytes_per_peer": round(sum(p.sent_bytes for p in peers) / len(peers) / 1e3, 1),
+        "bits_per_parameter": _mean(
+            [8 * p.sent_bytes / setting.rounds / _layout(setting, p.tier).size for p in peers]
+        ),
+        "uncounted_rounds": [peer.uncounted for peer in peers],
+        "rounds": setting.rounds,
+        "seconds": round(time.monotonic() - began, 1),
+    }
+    return outcome, simulation
+
+
+def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str, Any]:
+    """One model that takes the mean of what all peers' batches say, in 32 bits: the bar."""
+    torch.manual_seed(setting.seed)
+    model, samples = initial_model(setting.model, setting.seed), setting.load_samples()
+    optimizer = make_optimizer(
+        kind, dict(model.named_parameters()), setting.optimizer.momentum_decay
+    )
+    losses, began = [], time.monotonic()
+    for index in rounds:
+        rate = compute_learning_rate(setting.schedule, setting.rounds, index)
+        set_learning_rate(optimizer, float(rate))
+        for step in range(setting.optimizer.local_steps):
+            batches = [setting.find_batch(index, peer, step) for peer in range(len(setting.tiers))]
+            tokens_bt = torch.cat([torch.from_numpy(samples.train_samples(b)) for b in batches])
+            model.zero_grad(set_to_none=True)
+            losses.append(accumulate_gradients(model, tokens_bt, precision=best_precision(model)))
+            clip_and_step(model, optimizer)
+    return {
+        "heldout": _measure(setting, samples, model, Tier(0)),
+        "train_loss": _mean(losses[-16:]),
+        "rounds": setting.rounds,
+        "seconds": round(time.monotonic() - began, 1),
+    }
+
+
+def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
+    model = initial_model(setting.model, setting.seed, tier)
+    parameters = dict(model.named_parameters())
+    optimizer = Optimizer(setting.optimizer, setting.model, parameters, tier)
+    has_average = tier == 0 and setting.teaching.average > 0
+    average = _copies(optimizer.masters) if has_average else {}
+    return Peer(number, tier, model, optimizer, average)
+
+
+def _run_round(simulation: Simulation, index: int) -> None:
+    setting, peers = simulation.setting, simulation.peers
+    rate = learning_rate_from_bits(
+        learning_rate_to_bits(compute_learning_rate(setting.schedule, setting.rounds, index))
+    )
+    gate = compute_gate(setting.distillation, setting.model, index)
+    for peer in peers:
+        peer.model.suffix_gate = gate
+    targets = _teach(simulation, index)
+    killed = setting.find_killed(index)
+    contributions = {
+        peer.number: _train(simulation, peer, index, rate, targets)
+        for peer in peers
+        if peer.number != killed
+    }
+    if setting.lie:
+        _lie(setting, contributions)
+    if killed is not None:
+        peers[killed].optimizer.forget()
+    simulation.pending.append((index, contributions, rate))
+    if len(simulation.pending) > setting.delay:
+        _apply_oldest(simulation)
+
+
+def _lie(setting: Setting, contributions: dict[int, Contribution]) -> None:
+    """The last peer hears what all others say, bends its own votes, and distrusts them all."""
+    *others, (liar, honest) = sorted(contributions.items())
+    votes = LIES[setting.lie](
+        honest.votes, [one.votes for _, one in others], _layout(setting, honest.tier)
+    )
+    everybody = tuple(one.peer for _, one in others if one.peer)
+    contributions[liar] = replace(honest, votes=votes, distrusted=everybody)
+
+
+def _teach(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
+    """The targets of every student's steps, from tier-0 peers in turn."""
+    setting = simulation.setting
+    if compute_distillation_beta(setting.distillation, index) == 0:
+        return {}
+    teachers = [peer for peer in simulation.peers if peer.tier == 0]
+    students = [peer for peer in simulation.peers if peer.tier > 0]
+    targets = {}
+    for turn, student in enumerate(students):
+        teacher = teachers[turn % len(teachers)]
+        _load(teacher.model, teacher.average or teacher.optimizer.masters)
+        steps = range(student.optimizer.local_steps)
+        batches = [_tokens(simulation, student, index, step) for step in steps]
+        targets[student.number] = [
+            make_targets(teacher.model, tokens_bt, setting.distillation) for tokens_bt in batches
+        ]
+    return targets
+
+
+def _train(
+    simulation: Simulation,
+    peer: Peer,
+    index: int,
+    rate: float,
+    targets: dict[int, list[TeacherTargets]],
+) -> Contribution:
+    """One round of one peer, with its contribution as the others will read it."""
+    peer.optimizer.begin_round(0, index, rate)
+    for step in range(peer.optimizer.local_steps):
+        tokens_bt = _tokens(simulation, peer, index, step)
+        loss = _student_loss(simulation, index, targets.get(peer.number, []), step)
+        peer.model.zero_grad(set_to_none=True)
+        precision = best_precision(peer.model)
+        peer.losses.append(
+            accumulate_gradients(peer.model, tokens_bt, precision=precision, batch_loss=loss)
+        )
+        if loss is not None and index % _STATS_EVERY_ROUNDS == 0:
+            simulation.stats.append((index, loss.statistics()))
+        peer.optimizer.step(
+            {name: _gradient(value) for name, value in peer.model.named_parameters()}
+        )
+    return _through_bytes(peer, simulation.setting, peer.optimizer.take_votes(index))
+
+
+def _student_loss(
+    simulation: Simulation, index: int, targets: list[TeacherTargets], step: int
+) -> StudentLoss | None:
+    if not targets:
+        return None
+    config = simulation.setting.distillation
+    beta = compute_distillation_beta(config, index)
+    plan = plan_distillation(config, beta, targets[step].mean_top_mass())
+    return StudentLoss(plan, targets[step])
+
+
+def _tokens(simulation: Simulation, peer: Peer, index: int, step: int) -> Tensor:
+    batch = simulation.setting.find_batch(index, peer.number, step)
+    return torch.from_numpy(simulation.samples.train_samples(batch))
+
+
+def _gradient(parameter: Tensor) -> Tensor:
+    return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+
+
+def _through_bytes(peer: Peer, setting: Setting, votes: Votes) -> Contribution:
+    size = _layout(setting, peer.tier).size
+    sections = encode_votes(votes, size)
+    peer.sent_bytes += sum(len(data) for data in sections.values())
+    name, distrusted = PeerId(str(peer.number)), peer.optimizer.distrust.peers
+    return Contribution(peer.tier, decode_votes(sections, size), name, distrusted)
+
+
+def _layout(setting: Setting, tier: Tier) -> VectorLayout:
+    return VectorLayout.of(parameter_shapes(setting.model, tier))
+
+
+@torch.no_grad()
+def _apply_oldest(simulation: Simulation) -> None:
+    index, contributions, rate = simulation.pending.popleft()
+    fault_bound = tolerated_liars(len(simulation.peers))
+    for peer in simulation.peers:
+        counted = peer.optimizer.apply(index, list(contributions.values()), rate, 1, fault_bound)
+        peer.uncounted += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
+        for name, mean in peer.average.items():
+            mean.lerp_(peer.optimizer.masters[name], 1 - simulation.setting.teaching.average)
+
+
+def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
+    """All masters must agree, bit for bit, in what the smallest peer holds."""
+    smallest = Tier(max(peer.tier for peer in peers))
+    width = tier_width(setting.model, smallest)
+    roots = {
+        param_root(setting.model, slice_state(peer.optimizer.masters, width), smallest)
+        for peer in peers
+    }
+    if len(roots) > 1:
+        raise LocalError(f"{len(peers)} peers ended with {len(roots)} different models")
+
+
+def _evaluate(simulation: Simulation) -> dict[str, float]:
+    """How good the largest peer's masters are, at every tier."""
+    peer = min(simulation.peers, key=lambda peer: peer.tier)
+    state = {name: master.detach() for name, master in peer.optimizer.masters.items()}
+    model = model_from_state(simulation.setting.model, state, peer.tier)
+    return _measure(simulation.setting, simulation.samples, model, peer.tier)
+
+
+@torch.no_grad()
+def _measure(
+    setting: Setting, samples: SampleSource, model: Transformer, largest: Tier
+) -> dict[str, float]:
+    """Held-out nats a token, at every tier; and how many tokens experts had, of their mean."""
+    model.suffix_gate = compute_gate(setting.distillation, setting.model, setting.rounds)
+    tokens_bt = torch.from_numpy(samples.heldout_samples(0, setting.heldout_samples))
+    logits_a_sample = setting.model.vocab_size * tokens_bt.shape[1]
+    at_once, losses = max(1, _LOGITS_AT_ONCE // logits_a_sample), {}
+    for tier in range(largest, setting.model.max_tier + 1):
+        view = model.view_at(Tier(tier))
+        sums = [
+            float(compute_loss(model, part_bt, view)) * len(part_bt)
+            for part_bt in torch.split(tokens_bt, at_once)
+        ]
+        losses[f"tier{tier}"] = round(sum(sums) / len(tokens_bt), 4)
+    loads = measure_loads(model)
+    if loads:
+        losses |= {"idlest_expert": loads[0], "busiest_expert": loads[-1]}
+    return losses
+
+
+@torch.no_grad()
+def _load(model: Transformer, values: Mapping[str, Tensor]) -> None:
+    for name, parameter in model.named_parameters():
+        parameter.copy_(values[name])
+
+
+def _copies(values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: value.detach().clone() for name, value in values.items()}
+
+
+def _mean(values: list[float]) -> float:
+    return round(sum(values) / len(values), 4)
+
+
+def _with_progress(rounds: int) -> Iterator[int]:
+    """Count rounds; say every few seconds where we are, if a person is watching."""
+    said = time.monotonic()
+    for index in range(rounds):
+        if sys.stderr.isatty() and time.monotonic() - said > _PROGRESS_S:
+            said = time.monotonic()
+            click.echo(f"round {index} of {rounds}", err=True)
+        yield index
+
+
+def _parse_tiers(text: str) -> tuple[int, ...]:
+    try:
+        tiers = tuple(int(part) for part in text.split(","))
+    except ValueError:
+        tiers = (-1,)
+    if not all(0 <= tier <= 2 for tier in tiers):
+        raise click.BadParameter(f"{text!r} is not a list like 0,1,2", param_hint="--tiers")
+    return tiers
+
+
+def _parse_speeds(text: str | None, peers: int) -> tuple[int, ...]:
+    parts = text.split(",") if text else []
+    if text and (len(parts) != peers or not all(one.isdecimal() and int(one) for one in parts)):
+        cause = f"{text!r} is not a list like 16,1,1, with a number for each of {peers} peers"
+        raise click.BadParameter(cause, param_hint="--speeds")
+    return tuple(map(int, parts))
+
+
+def _load_run(
+    path: Path | None, data_dir: Path | None
+) -> tuple[ModelConfig, DataConfig, SampleSource | None]:
+    """The model and data of a run, or a small model of bytes."""
+    if path is not None:
+        config = load_run_config(path)
+        return config.model, config.data, load_samples(config, data_dir)
+    model = ModelConfig(
+        vocab_size=256,
+        hidden_size=128,
+        intermediate_size=512,
+        num_layers=3,
+        num_attention_heads=4,
+        num_key_value_heads=4,
+        max_seq_len=64,
+        max_tier=2,
+    )
+    return model, DataConfig(sequence_length=64), None
+
+
+def _make_setting(options: dict[str, Any]) -> Setting:
+    rounds = options["steps"] // options["local_steps"]
+    if not rounds:
+        cause = f"must be at least --local-steps ({options['local_steps']})"
+        raise click.BadParameter(cause, param_hint="--steps")
+    tiers = _parse_tiers(options["tiers"])
+    if options["lie"] and (any(tiers) or len(tiers) < 2):
+        raise click.BadParameter("needs others, and all at tier 0", param_hint="--lie")
+    model, data, samples = _load_run(options["path"], options["data_dir"])
+    return Setting(
+        model=model,
+        data=data,
+        samples=samples,
+        optimizer=OptimizerConfig(
+            **{key: options[key] for key in ("vote_size", "memory_rounds", "local_steps")},
+            momentum_decay=options["momentum"],
+        ),
+        schedule=ScheduleConfig(
+            kind="cosine",
+            learning_rate=options["learning_rate"],
+            warmup_rounds=max(1, rounds // 16),
+        ),
+        tiers=tiers,
+        steps=options["steps"],
+        delay=options["delay"],
+        seed=options["seed"],
+        samples_per_step=options["batch_size"],
+        speeds=_parse_speeds(options["speeds"], len(tiers)),
+        restarts=options["restarts"],
+        lie=options["lie"] or "",
+    )
+
+
+@click.command(epilog="Example: tools/simulate-training --tiers 0,1,1 --delay 1 --seed 3")
+@config_option(None)
+@click.option("--data-dir", type=PATH, help="Where the token files of --config are.")
+@click.option("--tiers", default="0,0,0", show_default=True, help="One tier a peer.")
+@click.option(
+    "--vote-size",
+    type=click.FloatRange(0, min_open=True),
+    default=2.0,
+    show_default=True,
+    help="What a unanimous vote moves a parameter by, in learning rates.",
+)
+@click.option(
+    "--memory-rounds",
+    type=click.IntRange(1, 1 << 20),
+    default=16,
+    show_default=True,
+    help="How often all peers forget what they have not said.",
+)
+@click.option(
+    "--momentum",
+    type=click.FloatRange(0, 1, max_open=True),
+    default=OptimizerConfig().momentum_decay,
+    show_default=True,
+    help="How much of Muon's momentum stays from step to step, with votes or without.",
+)
+@click.option("--local-steps", type=click.IntRange(1, 10000), default=1, show_default=True)
+@click.option(
+    "--learning-rate",
+    type=click.FloatRange(0, min_open=True),
+    default=1.2e-2,
+    show_default=True,
+    help="The peak.",
+)
+@click.option("--steps", type=click.IntRange(1), default=200, show_default=True)
+@click.option(
+    "--batch-size",
+    type=click.IntRange(1),
+    default=8,
+    show_default=True,
+    help="How many samples a peer learns from in a step.",
+)
+@click.option("--speeds", help="Unlike machines: how many such batches each takes, as in 16,1,1.")
+@click.option(
+    "--dense",
+    type=click.Choice(["muon", "adamw"]),
+    help="No votes: one model learns from all peers' batches with this optimizer.",
+)
+@click.option(
+    "--delay",
+    type=click.IntRange(0, 1),
+    default=0,
+    show_default=True,
+    help="How many rounds late an update is applied.",
+)
+@click.option(
+    "--restarts",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="How often a peer is killed and started again; it misses the round it was in.",
+)
+@click.option(
+    "--lie",
+    type=click.Choice(list(LIES)),
+    help="What the last peer says instead of its work, having heard the others.",
+)
+@click.option("--seed", type=click.IntRange(0, 1000), default=0, show_default=True)
+@click.option("--threads", type=click.IntRange(1), default=1, show_default=True)
+@click.option("--json", "as_json", is_flag=True, help="One line of JSON.")
+def simulate_training(threads: int, dense: str | None, as_json: bool, **options: Any) -> None:
+    """Train a small model on the text of the standard library, with several peers at once."""
+    torch.set_num_threads(threads)
+    setting = _make_setting(options)
+    rounds = _with_progress(setting.rounds)
+    outcome = train_dense(setting, dense, rounds) if dense else simulate(setting, rounds)[0]
+    if as_json:
+        click.echo(json.dumps({"dense": dense, **options, **outcome}, default=str))
+        return
+    for name, value in outcome.items():
+        click.echo(f"{name:20} {value}")
+
+
+if __name__ == "__main__":
+    run_command(simulate_training)

@@ -1,0 +1,255 @@
+"""tools/soak: a network with faults injected for as long as wanted, which it has to bear."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+
+from lab.soak.faults import FaultInjector, most_away
+from lab.soak.lies import LIAR, Liar
+from lab.soak.report import Gauge, Report, make_report, report_lines
+from psyche_p2p.cli.localnet_options import (
+    SECONDS,
+    conclude,
+    config_option,
+    emulated_links,
+    network_options,
+    parse_tiers,
+    stop_on_signals,
+    work_folder,
+)
+from psyche_p2p.cli.main import run_command
+from psyche_p2p.config import load_run_config
+from psyche_p2p.ids import short_id
+from psyche_p2p.localnet.display import Display, laggards, make_display
+from psyche_p2p.localnet.network import LocalNetwork
+from psyche_p2p.localnet.peer import Peer, end_all
+from psyche_p2p.localnet.plan import Plan, make_run_config, require_tiers
+
+_TICK_S = 0.1
+_INTERRUPTED = 130
+_ENDLESS = 1_000_000
+# Epochs of seconds: whoever was dropped is back in the next, and epochs begin and end under fire.
+_CHANGES = (
+    f"run.total_rounds={_ENDLESS}",
+    "schedule.warmup_rounds=4",
+    "rounds.epoch_s=30",
+    "rounds.warmup_s=15",
+    "rounds.max_round_train_s=10",
+    "rounds.cooldown_s=0.5",
+    "members.waiting_for_members_extra_s=1.0",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """How long what may take."""
+
+    seconds: float
+    """Of fault; start-up and the end come on top."""
+    every_s: float
+    stall_s: float
+    """So long without a closed round is a failure; twice that, a peer that does not come back."""
+    most_peers: int
+
+
+class Soak:
+    """One network, from its first peer's start to its last peer's end."""
+
+    def __init__(
+        self, network: LocalNetwork, limits: Limits, display: Display, liar: Liar | None
+    ) -> None:
+        self._network = network
+        self._limits = limits
+        self._display = display
+        self._liar = liar
+        self._faults = FaultInjector(network, limits.every_s, limits.most_peers, liar)
+        self._gauge = Gauge()
+        self._problems: list[str] = []
+        self._last_round = -1
+        self._round_s = self._began_s = 0.0
+
+    def run(self) -> Report:
+        """Start-up, faults, calm until all are back, the end, the judgement."""
+        peers = self._network.assemble()
+        self._began_s = self._round_s = time.monotonic()
+        is_interrupted = False
+        try:
+            self._start_all(peers)
+            self._follow(self._limits.seconds, is_calm=False)
+            if self._liar is not None:
+                self._liar.stop()
+            self._follow(2 * self._limits.stall_s, is_calm=True)
+        except KeyboardInterrupt:
+            is_interrupted = True
+        finally:
+            self._display.close()
+            self._faults.wake_all()
+            self._problems += end_all(peers)
+            for peer in peers:
+                peer.close()
+        return make_report(
+            [peer for peer in peers if self._liar is None or peer.number != self._liar.number],
+            self._faults,
+            self._liar,
+            self._gauge.growth(),
+            self._problems,
+            time.monotonic() - self._began_s,
+            is_interrupted=is_interrupted,
+        )
+
+    def _start_all(self, peers: list[Peer]) -> None:
+        """The first peer, then the others; until everyone has seen a round close."""
+        first, *others = peers
+        self._network.start(first)
+        while not first.tally.addresses and not self._problems:
+            self._tick()
+        for peer in others:
+            self._network.start(peer)
+        while not all(peer.tally.is_in_step for peer in peers) and not self._problems:
+            self._tick()
+
+    def _follow(self, seconds: float, *, is_calm: bool) -> None:
+        """Until the time is over, something is wrong, or, in the calm, all are back."""
+        end_s = time.monotonic() + seconds
+        while time.monotonic() < end_s and not self._problems:
+            if self._liar is not None and not is_calm:
+                self._lie(self._liar)
+            fault = self._faults.turn(time.monotonic(), is_calm)
+            if fault is not None:
+                name = short_id(fault.peer.tally.peer)
+                self._display.say(f"peer {fault.peer.number} ({name}): {fault.kind.value}")
+            self._tick()
+            if is_calm and not self._faults.open:
+                return
+            self._look_for_the_lost()
+
+    def _lie(self, liar: Liar) -> None:
+        lie = liar.turn(time.monotonic(), has_room=self._faults.has_room)
+        if lie is not None:
+            self._display.say(f"peer {liar.number} tells: {lie.value}")
+
+    def _tick(self) -> None:
+        time.sleep(_TICK_S)
+        peers = self._network.peers
+        for peer in peers:
+            if peer.update():
+                self._on_end(peer)
+        now_s = time.monotonic()
+        spared = self._faults.spared
+        if spared.is_up:
+            self._gauge.read(spared.pid, now_s)
+        self._look_for_rounds(now_s)
+        self._display.show(peers, now_s - self._began_s)
+
+    def _on_end(self, peer: Peer) -> None:
+        if peer.number in self._faults.leaving and peer.exit_code in (0, _INTERRUPTED):
+            return
+        self._problems.append(
+            f"peer {peer.number} ended with exit code {peer.exit_code}: {peer.last_words()}"
+        )
+
+    def _look_for_rounds(self, now_s: float) -> None:
+        newest = max((peer.tally.last_round or 0) for peer in self._network.peers)
+        if newest > self._last_round:
+            self._last_round, self._round_s = newest, now_s
+        elif now_s - self._round_s >= self._limits.stall_s:
+            where = laggards(self._network.peers)
+            self._problems.append(f"no round closed for {self._limits.stall_s:g} s: {where}")
+
+    def _look_for_the_lost(self) -> None:
+        now_s, limit_s = time.monotonic(), 2 * self._limits.stall_s
+        for fault in self._faults.open:
+            if now_s - fault.began_s >= limit_s:
+                self._problems.append(
+                    f"peer {fault.peer.number}, {fault.kind.value}, was not back within "
+                    f"{limit_s:g} s: {laggards([fault.peer])}"
+                )
+
+
+@click.command(
+    epilog="Example: tools/soak --minutes 3 --kill-every 10 --peers 5 --wan 25ms,0.5%,100mbit"
+)
+@click.option("--minutes", type=SECONDS, default=3.0, show_default=True, help="Of trouble.")
+@click.option(
+    "--kill-every", "every_s", type=SECONDS, default=10.0, show_default=True, help="Seconds."
+)
+@click.option("--peers", type=click.IntRange(2, 32), default=5, show_default=True)
+@click.option(
+    "--tiers",
+    default="",
+    callback=parse_tiers,
+    help="One trainer a tier, instead of --peers.  [default: 0,0,1,0,0,1...]",
+)
+@click.option("--joins", type=click.IntRange(0, 64), default=8, show_default=True, help="At most.")
+@click.option(
+    "--stall-s",
+    type=SECONDS,
+    default=90.0,
+    show_default=True,
+    help="Fail when no round closes for so long, or a peer is not back within twice that.",
+)
+@config_option("nano")
+@network_options
+@click.option(
+    "--liar", "is_lying", is_flag=True, help="The last peer lies, in one way after the other."
+)
+def soak(
+    minutes: float,
+    every_s: float,
+    peers: int,
+    tiers: tuple[int, ...],
+    joins: int,
+    stall_s: float,
+    path: Path,
+    changes: tuple[str, ...],
+    wan: str | None,
+    seed: int,
+    headless: bool,
+    json_path: Path | None,
+    keep: Path | None,
+    program: tuple[str, ...],
+    is_lying: bool,
+) -> int:
+    """Train with real peers on this machine while one after the other is hurt.
+
+    Every so many seconds, if the network can bear it, a random peer's node, trainer or daemon is
+    killed, or all of it is stopped, or it leaves and comes back, or a newcomer joins. Never more
+    are away than agreement promises to bear: a third of the peers, at least one.
+
+    \b
+    Exit codes:
+      0    rounds closed throughout, everyone came back, all roots were equal, nothing leaked
+      2    wrong options
+      3    the configuration is wrong
+      5    the disk refused
+      10   --wan, and this machine cannot; or no psyche-peer
+      11   something failed: the lines FAILED say what
+      130  interrupted
+    """
+    stop_on_signals()
+    tiers = tiers or tuple(int(number % 3 == 2) for number in range(peers))
+    plan = Plan(tiers, latecomers=joins, seed=seed, program=program)
+    base = load_run_config(path)
+    require_tiers(plan.tiers, base)
+    # an epoch has to open without those who are away
+    fewest = f"members.init_min_members={plan.peers - most_away(plan.peers)}"
+    # who is proven to do other work is ejected, and could not tell the lies that are left
+    unaudited = ("committee.audit_share=0",) if is_lying else ()
+    config = make_run_config(base, plan, None, (*_CHANGES, fewest, *unaudited, *changes))
+    limits = Limits(60 * minutes, every_s, stall_s, plan.peers + joins)
+    programs = {plan.peers - 1: LIAR} if is_lying else {}
+    with emulated_links(wan, limits.most_peers, seed) as links, work_folder(keep) as work:
+        click.echo(f"{plan.peers} peers, seed {seed}; in {work.path}")
+        network = LocalNetwork(plan, config, work.path, links, programs)
+        liar = Liar(network, limits.seconds) if is_lying else None
+        report = Soak(network, limits, make_display(headless, _ENDLESS), liar).run()
+        work.is_kept = keep is not None or bool(report.problems)
+    return conclude(report, report_lines(report), json_path)
+
+
+if __name__ == "__main__":
+    run_command(soak)

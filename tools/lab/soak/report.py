@@ -1,0 +1,215 @@
+"""What came of a soak: whether a node grew, the figures of `--json`, everything that is wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from statistics import fmean, median
+from typing import Any
+
+from lab.soak.faults import FaultInjector, sum_up
+from lab.soak.lies import Liar
+from psyche_p2p.localnet.outcome import judge, list_waits, locate_differences
+from psyche_p2p.localnet.peer import Peer
+from psyche_p2p.localnet.processes import Sample, sample
+
+_MOST_RSS_MIB = 256.0
+_MOST_FILES = 128.0  # up to 64 blobs are kept open for those who read them
+_SAMPLE_EVERY_S = 2.0
+_MIB = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Growth:
+    """Means over the first and the last quarter of a node's life."""
+
+    seconds: float
+    rss_first_mib: float
+    rss_last_mib: float
+    files_first: float
+    files_last: float
+
+
+@dataclass(slots=True)
+class Gauge:
+    """Samples of one peer's node; those of the process that runs now."""
+
+    samples: list[Sample] = field(default_factory=list)
+    _pid: int = 0
+    _next_s: float = 0.0
+
+    def read(self, pid: int, now_s: float) -> None:
+        """Take a sample, if it is time for one."""
+        if pid != self._pid:
+            self._pid, self.samples = pid, []
+        if now_s >= self._next_s:
+            self._next_s = now_s + _SAMPLE_EVERY_S
+            taken = sample(pid)
+            if taken is not None:
+                self.samples.append(taken)
+
+    def growth(self) -> Growth | None:
+        """What has become more; None before there is a quarter of anything."""
+        quarter = len(self.samples) // 4
+        if not quarter:
+            return None
+        first, last = self.samples[:quarter], self.samples[-quarter:]
+        return Growth(
+            seconds=(last[-1].time_ms - first[0].time_ms) / 1000,
+            rss_first_mib=round(fmean(one.rss_bytes for one in first) / _MIB, 1),
+            rss_last_mib=round(fmean(one.rss_bytes for one in last) / _MIB, 1),
+            files_first=round(fmean(one.files for one in first), 1),
+            files_last=round(fmean(one.files for one in last), 1),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The fields of `--json`, in its order."""
+
+    ok: bool
+    interrupted: bool
+    problems: tuple[str, ...]
+    seconds: float
+    rounds: int
+    compared: int
+    """How many roots of rounds and tiers were compared with another peer's or the log's."""
+    disagreements: tuple[str, ...]
+    longest_gap_s: float
+    """Between two closed rounds."""
+    lies: dict[str, dict[str, Any]]
+    """What the rounds were like under each lie of the liar, if there is one."""
+    troubles: dict[str, dict[str, Any]]
+    postponed: int
+    drops: int
+    ejections: int
+    accusations: int
+    catch_ups: tuple[dict[str, Any], ...]
+    """Of those who took their parameters from others."""
+    growth: dict[str, float] | None
+    """Of the one node that lived throughout."""
+
+
+def make_report(
+    peers: Sequence[Peer],
+    injector: FaultInjector,
+    liar: Liar | None,
+    growth: Growth | None,
+    problems: Sequence[str],
+    seconds: float,
+    *,
+    is_interrupted: bool,
+) -> Report:
+    """Judge the honest peers, as tools/localnet judges them, and add what only a soak shows."""
+    outcome = judge(peers, problems, 0 if is_interrupted else 1, seconds, is_interrupted)
+    tallies = [peer.tally for peer in peers]
+    differences, waits = locate_differences(tallies), list_waits(tallies)
+    disputed = {number for number, _ in differences}
+    disputed.update(*(tally.contradicted for tally in tallies))
+    found = [*outcome.problems, *_contradictions(peers), *_leaks(growth)]
+    return Report(
+        ok=not found and not is_interrupted,
+        interrupted=is_interrupted,
+        problems=tuple(found),
+        seconds=round(seconds, 1),
+        rounds=outcome.rounds,
+        compared=_count_compared(peers),
+        disagreements=(*differences.values(), *_contradictions(peers)),
+        longest_gap_s=round(max((one.seconds for one in waits), default=0.0), 1),
+        lies=liar.sum_up(waits, disputed) if liar else {},
+        troubles=_describe(injector),
+        postponed=injector.postponed,
+        drops=len(outcome.events["drops"]),
+        ejections=len(outcome.events["ejections"]),
+        accusations=len(outcome.events["accusations"]),
+        catch_ups=tuple(_catch_up(event) for event in outcome.events["resyncs"]),
+        growth=asdict(growth) if growth else None,
+    )
+
+
+def _contradictions(peers: Sequence[Peer]) -> list[str]:
+    return [
+        f"peer {peer.number} had other parameters after round {number} than it said before"
+        for peer in peers
+        for number in sorted(peer.tally.contradicted)
+    ]
+
+
+def _leaks(growth: Growth | None) -> Iterator[str]:
+    if growth is None:
+        return
+    more_mib = growth.rss_last_mib - growth.rss_first_mib
+    if more_mib > _MOST_RSS_MIB:
+        yield f"a node grew by {more_mib:.0f} MiB in {growth.seconds:.0f} s"
+    more_files = growth.files_last - growth.files_first
+    if more_files > _MOST_FILES:
+        yield f"a node has {more_files:.0f} more files open after {growth.seconds:.0f} s"
+
+
+def _count_compared(peers: Sequence[Peer]) -> int:
+    """Beyond the first who names a root, everyone who names it can disagree."""
+    places: dict[tuple[int, int], int] = {}
+    for peer in peers:
+        for by_round in (peer.tally.roots, peer.tally.agreed_roots):
+            for number, roots in by_round.items():
+                for level in range(len(roots)):
+                    places[number, level] = places.get((number, level), 0) + 1
+    return sum(count - 1 for count in places.values())
+
+
+def _describe(injector: FaultInjector) -> dict[str, dict[str, Any]]:
+    return {
+        name: {
+            "count": count,
+            "back_median_s": round(median(seconds), 1) if seconds else None,
+            "back_worst_s": round(max(seconds), 1) if seconds else None,
+        }
+        for name, (count, seconds) in sum_up(injector.faults).items()
+    }
+
+
+def _catch_up(event: dict[str, Any]) -> dict[str, Any]:
+    megabytes = event["bytes"] / 1e6
+    return {
+        "by": event["by"],
+        "megabytes": round(megabytes, 2),
+        "seconds": round(event["seconds"], 3),
+        "mb_per_s": round(megabytes / event["seconds"], 1) if event["seconds"] else None,
+        "sources": len(event["sources"]),
+    }
+
+
+def report_lines(report: Report) -> Iterator[str]:
+    """The report for people."""
+    yield f"rounds          {report.rounds} in {report.seconds:.0f} s"
+    yield f"longest wait    {report.longest_gap_s:.1f} s between two rounds"
+    for name, found in report.lies.items():
+        yield (
+            f"{name:15} {found['rounds']} rounds, {found['median_s']} s in the middle, "
+            f"{found['longest_s']} s at worst; disagreements in {found['disagreements']}"
+        )
+    for name, found in report.troubles.items():
+        back = ""
+        if found["back_median_s"] is not None:
+            back = f", back after {found['back_median_s']} s, at worst {found['back_worst_s']} s"
+        yield f"{name:15} {found['count']}{back}"
+    yield f"postponed       {report.postponed}"
+    yield f"dropped         {report.drops}, ejected {report.ejections}"
+    yield f"accusations     {report.accusations}"
+    if report.catch_ups:
+        rates = [one["mb_per_s"] or 0.0 for one in report.catch_ups]
+        seconds = [one["seconds"] for one in report.catch_ups]
+        yield (
+            f"catch-ups       {len(rates)}, {median(rates):.1f} MB/s and {median(seconds):.2f} s "
+            f"in the middle, at worst {min(rates):.1f} MB/s and {max(seconds):.2f} s"
+        )
+    if report.growth:
+        grown = report.growth
+        yield (
+            f"memory          {grown['rss_first_mib']} MiB at first, {grown['rss_last_mib']} at "
+            f"last; files {grown['files_first']} and {grown['files_last']}; "
+            f"one node over {grown['seconds']:.0f} s"
+        )
+    yield f"disagreements   {len(report.disagreements)} among {report.compared} comparisons"
+    for problem in report.problems:
+        yield f"FAILED          {problem}"
