@@ -66,7 +66,7 @@ class Invited(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing(Event):
+class MembersListed(Event):
     """Who is in the run, as its log has it: told when an epoch begins and now and then.
 
     One entry a member in each of the others' tuples, in the order of `peers`.
@@ -123,7 +123,7 @@ class Trained(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ExpertsUsed(Event):
+class ExpertLoadMeasured(Event):
     """How many tokens the experts of a mixture had in this peer's last portion, of their mean.
 
     Those of all layers in order: the idlest, then the one after each tenth, up to the busiest.
@@ -135,7 +135,7 @@ class ExpertsUsed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryLeft(Event):
+class DeviceMemoryMeasured(Event):
     """What nobody had taken of the trainer's device when its last portion was done."""
 
     NAME: ClassVar[str] = "memory_left"
@@ -144,7 +144,7 @@ class MemoryLeft(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Taught(Event):
+class DistillStatsMeasured(Event):
     """This peer learned its last portion from a teacher: `distill.stats.DistillationStats`."""
 
     NAME: ClassVar[str] = "taught"
@@ -160,7 +160,7 @@ class Taught(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Answered(Event):
+class RolloutStatsMeasured(Event):
     """The model answered a batch of questions for a teacher to judge: `distill.stats.AnswerStats`.
 
     Told by a run's teacher, and by `psyche-peer distill`, where `round` counts such batches.
@@ -255,7 +255,7 @@ class JoinRefused(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Accused(Event):
+class PeerFaulted(Event):
     """This peer found another doing something wrong."""
 
     NAME: ClassVar[str] = "accused"
@@ -278,7 +278,7 @@ class Audited(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut(Event):
+class UpdateExcluded(Event):
     """A round was applied without the votes of these trainers, as it is by every peer."""
 
     NAME: ClassVar[str] = "left_out"
@@ -307,7 +307,7 @@ class Resynced(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ParametersArriving(Event):
+class WeightsDownloadProgressed(Event):
     """So many chunks (of a MiB) of the parameters are here, and who gave how many of them.
 
     Those that were here before the download began, or went on, nobody is said to have given.
@@ -368,7 +368,7 @@ class Finished(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Learned(Event):
+class DistillProgressed(Event):
     """How `psyche-peer distill` is doing: told every so many steps, and when a stage is over."""
 
     NAME: ClassVar[str] = "learned"
@@ -382,9 +382,9 @@ class Learned(Event):
     canary: float
     """The loss of text that is nothing like the data; null if there is none."""
     expert_loads: tuple[float, ...]
-    """Of the last step, as `ExpertsUsed` has them."""
+    """Of the last step, as `ExpertLoadMeasured` has them."""
     free_bytes: int
-    """As `MemoryLeft` has them."""
+    """As `DeviceMemoryMeasured` has them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,7 +397,7 @@ class Scored(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Judged(Event):
+class TeacherStatsMeasured(Event):
     """What a teacher thinks of the answers of the same number, which `distill` learns from.
 
     The gaps say how much larger its log-probability of a word is than the student's, on average.

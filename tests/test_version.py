@@ -25,7 +25,7 @@ from psyche_p2p.net.bulk import services
 from psyche_p2p.net.transport.protocol import Misbehaviour
 from psyche_p2p.node.network import invite_code as invitation
 from psyche_p2p.node.network.find_run import describe
-from psyche_p2p.node.network.invite_code import choose_run, meet_neighbours, parse_invitation
+from psyche_p2p.node.network.invite_code import choose_run, meet_neighbours, parse_invite_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame
@@ -118,7 +118,7 @@ def test_invite_code_is_refused_by_its_prefix(
 def test_lan_run_of_another_version_is_reported_but_hides_no_other() -> None:
     with pytest.raises(VersionError, match=MUST_UPDATE):
         choose_run(["nonsense", NEWER_CODE])
-    assert choose_run([NEWER_CODE, invited(HOME)]).run_id == parse_invitation(invited(HOME)).run_id
+    assert choose_run([NEWER_CODE, invited(HOME)]).run_id == parse_invite_code(invited(HOME)).run_id
 
 
 async def test_founder_is_warned_of_a_lan_peer_of_another_version(

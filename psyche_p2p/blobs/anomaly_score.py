@@ -20,12 +20,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.blobs.update import Update
-from psyche_p2p.codec import VoteSource, count_common, pack_votes, read_together
+from psyche_p2p.codec import SignSource, count_common, pack_signs, read_together
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId
 
 _Pair: TypeAlias = tuple[PeerId, PeerId]
-_Round: TypeAlias = Mapping[PeerId, Update[VoteSource]]
+_Round: TypeAlias = Mapping[PeerId, Update[SignSource]]
 _ALL = 1000
 """Shares are in thousandths, so that everybody finds the same."""
 _SURE = 50
@@ -34,7 +34,7 @@ _LOUD = 3
 """How many times as much as is usual in a round honest trainers may say."""
 
 
-def find_oddest(rounds: Iterable[_Round], suspects: frozenset[PeerId]) -> PeerId | None:
+def most_anomalous_peer(rounds: Iterable[_Round], suspects: frozenset[PeerId]) -> PeerId | None:
     """Which of these trainers did; None if nothing of them is known.
 
     Author and copier are equally odd. Then it is one or the other, from window to window.
@@ -128,7 +128,7 @@ def _compare(now: _Round, before: _Round) -> tuple[NDArray[np.int64], Counter[Pe
     layouts = {one.layout.size: one.layout for one in said}
     common_pp2, repeated = np.zeros((len(now), len(now), 2), np.int64), Counter[PeerId]()
     for _, said_pn in read_together(layouts, [(one.layout.size, one.votes) for one in said]):
-        new_p2w, old_p2w = np.split(pack_votes(said_pn), [len(now)])
+        new_p2w, old_p2w = np.split(pack_signs(said_pn), [len(now)])
         old = dict(zip(again, old_p2w, strict=True))
         for place, peer in enumerate(now):
             common_pp2[place, place:] += count_common(new_p2w[place], new_p2w[place:])

@@ -15,10 +15,10 @@ from psyche_p2p.blobs.layout import BlobView
 from psyche_p2p.blobs.teacher_targets import INDICES, read_teacher_targets
 from psyche_p2p.blobs.update import Update
 from psyche_p2p.codec import (
+    SignUpdate,
     VectorLayout,
-    Votes,
     compute_bound_bits,
-    encode_votes,
+    encode_signs,
     index_bound_bits,
     map_positions,
 )
@@ -29,7 +29,7 @@ _INDEX_SECTIONS = (INDICES, "low", "unary")
 
 
 @dataclass(frozen=True, slots=True)
-class VoteSummary:
+class SignSummary:
     """The votes on one tensor, or on all."""
 
     name: str
@@ -113,7 +113,7 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
     )
 
 
-def summarise_update(update: Update) -> list[VoteSummary]:
+def summarise_update(update: Update) -> list[SignSummary]:
     """One line for every tensor, in the order of their names."""
     return [
         _summarise_votes(name, update.layout.shapes[name], votes)
@@ -121,7 +121,7 @@ def summarise_update(update: Update) -> list[VoteSummary]:
     ]
 
 
-def summarise_whole(update: Update) -> VoteSummary:
+def summarise_whole(update: Update) -> SignSummary:
     """All tensors together."""
     return _summarise_votes("total", (update.layout.size,), update.votes)
 
@@ -131,12 +131,12 @@ def summarise_dense(view: BlobView) -> list[DenseSummary]:
     return [_summarise_dense(name, array) for name, array in read_dense(view).items()]
 
 
-def split_votes(update: Update) -> dict[str, Votes]:
+def split_votes(update: Update) -> dict[str, SignUpdate]:
     """Every tensor's votes, with positions in the tensor."""
     positions, down, found = update.votes.positions, update.votes.down, {}
     for name, part in update.layout.parts.items():
         chosen = slice(*np.searchsorted(positions, (part.start, part.stop)))
-        found[name] = Votes(positions[chosen] - part.start, down[chosen])
+        found[name] = SignUpdate(positions[chosen] - part.start, down[chosen])
     return found
 
 
@@ -156,11 +156,11 @@ def compare_updates(first: Update, second: Update) -> dict[str, Overlap]:
     }
 
 
-def _summarise_votes(name: str, shape: tuple[int, ...], votes: Votes) -> VoteSummary:
+def _summarise_votes(name: str, shape: tuple[int, ...], votes: SignUpdate) -> SignSummary:
     size, count = math.prod(shape), len(votes)
-    bits = _BITS_PER_BYTE * sum(map(len, encode_votes(votes, size).values()))
+    bits = _BITS_PER_BYTE * sum(map(len, encode_signs(votes, size).values()))
     bound = compute_bound_bits(votes, size)
-    return VoteSummary(
+    return SignSummary(
         name=name,
         shape=shape,
         votes=count,
@@ -171,14 +171,14 @@ def _summarise_votes(name: str, shape: tuple[int, ...], votes: Votes) -> VoteSum
     )
 
 
-def _keep_common(votes: Votes, own: tuple[int, ...], theirs: tuple[int, ...]) -> Votes:
+def _keep_common(votes: SignUpdate, own: tuple[int, ...], theirs: tuple[int, ...]) -> SignUpdate:
     """The votes on what both hold, with positions that mean the same in both."""
     common = VectorLayout({"": tuple(map(min, own, theirs))})
     positions, held = map_positions(votes.positions, VectorLayout({"": own}), common)
-    return Votes(positions, votes.down[held])
+    return SignUpdate(positions, votes.down[held])
 
 
-def _compare_votes(first: Votes, second: Votes) -> Overlap:
+def _compare_votes(first: SignUpdate, second: SignUpdate) -> Overlap:
     """How alike votes on the same parameters are."""
     _, left, right = np.intersect1d(
         first.positions, second.positions, assume_unique=True, return_indices=True

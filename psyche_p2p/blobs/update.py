@@ -9,7 +9,14 @@ from typing import Generic
 
 from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, draft_header, seal_blob
 from psyche_p2p.blobs.manifest import BlobError
-from psyche_p2p.codec import VectorLayout, Votes, VotesT_co, encode_votes, iterate_votes, join_votes
+from psyche_p2p.codec import (
+    SignsT_co,
+    SignUpdate,
+    VectorLayout,
+    encode_signs,
+    iterate_votes,
+    join_votes,
+)
 from psyche_p2p.errors import WireError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import BlobHeader, BlobKind, SignedCommitment, TensorEntry
@@ -19,12 +26,12 @@ _MAX_PARAMETERS = 1 << 40
 
 
 @dataclass(frozen=True, slots=True)
-class Update(Generic[VotesT_co]):
+class Update(Generic[SignsT_co]):
     """What an update says."""
 
     header: BlobHeader
     layout: VectorLayout
-    votes: VotesT_co
+    votes: SignsT_co
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +41,7 @@ class StoredVotes:
     view: BlobView
     size: int
 
-    def segments(self) -> Iterator[Votes]:
+    def segments(self) -> Iterator[SignUpdate]:
         """Also a BlobError where they are not well-formed."""
         sections = (section.name for section in self.view.header.sections)
         named = dict(zip(sections, self.view.sections(), strict=True))
@@ -47,7 +54,7 @@ class StoredVotes:
 def seal_update(
     origin: Origin,
     layout: VectorLayout,
-    votes: Votes,
+    votes: SignUpdate,
     *,
     tokens: int,
     loss: float,
@@ -70,7 +77,7 @@ def seal_update(
         is_fresh=is_fresh,
         distrusted=distrusted,
     )
-    return seal_blob(header, list(encode_votes(votes, layout.size).items()))
+    return seal_blob(header, list(encode_signs(votes, layout.size).items()))
 
 
 def open_update(view: BlobView) -> Update[StoredVotes]:

@@ -23,7 +23,7 @@ from psyche_p2p.data.prepare.megatron import write_megatron
 from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, MEGATRON, plan_preparation, prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.tokens import (
-    About,
+    DatasetInfo,
     describe_skipped,
     find_bad_shards,
     read_about,
@@ -193,7 +193,7 @@ def prepare_data(
     click.echo(json.dumps(values) if as_json else _describe(about, manifest, seconds))
 
 
-def _describe(about: About, manifest: Manifest, seconds: float) -> str:
+def _describe(about: DatasetInfo, manifest: Manifest, seconds: float) -> str:
     """What was made, and what a run's configuration has to say of it."""
     skipped = "".join(f"{line}\n" for line in describe_skipped(about.skipped))
     return f"""\

@@ -28,7 +28,7 @@ from psyche_p2p.localnet.network import LocalNetwork, Supervisor
 from psyche_p2p.localnet.outcome import summary_lines
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, require_tiers
-from psyche_p2p.observe.dashboard import Page
+from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
 """In the system's folder for temporary files."""
@@ -131,7 +131,7 @@ def localnet(
         click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")
         display = make_display(headless, config.run.total_rounds)
         network = LocalNetwork(plan, config, work.path, links)
-        with Page([peer.events_path for peer in network.assemble()]) as page:
+        with Dashboard([peer.events_path for peer in network.assemble()]) as page:
             click.echo(f"look at them in a browser: {page.address}")
             supervisor = Supervisor(network, display)
             outcome = supervisor.run(config.run.total_rounds if exit_after_steps else 1)

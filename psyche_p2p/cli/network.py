@@ -16,7 +16,7 @@ from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
 from psyche_p2p.net.mdns import ask_neighbours
-from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invitation
+from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
 
@@ -46,7 +46,7 @@ def parse_bootstrap(addresses: tuple[str, ...]) -> tuple[Multiaddr, ...]:
     found: list[Multiaddr] = []
     for text in addresses:
         is_line = text.startswith(SCHEME)
-        found += addresses_of(parse_invitation(text)) if is_line else [require_peer_address(text)]
+        found += addresses_of(parse_invite_code(text)) if is_line else [require_peer_address(text)]
     return tuple(found)
 
 

@@ -35,8 +35,8 @@ from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.network.invite_code import (
     SCHEME,
     addresses_of,
-    known_block_of,
-    parse_invitation,
+    parse_invite_code,
+    trusted_block_of,
 )
 from psyche_p2p.node.options import (
     BASE_FOLDER,
@@ -44,13 +44,13 @@ from psyche_p2p.node.options import (
     TOKENS_FOLDER,
     PeerOptions,
     Reached,
-    parse_known_block,
     parse_listen,
     parse_name,
     parse_reach,
+    parse_trusted_block,
 )
 from psyche_p2p.node.storage.home import EVENTS, Home
-from psyche_p2p.observe.dashboard import Page
+from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.tracking import Tracking, find_tracker
 
@@ -314,12 +314,12 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
 
     Exit codes as for `psyche-peer start`; 3 also: the line is damaged, or consent was not given.
     """
-    invited = find_near_run(given["home"]) if invitation is None else parse_invitation(invitation)
+    invited = find_near_run(given["home"]) if invitation is None else parse_invite_code(invitation)
     place = {
         "bootstrap": addresses_of(invited),
         "run": invited.run_id.hex(),
         "run_file": None,
-        "known_block": known_block_of(invited),
+        "trusted_block": trusted_block_of(invited),
         "invite_code": invited,
     }
     role = {"tier": None} if witness else {}
@@ -366,13 +366,13 @@ def _parse_place(given: dict[str, Any]) -> dict[str, Any]:
             "neither --bootstrap nor --run-file is given",
             "join a run with: psyche-peer join, or begin one with --run-file FILE",
         )
-    known_block: str | None = given["known_block"]
-    codes = [parse_invitation(text) for text in given["bootstrap"] if text.startswith(SCHEME)]
+    trusted_block: str | None = given["trusted_block"]
+    codes = [parse_invite_code(text) for text in given["bootstrap"] if text.startswith(SCHEME)]
     return {
         "bootstrap": parse_bootstrap(given["bootstrap"]),
         "run": given["run"],
         "run_file": given["run_file"],
-        "known_block": None if known_block is None else parse_known_block(known_block),
+        "trusted_block": None if trusted_block is None else parse_trusted_block(trusted_block),
         "invite_code": next((code for code in codes if code.voucher), None),
     }
 
@@ -440,7 +440,7 @@ def _run(options: PeerOptions, page_port: int | None, tracker: str | None) -> in
     # locked first: the events of a peer that runs there are not ours to write
     with home.locked(), EventLog.open(options.events) as log, ExitStack() as stack:
         if page_port is not None:
-            page = stack.enter_context(Page([options.events], page_port, home.page_port))
+            page = stack.enter_context(Dashboard([options.events], page_port, home.page_port))
             _log.info("look at the run in a browser on this machine", page=page.address)
         emit: Callable[[Event], None] = log.write
         if tracker is not None:

@@ -51,7 +51,7 @@ _LOW_BITS = np.array([0, *(compute_rice_parameter(BLOCK, count) for count in ran
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Votes:
+class SignUpdate:
     """Which parameters a peer wants to move by a step, and which of these down."""
 
     positions: NDArray[np.int64]
@@ -66,32 +66,32 @@ class Votes:
         """1 for up and -1 for down; `np.where` would take ten times as long."""
         return 1 - 2 * self.down.view(np.int8)
 
-    def on(self, part: slice) -> Votes:
+    def on(self, part: slice) -> SignUpdate:
         """Those on a part of the vector, as votes on it alone."""
         begin, end = np.searchsorted(self.positions, (part.start, part.stop))
-        return Votes(self.positions[begin:end] - part.start, self.down[begin:end])
+        return SignUpdate(self.positions[begin:end] - part.start, self.down[begin:end])
 
-    def segments(self) -> Iterator[Votes]:
+    def segments(self) -> Iterator[SignUpdate]:
         """All at once."""
         yield self
 
 
-class VoteSource(Protocol):
+class SignSource(Protocol):
     """Votes that may be more than memory has room for."""
 
-    def segments(self) -> Iterator[Votes]:
+    def segments(self) -> Iterator[SignUpdate]:
         """All of them, in parts that follow each other."""
 
 
-VotesT_co = TypeVar("VotesT_co", bound=VoteSource, default=Votes, covariant=True)
+SignsT_co = TypeVar("SignsT_co", bound=SignSource, default=SignUpdate, covariant=True)
 
 
-def encode_votes(votes: Votes, size: int) -> dict[str, bytes]:
+def encode_signs(votes: SignUpdate, size: int) -> dict[str, bytes]:
     """The sections of votes on so many parameters, by name and in order."""
     edges = np.searchsorted(votes.positions, [*range(0, size, _SEGMENT), size])
     segments = [
         _encode_segment(
-            Votes(votes.positions[begin:end] - first, votes.down[begin:end]),
+            SignUpdate(votes.positions[begin:end] - first, votes.down[begin:end]),
             min(_SEGMENT, size - first),
         )
         for first, begin, end in zip(range(0, size, _SEGMENT), edges, edges[1:], strict=False)
@@ -102,20 +102,20 @@ def encode_votes(votes: Votes, size: int) -> dict[str, bytes]:
     }
 
 
-def decode_votes(sections: Mapping[str, Buffer], size: int) -> Votes:
-    """The inverse; WireError for anything `encode_votes` cannot write."""
+def decode_signs(sections: Mapping[str, Buffer], size: int) -> SignUpdate:
+    """The inverse; WireError for anything `encode_signs` cannot write."""
     return join_votes(list(iterate_votes(sections, size)))
 
 
-def join_votes(segments: Sequence[Votes]) -> Votes:
+def join_votes(segments: Sequence[SignUpdate]) -> SignUpdate:
     """Votes on parts that follow each other."""
-    return Votes(
+    return SignUpdate(
         np.concatenate([segment.positions for segment in segments]),
         np.concatenate([segment.down for segment in segments]),
     )
 
 
-def iterate_votes(sections: Mapping[str, Buffer], size: int) -> Iterator[Votes]:
+def iterate_votes(sections: Mapping[str, Buffer], size: int) -> Iterator[SignUpdate]:
     """The votes segment after segment, for whoever only checks them."""
     if tuple(sections) != SECTIONS:
         cause = f"sections {', '.join(sections)} where {', '.join(SECTIONS)} must be"
@@ -124,12 +124,12 @@ def iterate_votes(sections: Mapping[str, Buffer], size: int) -> Iterator[Votes]:
     require_length("counts", rest["counts"], 2 * -(-size // BLOCK))
     for first in range(0, size, _SEGMENT):
         segment = _decode_segment(rest, min(_SEGMENT, size - first))
-        yield Votes(segment.positions + first, segment.down)
+        yield SignUpdate(segment.positions + first, segment.down)
     for name, data in rest.items():
         require_length(f"{name} after the last vote", data, 0)
 
 
-def compute_bound_bits(votes: Votes, size: int) -> float:
+def compute_bound_bits(votes: SignUpdate, size: int) -> float:
     """The bits that no code can do without, for votes spread evenly over their blocks."""
     counts = np.bincount(votes.positions // BLOCK, minlength=-(-size // BLOCK))
     kinds, blocks = np.unique(counts, return_counts=True)
@@ -139,7 +139,7 @@ def compute_bound_bits(votes: Votes, size: int) -> float:
     )
 
 
-def _encode_segment(votes: Votes, size: int) -> tuple[bytes, bytes, bytes, bytes]:
+def _encode_segment(votes: SignUpdate, size: int) -> tuple[bytes, bytes, bytes, bytes]:
     counts = np.diff(np.searchsorted(votes.positions, range(0, size + BLOCK, BLOCK)))
     gaps, widths = compute_gaps(votes.positions, counts, BLOCK), _LOW_BITS[counts]
     grouped = _reorder(gaps.astype(np.uint16), counts, np.argsort(widths, kind="stable"))
@@ -152,7 +152,7 @@ def _encode_segment(votes: Votes, size: int) -> tuple[bytes, bytes, bytes, bytes
     )
 
 
-def _decode_segment(rest: dict[str, memoryview], size: int) -> Votes:
+def _decode_segment(rest: dict[str, memoryview], size: int) -> SignUpdate:
     """The next segment; what it took is gone from the rest of every section."""
     blocks = -(-size // BLOCK)
     counts = np.frombuffer(_take(rest, "counts", 2 * blocks), "<u2").astype(np.int64)
@@ -169,7 +169,7 @@ def _decode_segment(rest: dict[str, memoryview], size: int) -> Votes:
     if (positions[last] >= (BLOCK * np.arange(blocks) + sizes)[counts > 0]).any():
         raise WireError(WireCode.OUT_OF_RANGE, "a vote behind the end of its block")
     down = unpack_bits("down", _take(rest, "down", (entries + 7) // 8), entries)
-    return Votes(positions, down)
+    return SignUpdate(positions, down)
 
 
 def _take(rest: dict[str, memoryview], name: str, size: int) -> memoryview:

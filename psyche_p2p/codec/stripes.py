@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.codec.signs import Votes, VoteSource
+from psyche_p2p.codec.signs import SignSource, SignUpdate
 from psyche_p2p.codec.vector import VectorLayout, copy_common
 from psyche_p2p.errors import ModelError
 
@@ -24,7 +24,7 @@ _WORD_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Portion:
+class Stripe:
     """The same rows of a model at each of some tiers: one strip each of some tensors."""
 
     layouts: Mapping[int, VectorLayout]
@@ -43,8 +43,8 @@ class Portion:
 
 
 def read_together(
-    layouts: Mapping[int, VectorLayout], sources: Sequence[tuple[int, VoteSource]]
-) -> Iterator[tuple[Portion, NDArray[np.int8]]]:
+    layouts: Mapping[int, VectorLayout], sources: Sequence[tuple[int, SignSource]]
+) -> Iterator[tuple[Stripe, NDArray[np.int8]]]:
     """What everybody says of each portion: a row each, laid out as the largest tier has it.
 
     The layouts are a model's at some tiers. Each source says of which it is; ModelError at the end
@@ -68,7 +68,7 @@ def read_together(
             )
 
 
-def pack_votes(said_pn: NDArray[np.int8]) -> NDArray[np.uint64]:
+def pack_signs(said_pn: NDArray[np.int8]) -> NDArray[np.uint64]:
     """For each row two of bits: where it has votes, and where these are for down."""
     peers, size = said_pn.shape
     used = -(-size // 8)
@@ -89,9 +89,9 @@ def count_common(one_2w: NDArray[np.uint64], others_p2w: NDArray[np.uint64]) -> 
 class _Reader:
     """Gives out votes part after part, and has no more than a segment of them."""
 
-    def __init__(self, source: VoteSource) -> None:
+    def __init__(self, source: SignSource) -> None:
         self._segments = source.segments()
-        self._segment = Votes(np.zeros(0, np.int64), np.zeros(0, np.bool_))
+        self._segment = SignUpdate(np.zeros(0, np.int64), np.zeros(0, np.bool_))
 
     def reaches(self, position: int) -> bool:
         """Whether it has a vote there or behind."""
@@ -108,7 +108,7 @@ class _Reader:
             self._segment = following
 
 
-def _cut_portions(layouts: Mapping[int, VectorLayout]) -> Iterator[Portion]:
+def _cut_portions(layouts: Mapping[int, VectorLayout]) -> Iterator[Stripe]:
     """All of a model, as much at a time as is to be in memory."""
     if not layouts:
         return
@@ -120,7 +120,7 @@ def _cut_portions(layouts: Mapping[int, VectorLayout]) -> Iterator[Portion]:
             cut[tier] = VectorLayout(shapes)
             parts[tier] = slice(ends[tier], ends[tier] + cut[tier].size)
             ends[tier] = parts[tier].stop
-        yield Portion(cut, parts, cut[largest])
+        yield Stripe(cut, parts, cut[largest])
 
 
 def _group_strips(shapes: Mapping[str, tuple[int, ...]]) -> Iterator[dict[str, slice]]:

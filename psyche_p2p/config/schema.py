@@ -110,7 +110,7 @@ class RunSection(Section):
     """The key that signs the genesis and invitations, and can pause the run; empty for none."""
 
 
-class BeginningConfig(Section):
+class ResumeConfig(Section):
     """Where a run begins that continues an earlier one. A new model begins with the defaults."""
 
     param_root: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
@@ -179,7 +179,7 @@ class CommitteeConfig(Section):
     """How much of trainers' time goes into doing others' work again, to find out who lies."""
 
 
-class ImportedConfig(Section):
+class PretrainedConfig(Section):
     """What `run create --from` notes of a model that was trained elsewhere; empty for others."""
 
     name: Annotated[str, Field(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}(/|$)){0,2}$")] = ""
@@ -192,7 +192,7 @@ class ImportedConfig(Section):
     """Name, size and BLAKE3 of its tokenizer's files, which every checkpoint gets, too."""
 
 
-class AdapterConfig(Section):
+class LoRAConfig(Section):
     """Small matrices that a run trains beside a model's own, which stay as they are (LoRA)."""
 
     rank: Annotated[int, Field(ge=0, le=1024)] = 0
@@ -241,9 +241,9 @@ class ModelConfig(Section):
     """The epsilon inside the norms."""
     init_std: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.02
     """The standard deviation of the first weights."""
-    imported: ImportedConfig = ImportedConfig()
+    imported: PretrainedConfig = PretrainedConfig()
     """Where the model comes from, if this run does not begin with a new one."""
-    adapter: AdapterConfig = AdapterConfig()
+    adapter: LoRAConfig = LoRAConfig()
     """What is trained in place of the model, as `run create --adapter` writes it."""
 
 
@@ -459,7 +459,7 @@ class RunConfig(Section):
     """Everything the peers of a run agree on."""
 
     run: RunSection
-    beginning: BeginningConfig = BeginningConfig()
+    beginning: ResumeConfig = ResumeConfig()
     members: MembersConfig = MembersConfig()
     rounds: RoundsConfig = RoundsConfig()
     committee: CommitteeConfig = CommitteeConfig()

@@ -18,10 +18,10 @@ from psyche_p2p.coordinator.final_roots import (
 )
 from psyche_p2p.coordinator.mempool import Mempool, Statements
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.coordinator.owner import apply_obey
+from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms, order_blobs
 from psyche_p2p.coordinator.state.invitations import Roster
-from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
     State,
@@ -50,7 +50,7 @@ __all__ = [
     "proposer_at",
     "proposer_order",
     "compute_quorum",
-    "tolerated_liars",
+    "max_faulty",
     "compute_block_hash",
     "next_seed",
     "seed_message",
@@ -70,7 +70,7 @@ __all__ = [
     "build_block",
     "warm_statement",
     "ready_statement",
-    "apply_obey",
+    "apply_owner_command",
     "Roster",
     "final_attestation",
     "closing_voters",

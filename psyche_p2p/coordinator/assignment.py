@@ -14,7 +14,7 @@ from statistics import median_low
 
 from psyche_p2p.coordinator.committee import rank, select_committee
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.schedule import (
@@ -189,7 +189,7 @@ def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
     """
     trainers = {state.principal_of(slot.trainer) for slot in slots}
     voters = {state.principal_of(voter.peer) for voter in state.voters}
-    assumed = tolerated_liars(len(trainers | voters))
+    assumed = max_faulty(len(trainers | voters))
     return min(assumed, max(0, len(trainers) - 1) // 2)
 
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.membership import eject, forfeit, with_members
-from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_account, require_rising
 from psyche_p2p.coordinator.state.rules import Rules
@@ -151,7 +151,7 @@ def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
     if share and account is not None and account.failed_round is not None:
         return _ALWAYS if first >= account.failed_round else 0
     chances = 2 * share * window // ((window - 1).bit_length() + 2)
-    return chances if member.has_vote else 2 * chances
+    return chances if member.has_voting_rights else 2 * chances
 
 
 def _list_auditable(state: State) -> list[Member]:
@@ -259,7 +259,7 @@ def has_jury(state: State, audit: Audit) -> bool:
     sample, more of them lie at times than by their share.
     """
     judges, able = len(list_judges(state, audit)), len(_list_able(state, audit))
-    liars = tolerated_liars(len(state.voters))
+    liars = max_faulty(len(state.voters))
     return judges >= MIN_JUDGES and (compute_quorum(judges) > liars or 5 * liars <= 2 * able)
 
 
@@ -292,16 +292,16 @@ def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[Judg
         accusation = said.pop(audit.auditor, None)
         if accusation is None:
             continue
-        if not accusation.message.is_other_work:
+        if not accusation.message.is_failed:
             if audit.is_probation and audit.auditor in list_judges(state, audit):
                 yield EndProbation(*about, accusation.signature)
             continue
-        for is_other_work in (True, False):
+        for is_failed in (True, False):
             judges = list_judges(state, audit).intersection(
-                peer for peer, one in said.items() if one.message.is_other_work is is_other_work
+                peer for peer, one in said.items() if one.message.is_failed is is_failed
             )
             signatures = (PeerSignature(one, said[one].signature) for one in sorted(judges))
-            command = Judge(*about, accusation.signature, is_other_work, tuple(signatures))
+            command = Judge(*about, accusation.signature, is_failed, tuple(signatures))
             if find_doubt(state, audit, command) is None:
                 yield command
 
@@ -316,7 +316,7 @@ def find_doubt(state: State, audit: Audit, command: Judge) -> str | None:
         return "too few can judge this work"
     count = len(list_judges(state, audit))
     guilty = compute_quorum(count) - 1  # the accusation is one
-    needed = guilty if command.is_other_work else count - guilty
+    needed = guilty if command.is_failed else count - guilty
     said = len(command.judges)
     return f"{said} of {needed} verdicts beside the accusation" if said < needed else None
 
@@ -330,7 +330,7 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
     A first failure costs what the trainer earned in this epoch: memory may fail once. The second
     ejects it. Whoever accuses falsely twice audits no more.
     """
-    accusation = Verdict(command.peer, command.first_round, is_other_work=True)
+    accusation = Verdict(command.peer, command.first_round, is_failed=True)
     audit = require_audit(state, accusation)
     doubt = find_doubt(state, audit, command)
     if doubt:
@@ -338,7 +338,7 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
     require_rising([one.peer for one in command.judges], "judges")
     if any(one.peer == audit.auditor for one in command.judges):
         raise Rejected(f"{short_id(audit.auditor)} accuses, and cannot judge as well")
-    verdict = replace(accusation, is_other_work=command.is_other_work)
+    verdict = replace(accusation, is_failed=command.is_failed)
     said = [(audit.auditor, accusation, command.accusation)]
     said += [(one.peer, verdict, one.signature) for one in command.judges]
     judges = list_judges(state, audit)
@@ -351,14 +351,14 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
         audits=tuple(one for one in state.audits if one != audit),
         searches=tuple(one for one in state.searches if _follow(one, audit.peer) != audit),
     )
-    if command.is_other_work:
+    if command.is_failed:
         return _punish(settled, audit.peer)
     return _note_false_accusation(settled, audit.auditor)
 
 
 def apply_end_probation(state: State, command: EndProbation, verify: Verify) -> State:
     """End a trainer's probation on the passing verdict of the auditor that was drawn for it."""
-    verdict = Verdict(command.peer, command.first_round, is_other_work=False)
+    verdict = Verdict(command.peer, command.first_round, is_failed=False)
     audit = require_audit(state, verdict)
     if not audit.is_probation:
         raise Rejected(f"this audit of {short_id(audit.peer)} is not a probation audit")

@@ -21,7 +21,7 @@ from psyche_p2p.wire.messages import Block
 AnyCommand: TypeAlias = (
     wire.Admit
     | wire.Release
-    | wire.Obey
+    | wire.OwnerCommand
     | wire.OpenEpoch
     | wire.BeginTraining
     | wire.CloseRound
@@ -37,7 +37,7 @@ AnyCommand: TypeAlias = (
 _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.ADMIT: wire.Admit,
     CommandKind.RELEASE: wire.Release,
-    CommandKind.OBEY: wire.Obey,
+    CommandKind.OBEY: wire.OwnerCommand,
     CommandKind.OPEN_EPOCH: wire.OpenEpoch,
     CommandKind.BEGIN_TRAINING: wire.BeginTraining,
     CommandKind.CLOSE_ROUND: wire.CloseRound,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
-from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.hashing import hash_parts
@@ -80,7 +80,7 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
         ),
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
-    kept = sorted(trainers, key=lambda one: one.join.tier)[: max(1, tolerated_liars(size))]
+    kept = sorted(trainers, key=lambda one: one.join.tier)[: max(1, max_faulty(size))]
     seated = {one.peer for one in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
     seated.update(others[: size - len(kept)])

@@ -32,7 +32,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
-from psyche_p2p.wire.messages import Phase, Role, Warm
+from psyche_p2p.wire.messages import Phase, Role, WarmupDone
 from psyche_p2p.wire.records import Applicant, Member, MemberStatus
 
 _MOST_LATE = 8
@@ -134,7 +134,7 @@ def _list_memorable(state: State) -> Iterator[Member]:
     slots = [slot for opened in state.open_rounds for slot in opened.slots]
     awaited = {slot.trainer for slot in slots} | {slot.teacher for slot in slots}
     for one in state.members:
-        is_here = one.status is MemberStatus.ACTIVE or one.has_vote
+        is_here = one.status is MemberStatus.ACTIVE or one.has_voting_rights
         if is_here or one.peer in awaited or state.has_worked(one.peer):
             yield one
 
@@ -158,7 +158,7 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     if all(map(state.is_trusted, entering)):
         active = [member for member in active if state.is_trusted(member.peer)]
     unproven = sum(
-        one.silent_rounds > 0 and not one.has_vote and one.peer not in state.rules.teachers
+        one.silent_rounds > 0 and not one.has_voting_rights and one.peer not in state.rules.teachers
         for one in active
     )
     places = _count_places(state, len(active) - unproven) - len(active)
@@ -166,9 +166,9 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     return max(0, min(max(1, len(active) // 3) - unproven, free, _MOST_LATE))
 
 
-def ready_statement(state: State) -> Warm:
+def ready_statement(state: State) -> WarmupDone:
     """What they sign: that they follow the run's parameters, which move with every round."""
-    return Warm(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)))
+    return WarmupDone(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)))
 
 
 def _make_late(state: State, applicant: Applicant) -> Member:
@@ -179,7 +179,7 @@ def _make_late(state: State, applicant: Applicant) -> Member:
         new_member(applicant.peer, applicant.join),
         silent_rounds=0 if has_delivered else 1,
         tokens_per_s=_SPEED_WITHOUT_WORK,
-        has_vote=before is not None and before.has_vote,
+        has_voting_rights=before is not None and before.has_voting_rights,
     )
 
 
@@ -217,9 +217,9 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     return forget_strangers(closed)
 
 
-def warm_statement(state: State) -> Warm:
+def warm_statement(state: State) -> WarmupDone:
     """What entrants sign in WARMUP: they hold the parameters that the epoch begins with."""
-    return Warm(state.epoch, state.param_round, state.param_root)
+    return WarmupDone(state.epoch, state.param_round, state.param_root)
 
 
 def _select_entrants(state: State) -> tuple[Applicant, ...]:
@@ -286,7 +286,7 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
         member.peer: replace(
             member,
             tokens_per_s=known.get(member.peer, member.tokens_per_s),
-            has_vote=member.peer in voters,
+            has_voting_rights=member.peer in voters,
         )
         for member in (new_member(one.peer, one.join) for one in warm)
     }
@@ -311,7 +311,7 @@ def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerI
     more a Byzantine one counts. A member and its delegates share one vote.
     """
     entering = frozenset(one.peer for one in warm)
-    returning = entering.intersection(one.peer for one in state.members if one.has_vote)
+    returning = entering.intersection(one.peer for one in state.members if one.has_voting_rights)
     before = returning.union(member.peer for member in state.voters)
     represented = {state.principal_of(peer) for peer in before}
     candidates = (
@@ -337,7 +337,7 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     return (
         len(working) >= state.rules.min_members
         and any(state.is_keeper(one.join) for one in working)
-        and any(trainer.has_vote for trainer in trainers_of(working))
+        and any(trainer.has_voting_rights for trainer in trainers_of(working))
         and (not incumbents or len(staying) >= compute_quorum(len(incumbents)))
     )
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.membership import list_earned
-from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
     State,
@@ -144,7 +144,7 @@ def _require_recounted(state: State, command: CloseEpoch, verify: Verify) -> Non
 def _count_believed(state: State) -> int:
     """How many must have found the same: one more than may lie, and two where there are two."""
     closers = len(list_closers(state))
-    return min(closers, max(2, tolerated_liars(closers) + 1))
+    return min(closers, max(2, max_faulty(closers) + 1))
 
 
 def list_closers(state: State) -> frozenset[PeerId]:
@@ -173,7 +173,7 @@ def _everyone(state: State) -> frozenset[PeerId]:
 
 
 def _working_newcomers(state: State) -> frozenset[PeerId]:
-    newcomers = (one.peer for one in state.active_members if not one.has_vote)
+    newcomers = (one.peer for one in state.active_members if not one.has_voting_rights)
     return frozenset(newcomers).intersection(list_earned(state))
 
 

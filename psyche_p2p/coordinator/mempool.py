@@ -31,7 +31,7 @@ from psyche_p2p.wire.messages import (
     Refusal,
     Revocation,
     Verdict,
-    Warm,
+    WarmupDone,
     Withdraw,
 )
 from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, Search
@@ -190,7 +190,7 @@ class Mempool:
                 return self._take_verdict(envelope, message)
             case Join():
                 return self._may_join(envelope) and self._take_latest(self._joins, envelope)
-            case Warm():
+            case WarmupDone():
                 return self._may_enter(envelope) and self._take_latest(self._warm, envelope)
             case Withdraw():
                 return self._may_leave(envelope) and self._take_latest(self._withdrawals, envelope)
@@ -226,14 +226,14 @@ class Mempool:
     def is_accused(self, audit: Audit) -> bool:
         """Whether a trainer's auditor says that this was other work."""
         said = self._verdicts.get((audit.auditor, audit.peer, audit.first_round))
-        return said is not None and said.message.is_other_work
+        return said is not None and said.message.is_failed
 
     def find_accused(self, search: Search) -> PeerId | None:
         """Whom a search has found, as its auditor says; it accuses one only."""
         accused = [
             peer
             for (judge, peer, first), said in self._verdicts.items()
-            if (judge, first) == (search.auditor, search.first_round) and said.message.is_other_work
+            if (judge, first) == (search.auditor, search.first_round) and said.message.is_failed
         ]
         suspects = list_suspects(self._state, search) if accused else frozenset()
         return next((peer for peer in accused if peer in suspects), None)
@@ -502,12 +502,12 @@ class Mempool:
         return True
 
 
-def _find_time(said: Join | Withdraw | OwnerOrder | Warm | Recount) -> tuple[int, bool]:
+def _find_time(said: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, bool]:
     """What is larger was said later by its sender.
 
     Who is ready to enter an epoch that has begun (`ready_statement`) was not warm in time for it.
     """
-    if isinstance(said, Warm):
+    if isinstance(said, WarmupDone):
         return said.epoch, not any(said.param_root)
     return (said.epoch if isinstance(said, Recount) else said.nonce), False
 

@@ -16,7 +16,7 @@ from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.events import Accused
+from psyche_p2p.events import PeerFaulted
 from psyche_p2p.ids import short_id
 from psyche_p2p.wire import Block, Commitment, Envelope, Vote
 from psyche_p2p.wire.commands import (
@@ -84,7 +84,7 @@ def apply_eject_for_commitments(
     return eject(state, command.peer)
 
 
-def find_misconduct(before: State, after: State, block: Block) -> Iterator[Accused]:
+def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerFaulted]:
     """Whom a decided block shows to be at fault, and of what: all who read the log see the same.
 
     What a block leaves out is no proof: a contribution that was refused is named by those who
@@ -95,41 +95,43 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[Accus
             case CloseRound() as command:
                 yield from _in_round(before, after, command)
             case EjectForCommitments(peer=peer, first=first):
-                yield Accused(peer, f"round {first.round}: two contributions for one batch")
+                yield PeerFaulted(peer, f"round {first.round}: two contributions for one batch")
             case EjectForVotes(peer=peer, first=first):
-                yield Accused(peer, f"block {first.height}: two votes for one view")
+                yield PeerFaulted(peer, f"block {first.height}: two votes for one view")
             case Judge() as command:
                 yield from _in_audit(before, command)
             case _:
                 pass
 
 
-def _in_audit(state: State, command: Judge) -> Iterator[Accused]:
+def _in_audit(state: State, command: Judge) -> Iterator[PeerFaulted]:
     audit = find_audit(state, command.peer, command.first_round)
     if audit is None:  # an earlier command of the same block drew it
         return
     count, first = len(command.judges), audit.first_round
-    if command.is_other_work:
+    if command.is_failed:
         done = f"{count + 1} did its work from round {first} on again, and it was other work"
-        yield Accused(audit.peer, done)
+        yield PeerFaulted(audit.peer, done)
     else:
         whom = short_id(audit.peer)
-        yield Accused(audit.auditor, f"round {first}: {count} clear {whom}, whom it accused")
+        yield PeerFaulted(audit.auditor, f"round {first}: {count} clear {whom}, whom it accused")
 
 
-def _in_round(before: State, after: State, command: CloseRound) -> Iterator[Accused]:
+def _in_round(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
     opened = before.open_rounds[0]
     by_slot = Counter(one.slot for one in command.contributions)
     for slot, count in sorted(by_slot.items()):
         if count > 1:
             trainer = opened.slots[slot].trainer
-            yield Accused(trainer, f"round {opened.round}: two contributions for one batch")
+            yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
     for refused in command.refused:
         teacher, count = opened.slots[refused.targets.slot].teacher, len(refused.witnesses)
         if teacher is not None:
-            yield Accused(teacher, f"round {opened.round}: {count} witnesses refuse its targets")
+            yield PeerFaulted(
+                teacher, f"round {opened.round}: {count} witnesses refuse its targets"
+            )
     for witnessing in command.witnessings:
         agreed = after.param_roots[: len(witnessing.param_roots)]
         if witnessing.param_round == after.param_round and witnessing.param_roots != agreed:
             reached = f"after round {after.param_round} its parameters are not the run's"
-            yield Accused(opened.committee[witnessing.witness], reached)
+            yield PeerFaulted(opened.committee[witnessing.witness], reached)

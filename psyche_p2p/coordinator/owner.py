@@ -9,11 +9,11 @@ from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.wire.commands import Obey
+from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
 
-def apply_obey(state: State, command: Obey, verify: Verify) -> State:
+def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> State:
     """Do what the run's owner says, if it has not said it before."""
     owner = state.rules.owner
     if owner is None:

@@ -191,7 +191,7 @@ def _urgent(state: State, heard: Statements) -> Iterator[AnyCommand]:
     yield from make_judgements(state, heard.verdicts)
     orders = [one for one in heard.orders if one.sender == state.rules.owner]
     for signed in sorted(orders, key=lambda one: one.message.nonce):
-        yield wire.Obey(signed.message, signed.signature)
+        yield wire.OwnerCommand(signed.message, signed.signature)
     for signed in heard.revocations:
         yield wire.Revoke(signed.sender, signed.message, signed.signature)
     for signed in heard.withdrawals:

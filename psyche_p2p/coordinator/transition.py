@@ -29,7 +29,7 @@ from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_commitments,
     apply_eject_for_votes,
 )
-from psyche_p2p.coordinator.owner import apply_obey
+from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.rounds import apply_close_round
 from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
 from psyche_p2p.coordinator.state.signed import Verify
@@ -47,7 +47,7 @@ _PHASE_COMMANDS = (wire.OpenEpoch, wire.BeginTraining, wire.CloseRound, wire.Clo
 _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.Admit: apply_admit,
     wire.Release: apply_release,
-    wire.Obey: apply_obey,
+    wire.OwnerCommand: apply_owner_command,
     wire.OpenEpoch: apply_open_epoch,
     wire.BeginTraining: apply_begin_training,
     wire.CloseRound: apply_close_round,

@@ -32,7 +32,7 @@ PIECE_BYTES = 1 << 20
 _READ_BYTES = 16 << 20
 
 
-class BaseShelf:
+class BaseModelServer:
     """Serves the pinned files of a base model; safe to use from threads."""
 
     def __init__(self, folder: Path, file_lines: Sequence[str]) -> None:
@@ -76,7 +76,7 @@ class BaseShelf:
         return hashes if hasher.digest() == digest else []
 
 
-class DataShelf:
+class DataServer:
     """Files below a folder, as their manifest names them; safe to use from threads."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:

@@ -202,7 +202,7 @@ def encoding_of(token_bytes: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class About:
+class DatasetInfo:
     """What a folder of tokens was made of."""
 
     tokens: int
@@ -223,7 +223,7 @@ def describe_skipped(skipped: Skipped) -> Iterator[str]:
         yield f"skipped {count} rows {reason}, the first is {first}"
 
 
-def write_corpus(folder: Path, manifest: Manifest, about: About) -> None:
+def write_corpus(folder: Path, manifest: Manifest, about: DatasetInfo) -> None:
     """Say what the folder's shards are; the manifest last, because it says that all is there."""
     write_atomically(folder / ABOUT, (json.dumps(asdict(about), indent=1) + "\n").encode())
     write_atomically(folder / MANIFEST, encode_manifest(manifest))
@@ -243,11 +243,11 @@ def read_manifest(folder: Path) -> Manifest:
     return decode_manifest(data, repr(str(path)))
 
 
-def read_about(folder: Path) -> About:
+def read_about(folder: Path) -> DatasetInfo:
     """What the folder says it was made of."""
     path = folder / ABOUT
     try:
-        return About(**json.loads(path.read_bytes()))
+        return DatasetInfo(**json.loads(path.read_bytes()))
     except FileNotFoundError as error:
         cause = f"{str(folder)!r} has no {ABOUT}"
         raise DataError(cause, "make the folder with psyche-peer data prepare") from error

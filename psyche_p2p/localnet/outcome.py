@@ -11,15 +11,15 @@ from statistics import fmean
 from typing import Any
 
 from psyche_p2p.events import (
-    Accused,
     Audited,
     Diverged,
     Evaluated,
     Event,
-    LeftOut,
     MemberChanged,
+    PeerFaulted,
     Restarted,
     Resynced,
+    UpdateExcluded,
 )
 from psyche_p2p.ids import short_id
 from psyche_p2p.localnet.peer import Peer, Tally
@@ -210,9 +210,9 @@ def _events(peers: Sequence[Peer]) -> dict[str, list[dict[str, Any]]]:
         "ejections": [asdict(event) for event in changes if event.what == "ejected"],
         "withdrawals": [asdict(event) for event in changes if event.what == "withdrew"],
         "restarts": _told_by(tallies, Restarted),
-        "accusations": _told_by(tallies, Accused),
+        "accusations": _told_by(tallies, PeerFaulted),
         "audits": _told_by(tallies, Audited),
-        "left_out": _told_by(tallies, LeftOut),
+        "left_out": _told_by(tallies, UpdateExcluded),
         "resyncs": _told_by(tallies, Resynced),
         "divergences": _told_by(tallies, Diverged),
         "kills": [{"by": peer.tally.peer, "count": peer.kills} for peer in peers if peer.kills],

@@ -10,15 +10,15 @@ from psyche_p2p.coordinator.audits import find_audit, list_judges, list_suspects
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.effects import FindOddest, RepeatWork, Send
-from psyche_p2p.member.inputs import OddestFound, WorkRepeated
+from psyche_p2p.member.effects import FindSuspect, RepeatWork, Send
+from psyche_p2p.member.inputs import SuspectFound, WorkRepeated
 from psyche_p2p.wire import Envelope, Verdict
 from psyche_p2p.wire.records import Audit
 
 _Key: TypeAlias = tuple[PeerId, RoundIndex]
 
 
-class Audits:
+class AuditDuties:
     """Has each audit done once, and says what came of it until the log has settled it.
 
     Nothing is written down: whoever is started anew does it again, and comes to the same.
@@ -68,7 +68,7 @@ class Audits:
             if search.auditor == self._me and first not in self._odd:
                 self._odd[first] = None
                 rounds = state.rules.memory_rounds
-                self._actions.do(FindOddest(first, rounds, list_suspects(state, search)))
+                self._actions.do(FindSuspect(first, rounds, list_suspects(state, search)))
             peer = self._odd.get(first) or self._mempool.find_accused(search)
             audit = None if peer is None else find_audit(state, peer, first)
             if audit is not None:
@@ -79,7 +79,7 @@ class Audits:
             return True
         return self._mempool.is_accused(audit) and self._me in list_judges(state, audit)
 
-    def on_found(self, event: OddestFound) -> None:
+    def on_found(self, event: SuspectFound) -> None:
         """Our search has found somebody: repeat its work when the next block comes."""
         self._odd[event.first_round] = event.peer
 
@@ -88,6 +88,6 @@ class Audits:
         key = (event.peer, event.first_round)
         audit = self._open.get(key)
         if audit is not None and (
-            event.is_other_work or audit.is_probation or audit.auditor != self._me
+            event.is_failed or audit.is_probation or audit.auditor != self._me
         ):
-            self._said[key] = self._actions.say(Verdict(*key, event.is_other_work))
+            self._said[key] = self._actions.say(Verdict(*key, event.is_failed))

@@ -115,7 +115,7 @@ class Distillation:
         batch = (opened.round, commitment.batch)
         self._checked[_key(signed)] = False
         fault = f"round {opened.round}: targets for batch {commitment.batch}: {reason}"
-        self._actions.do(Report(events.Accused(signed.sender, fault)))
+        self._actions.do(Report(events.PeerFaulted(signed.sender, fault)))
         self._go_on(batch, None if self._config.teachers else signed)
         if self._me not in opened.committee:
             return None

@@ -104,8 +104,8 @@ class CompareTargets:
 
 
 @dataclass(frozen=True, slots=True)
-class FindOddest:
-    """Which of these trainers' votes look least like work, in these rounds: `OddestFound`."""
+class FindSuspect:
+    """Which of these trainers' votes look least like work, in these rounds: `SuspectFound`."""
 
     first_round: RoundIndex
     rounds: int
@@ -197,7 +197,7 @@ Effect: TypeAlias = (
     | Train
     | MakeTargets
     | CompareTargets
-    | FindOddest
+    | FindSuspect
     | RepeatWork
     | ApplyRounds
     | ReplaceParameters

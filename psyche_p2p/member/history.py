@@ -8,7 +8,7 @@ from typing import Any
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.committee import get_present
-from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
@@ -175,7 +175,7 @@ def _count_certified(before: State) -> int:
     committee = get_present(before, before.closing_committee if head is None else head.committee)
     signers = committee.intersection(member.peer for member in before.vouchers)
     return sum(
-        bool(holders) and compute_quorum(len(holders)) > tolerated_liars(len(committee))
+        bool(holders) and compute_quorum(len(holders)) > max_faulty(len(committee))
         for holders in before.holders_among(signers)
     )
 

@@ -75,7 +75,7 @@ class TargetsMade:
 
 
 @dataclass(frozen=True, slots=True)
-class OddestFound:
+class SuspectFound:
     """Whose votes look least like work in the rounds from this one on."""
 
     first_round: RoundIndex
@@ -88,7 +88,7 @@ class WorkRepeated:
 
     peer: PeerId
     first_round: RoundIndex
-    is_other_work: bool
+    is_failed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ Input: TypeAlias = (
     | BlobMissing
     | UpdateTrained
     | TargetsMade
-    | OddestFound
+    | SuspectFound
     | WorkRepeated
     | ParametersChanged
     | ParametersRecounted

@@ -22,7 +22,7 @@ from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.audits import Audits
+from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -45,9 +45,9 @@ from psyche_p2p.member.inputs import (
     Input,
     LeaveRequested,
     MessageReceived,
-    OddestFound,
     ParametersChanged,
     ParametersRecounted,
+    SuspectFound,
     TargetsMade,
     TimerFired,
     UpdateTrained,
@@ -72,7 +72,7 @@ class Keys(Signer, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class PersistedState:
     """What this peer had written down before it stopped the last time."""
 
     statements: Sequence[WalRecord] = ()
@@ -83,7 +83,7 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class MemberConfig:
     """What a member is told once: who it is, and how its run works."""
 
     keys: Keys
@@ -102,7 +102,7 @@ class Member:
     """Agreement, rounds, parameters and membership, and how they move each other."""
 
     def __init__(
-        self, setting: Setting, state: State, history: RoundHistory, written: Written
+        self, setting: MemberConfig, state: State, history: RoundHistory, written: PersistedState
     ) -> None:
         keys, join = setting.keys, setting.join
         self.history = history
@@ -132,7 +132,7 @@ class Member:
         self._rounds = Rounds(
             self._me, self._own, self._distillation, written.commitments, self.mempool, actions
         )
-        self._audits = Audits(self._me, self.mempool, actions)
+        self._audits = AuditDuties(self._me, self.mempool, actions)
         self._membership = Membership(self._me, join, setting.clock_offset_ms, self._own, actions)
         self._voting = Voting(self._me, self._run, core, self.mempool, actions)
 
@@ -205,7 +205,7 @@ class Member:
                 self._follow(self._voting.on_height(peer, height))
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
-            case OddestFound():
+            case SuspectFound():
                 self._audits.on_found(event)
             case WorkRepeated():
                 self._audits.on_repeated(event)

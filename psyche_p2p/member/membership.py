@@ -20,7 +20,7 @@ from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.inputs import ParametersRecounted
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Envelope, Join, Phase
-from psyche_p2p.wire.messages import Recount, Role, Warm, Withdraw
+from psyche_p2p.wire.messages import Recount, Role, WarmupDone, Withdraw
 
 ASK_AGAIN_MS = 10_000
 """What no block has by then may have been lost where there was nobody to hear it."""
@@ -151,7 +151,7 @@ class Membership:
     def _is_current(self, message: Any, state: State) -> bool:
         if isinstance(message, Join):
             return not self._takes_part(state) and self._is_newer(message, state)
-        if isinstance(message, Warm):
+        if isinstance(message, WarmupDone):
             wanted = {Phase.WARMUP: warm_statement, Phase.TRAIN: ready_statement}.get(state.phase)
             return wanted is not None and message == wanted(state)
         return state.phase is Phase.COOLDOWN and message.epoch == state.epoch

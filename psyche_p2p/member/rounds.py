@@ -307,7 +307,7 @@ class Rounds:
 
     def _accuse(self, signed: Signed, reason: str) -> None:
         fault = f"round {signed.message.round}: {reason}"
-        self._actions.do(Report(events.Accused(signed.sender, fault)))
+        self._actions.do(Report(events.PeerFaulted(signed.sender, fault)))
 
     def _look_at_known(self, found: _Round) -> None:
         for signed in list(self._mempool.commitments_of(found.opened.round)):

@@ -248,7 +248,7 @@ class Voting:
 
     def _accuse(self, evidence: EvidenceFound) -> None:
         reason = f"two {type(evidence.first.message).__name__.lower()}s for one view"
-        self._actions.do(Report(events.Accused(evidence.offender, reason)))
+        self._actions.do(Report(events.PeerFaulted(evidence.offender, reason)))
         command = make_ejection(evidence.first, evidence.second)
         if command is not None:
             self._mempool.accuse(evidence.offender, command)

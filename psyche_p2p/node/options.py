@@ -86,7 +86,7 @@ class ReachChoice:
 
 
 @dataclass(frozen=True, slots=True)
-class KnownBlock:
+class TrustedBlock:
     """A block of the run's log, from somebody whom the operator trusts."""
 
     height: Height
@@ -151,7 +151,7 @@ class PeerOptions:
     """Whether others on the local network may find the run through this peer."""
     invite_code: InviteCode | None = None
     """The code that this peer was given or found on the LAN; it may carry an invitation."""
-    known_block: KnownBlock | None = None
+    trusted_block: TrustedBlock | None = None
     """A log without this block is not followed."""
     trainer_command: tuple[str, ...] = ()
     """What trains instead of our trainer: for tests and benchmarks."""
@@ -192,12 +192,12 @@ def parse_name(text: str) -> str:
     return text
 
 
-def parse_known_block(text: str) -> KnownBlock:
+def parse_trusted_block(text: str) -> TrustedBlock:
     """HEIGHT:HASH; a ConfigError for anything else."""
     height, _, digest = text.partition(":")
-    known: KnownBlock | None = None
+    known: TrustedBlock | None = None
     with suppress(ValueError):
-        known = KnownBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
+        known = TrustedBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
     if known is None or known.height < 1 or len(known.block_hash) != DIGEST_BYTES:
         raise ConfigError(
             f"--known-block {text!r} is not a block",

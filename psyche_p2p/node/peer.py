@@ -46,7 +46,7 @@ from psyche_p2p.member.inputs import (
     MessageReceived,
     TimerFired,
 )
-from psyche_p2p.member.member import Member, Setting, Written
+from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from psyche_p2p.model.spec.schema import schema_hash
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
@@ -81,7 +81,7 @@ from psyche_p2p.node.network.join import (
 from psyche_p2p.node.network.outbox import Outbox
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.network.reachability import reaching
-from psyche_p2p.node.options import KnownBlock, PeerOptions, Reached
+from psyche_p2p.node.options import PeerOptions, Reached, TrustedBlock
 from psyche_p2p.node.reporting import (
     phase_event,
     report_step,
@@ -109,9 +109,9 @@ from psyche_p2p.node.training.checkpoints import is_beginning
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.local_model import LocalModel
 from psyche_p2p.node.training.snapshots import limit_to_disk
-from psyche_p2p.node.training.trainer_client import TRAINER, Trainer
+from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient
 from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.train.ipc.messages import Ready
 from psyche_p2p.wire import Envelope, Join, PeerRecord, Phase, Vote
 from psyche_p2p.wire.messages import Ticket
@@ -140,7 +140,7 @@ class Peer:
         self._watchers = emit
         self._confirm = confirm
         """Asks the operator; None without a terminal."""
-        self._chronicle = Chronicle()
+        self._chronicle = PeerHistory()
         """What was told in this home, by earlier processes, too."""
         self._home = Home(options.home)
         self._history = RoundHistory()
@@ -151,7 +151,7 @@ class Peer:
         self._joined_ms: int | None = None
         """When the log's first join of ours was said, by our own clock."""
         self._timer: asyncio.TimerHandle | None = None
-        self._trainer: Trainer | None = None
+        self._trainer: TrainerClient | None = None
         self._ready: Ready | None = None
         self._founder: Founder | None = None
         self._member: Member | None = None
@@ -183,7 +183,7 @@ class Peer:
         self._own = self._home.certificate(self._identity, self._clock)
         options, run_file = self._options, self._options.run_file
         if options.tier is not None:  # it takes seconds to load, whatever the run is
-            trainer = Trainer(command=options.trainer_command or TRAINER)
+            trainer = TrainerClient(command=options.trainer_command or TRAINER)
             self._trainer = await stack.enter_async_context(trainer)
         config = (
             find_own_config(options) if run_file is None else load_config(run_file, options.run)
@@ -281,7 +281,7 @@ class Peer:
             )
         )
         book = self._endpoint.swarm.book
-        book.on_lie = lambda peer, what: self._emit(events.Accused(peer, what))
+        book.on_lie = lambda peer, what: self._emit(events.PeerFaulted(peer, what))
         self._directory = self._directory_of(self._run_id)
         self._directory.on_moved.append(book.forgive)
         self._others = OtherPeers(self._served, self._endpoint.joiner_client, self._directory)
@@ -405,8 +405,8 @@ class Peer:
             state,
             log,
             self._endpoint.joiner_client,
-            list(self._directory.open_doors().values()),
-            self._options.known_block,
+            list(self._directory.join_endpoints().values()),
+            self._options.trusted_block,
             self._note_past,
         )
         self._follow(state)
@@ -499,14 +499,14 @@ class Peer:
         commitments = self._commitments.load(may_be_lost=was_here and bool(state.open_rounds))
         self._signer = replace(self._signer, genesis=state.genesis)
         self._contributions.genesis = state.genesis
-        setting = Setting(
+        setting = MemberConfig(
             self._signer,
             self._make_join(),
             self._config.distillation,
             SignatureChecker(state.genesis),
             self._clock.time_ms() - self._now_ms(),
         )
-        written = Written(self._wal.load(), commitments, self._wal.is_whole)
+        written = PersistedState(self._wal.load(), commitments, self._wal.is_whole)
         member = Member(setting, state, self._history, written)
         self._model.join_in(member, tree)
         self._puller = BlockPuller(
@@ -514,12 +514,12 @@ class Peer:
         )
         self._served.follow(state, View(0))
         if state.height:
-            self._invite(KnownBlock(state.height, state.block_hash))
+            self._invite(TrustedBlock(state.height, state.block_hash))
         self._emit(phase_event(state))
         self._emit(standing_event(state))
         tree.start("anti-entropy", self._compare_with_others())
         tree.start("log-watch", self._puller.watch())
-        if not self._directory.open_doors():
+        if not self._directory.join_endpoints():
             client = self._endpoint.joiner_client
             tree.start("one-log", compare_later(self._log, client, self._directory))
         self._member = member
@@ -554,9 +554,9 @@ class Peer:
         for event in report_step(step.before, state, step.decided.block):
             self._tell(event)
         self._follow(state)
-        known = KnownBlock(height, state.block_hash)
+        known = TrustedBlock(height, state.block_hash)
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
-            _log.info("others can make sure of this run", known_block=str(known))
+            _log.info("others can make sure of this run", trusted_block=str(known))
             self._invite(known)
         elif self._inviter is not None and self._inviter.take_spent_voucher(state.roster):
             self._invite(known)
@@ -565,7 +565,7 @@ class Peer:
         if not any(one.peer == self._me for one in state.active_members):
             self._released.set()
 
-    def _invite(self, known: KnownBlock | None) -> None:
+    def _invite(self, known: TrustedBlock | None) -> None:
         """Publish the run's invite code. Only the terminal gets one that holds an invitation."""
         is_reached = self._options.reach.how is not Reached.RELAY
         own = (f"{address}/p2p/{self._me}" for address in self._record.addresses if is_reached)

@@ -24,7 +24,7 @@ from psyche_p2p.model.spec.tokenizer_files import are_for_chats, read_companions
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.traffic import TrafficMeter
 from psyche_p2p.observe.model_card import CARD_FILE, describe_model
-from psyche_p2p.observe.run_history import Course
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.text import show_duration
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
@@ -51,13 +51,13 @@ def phase_event(state: State) -> events.PhaseEntered:
     return events.PhaseEntered(state.phase.name, state.epoch, state.height)
 
 
-def standing_event(state: State) -> events.Standing:
+def standing_event(state: State) -> events.MembersListed:
     """Who is in the run, and what each does for it."""
     members = state.active_members
     slots = state.open_rounds[-1].slots if state.open_rounds else ()
     samples = {slot.trainer: slot.batch.size for slot in slots}
     earned = {one.peer: one.points + one.epoch_points for one in state.accounts}
-    return events.Standing(
+    return events.MembersListed(
         peers=tuple(one.peer for one in members),
         names=tuple(one.join.name for one in members),
         tiers=tuple(one.join.tier if Role.TRAINER in one.join.roles else -1 for one in members),
@@ -68,7 +68,7 @@ def standing_event(state: State) -> events.Standing:
     )
 
 
-def report_losses(course: Course) -> tuple[LossReport, ...]:
+def report_losses(course: RunHistory) -> tuple[LossReport, ...]:
     """The newest losses that a peer knows of, for visitors of its run."""
     curves = [(None, course.loss), *((Tier(tier), one) for tier, one in course.heldout.items())]
     newest = ((tier, curve.last) for tier, curve in curves)
@@ -164,25 +164,25 @@ def _probation_terms(state: State, member: Member) -> str:
     return f"no voter can audit it, so its work counts only after the owner runs: {invite}"
 
 
-def say_event(event: events.Event, course: Course) -> None:
+def say_event(event: events.Event, course: RunHistory) -> None:
     """The line for a person, of what a person should know; `course` is the run until then."""
     match event:
         case events.RoundClosed():
             _log.info("round closed", **_describe_round(event, course))
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
-        case events.Taught():
+        case events.DistillStatsMeasured():
             _log.info("distillation stats", **asdict(event))
         case events.MemberChanged():
             _log.info(f"member {event.what}", peer=short_id(event.peer), reason=event.reason)
         case events.JoinRefused():
             _log.warning("a join is refused", peer=event.peer, reason=event.reason)
-        case events.Accused():
+        case events.PeerFaulted():
             _log.warning("a peer is at fault", peer=event.peer, reason=event.reason)
         case events.Audited():
             peer, rounds = short_id(event.peer), f"{event.first_round}+{event.rounds}"
             _log.info("work done again", peer=peer, rounds=rounds, found=event.verdict)
-        case events.LeftOut():
+        case events.UpdateExcluded():
             peers = ",".join(map(short_id, event.trainers))
             _log.warning("votes that do not count", round=event.round, trainers=peers)
         case events.Diverged():
@@ -198,7 +198,7 @@ def say_event(event: events.Event, course: Course) -> None:
             pass
 
 
-def _describe_round(closed: events.RoundClosed, course: Course) -> dict[str, Any]:
+def _describe_round(closed: events.RoundClosed, course: RunHistory) -> dict[str, Any]:
     fields: dict[str, Any] = {"round": closed.round, "accepted": closed.accepted}
     if closed.missed:
         fields["missed"] = ",".join(map(short_id, closed.missed))
@@ -233,7 +233,7 @@ def what_is_missing(state: State, awaited: Sequence[PeerId]) -> str | None:
     return f"nobody here trains tier {tier}, the largest model there is: start a peer with it"
 
 
-def write_card(folder: Path, config: RunConfig, course: Course, param_round: int) -> None:
+def write_card(folder: Path, config: RunConfig, course: RunHistory, param_round: int) -> None:
     """Let a checkpoint say what it is; one without a card is as good."""
     card = describe_model(config, course, param_round)
     try:

@@ -36,7 +36,7 @@ from psyche_p2p.files import write_atomically
 from psyche_p2p.log import get_logger
 from psyche_p2p.observe.event_log import EventTail, read_rotated
 from psyche_p2p.observe.metrics import render_metrics
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import Summary, summarize
 
 _HOST = "127.0.0.1"
@@ -81,7 +81,7 @@ class Watcher:
             chain(read_rotated(path), tail.follow())
             for path, tail in zip(paths, self._tails, strict=True)
         ]
-        self._chronicles = [Chronicle() for _ in paths]
+        self._chronicles = [PeerHistory() for _ in paths]
         self._lock = threading.Lock()
 
     def look(self) -> Summary:
@@ -92,7 +92,7 @@ class Watcher:
                 self._read_on(place, chronicle, until_s)
             return summarize(self._chronicles, self._clock.time_ms())
 
-    def _read_on(self, place: int, chronicle: Chronicle, until_s: float) -> None:
+    def _read_on(self, place: int, chronicle: PeerHistory, until_s: float) -> None:
         for recorded in self._unread[place]:
             chronicle.on_event(recorded)
             if self._clock.monotonic_s() > until_s:
@@ -106,7 +106,7 @@ class Watcher:
                 tail.close()
 
 
-class Page:
+class Dashboard:
     """Serves the page while it is entered, from a thread of its own."""
 
     def __init__(self, paths: Sequence[Path], port: int = 0, note: Path | None = None) -> None:

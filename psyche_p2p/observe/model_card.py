@@ -9,14 +9,14 @@ from itertools import takewhile
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import short_id
-from psyche_p2p.observe.run_history import Course, Curve
+from psyche_p2p.observe.run_history import Curve, RunHistory
 
 CARD_FILE = "README.md"
 _ROWS, _CONTRIBUTORS = 10, 100
 _MARKS = re.compile(r"([\\`*_{}\[\]()<>#|~!&$:])")
 
 
-def describe_model(config: RunConfig, course: Course, param_round: int) -> str:
+def describe_model(config: RunConfig, course: RunHistory, param_round: int) -> str:
     """The card of a run's parameters after so many rounds, as one of its peers saw them learn."""
     run = config.run
     lines = [*_metadata(config), f"# {run.name}", ""]
@@ -52,7 +52,7 @@ def _name_data(config: RunConfig) -> str:
     return ", ".join(parts) or "what the run's first peer prepared"
 
 
-def _learning(course: Course, param_round: int) -> Iterator[str]:
+def _learning(course: RunHistory, param_round: int) -> Iterator[str]:
     """Some points of the curves, evenly spread."""
     curves = {"training loss": course.loss}
     curves |= {f"held-out loss, tier {tier}": one for tier, one in sorted(course.heldout.items())}
@@ -75,7 +75,7 @@ def _find_loss(curve: Curve, round_index: int) -> str:
     return f"{until[-1].loss:.3f}" if until else ""
 
 
-def _contributors(course: Course) -> Iterator[str]:
+def _contributors(course: RunHistory) -> Iterator[str]:
     """Who did the work, those who left included."""
     credited = sorted(course.credits.items(), key=lambda item: -item[1].points)
     total = sum(one.points for _, one in credited)

@@ -14,30 +14,30 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from psyche_p2p.events import (
-    Accused,
-    Answered,
     Audited,
     Continued,
+    DeviceMemoryMeasured,
+    DistillStatsMeasured,
     Diverged,
     Evaluated,
     Event,
-    ExpertsUsed,
+    ExpertLoadMeasured,
     Finished,
     Invited,
     JoinRefused,
     MemberChanged,
-    MemoryLeft,
+    MembersListed,
+    PeerFaulted,
     PhaseEntered,
     Received,
     Recorded,
     Restarted,
     Resynced,
+    RolloutStatsMeasured,
     RoundClosed,
     RunFound,
-    Standing,
     Started,
     Stopped,
-    Taught,
     Traffic,
     Trained,
 )
@@ -139,7 +139,7 @@ class ClosedRound:
 
 
 @dataclass(slots=True)
-class Happening:
+class Notice:
     """Something rare that people want to know."""
 
     time_ms: int
@@ -179,13 +179,13 @@ class Bytes:
         self.per_s = (self.total - earlier) * 1000 / max(1, time_ms - began_ms)
 
 
-class Course:
+class RunHistory:
     """One run as a peer saw it."""
 
     def __init__(self) -> None:
         self.run: RunFound | None = None
         self.phase: PhaseEntered | None = None
-        self.standing: Standing | None = None
+        self.standing: MembersListed | None = None
         self.credits: dict[PeerId, Credit] = {}
         """Of all who earned points, those who left included, but for the ejected."""
         self.invitation = ""
@@ -197,13 +197,13 @@ class Course:
         self.heldout: dict[int, Curve] = {}
         """By tier."""
         self.expert_loads: tuple[float, ...] = ()
-        """Of a mixture of experts, as `ExpertsUsed` has them."""
-        self.taught: Taught | None = None
-        self.answered: Answered | None = None
+        """Of a mixture of experts, as `ExpertLoadMeasured` has them."""
+        self.taught: DistillStatsMeasured | None = None
+        self.answered: RolloutStatsMeasured | None = None
         self.free_bytes: int | None = None
         """Of the trainer's device."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
-        self.happenings: deque[Happening] = deque(maxlen=_HAPPENINGS)
+        self.happenings: deque[Notice] = deque(maxlen=_HAPPENINGS)
         self._said: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
         """By open round and trainer: when its update was here, and what it says of it."""
         self._accused: set[PeerId] = set()
@@ -211,9 +211,9 @@ class Course:
         self._earned: dict[PeerId, int] = {}
         """In the runs that this one goes on from."""
 
-    def go_on(self, param_round: int) -> Course:
+    def go_on(self, param_round: int) -> RunHistory:
         """What a run begins with that goes on from this one after so many rounds."""
-        course = Course()
+        course = RunHistory()
         course.loss = self.loss.until(param_round - 1)
         course.heldout = {tier: curve.until(param_round) for tier, curve in self.heldout.items()}
         course.credits = dict(self.credits)
@@ -237,7 +237,7 @@ class Course:
                 self.phase = event
             case Invited():
                 self.invitation = event.invitation if event.admission == "open" else ""
-            case Standing():
+            case MembersListed():
                 self._on_standing(event)
             case Trained():
                 self._on_update(time_ms, peer, event)
@@ -248,20 +248,20 @@ class Course:
             case Evaluated():
                 curve = self.heldout.setdefault(event.tier, Curve())
                 curve.add(Point(time_ms, self.tokens, event.param_round, event.loss))
-            case ExpertsUsed():
+            case ExpertLoadMeasured():
                 self.expert_loads = event.loads
-            case Accused() | MemberChanged(what="ejected"):
+            case PeerFaulted() | MemberChanged(what="ejected"):
                 self._on_fault(event)
         if happening := _as_happening(time_ms, event, peer):
             self.happenings.append(happening)
 
-    def _on_fault(self, event: Accused | MemberChanged) -> None:
-        if isinstance(event, Accused):
+    def _on_fault(self, event: PeerFaulted | MemberChanged) -> None:
+        if isinstance(event, PeerFaulted):
             self._accused.add(event.peer)
         else:
             self.credits.pop(event.peer, None)
 
-    def _on_standing(self, standing: Standing) -> None:
+    def _on_standing(self, standing: MembersListed) -> None:
         self.standing = standing
         earned = zip(standing.peers, standing.names, standing.points, strict=False)
         self.credits |= {
@@ -312,34 +312,34 @@ def _count_tokens(update: Trained | Received) -> int:
     return update.batch_end * (update.tokens // samples)
 
 
-def _as_happening(time_ms: int, event: Event, peer: PeerId) -> Happening | None:
+def _as_happening(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     match event:
         case MemberChanged():
-            return Happening(time_ms, event.what, event.peer, event.reason, False)
-        case Accused():
-            return Happening(time_ms, "is at fault", event.peer, event.reason, False)
+            return Notice(time_ms, event.what, event.peer, event.reason, False)
+        case PeerFaulted():
+            return Notice(time_ms, "is at fault", event.peer, event.reason, False)
         case Audited(verdict="other work"):
             reason = f"{event.rounds} rounds from {event.first_round} on, done again by {peer}"
-            return Happening(time_ms, "did other work than it said", event.peer, reason, True)
+            return Notice(time_ms, "did other work than it said", event.peer, reason, True)
         case JoinRefused():
-            return Happening(time_ms, "was not let in", event.peer, event.reason, False)
+            return Notice(time_ms, "was not let in", event.peer, event.reason, False)
         case Restarted():
             what = "began again" if event.what == "node" else f"began its {event.what} again"
-            return Happening(time_ms, what, peer, event.reason, True)
+            return Notice(time_ms, what, peer, event.reason, True)
         case Resynced():
             size = f"{event.bytes / 1e6:.1f} MB"
-            return Happening(time_ms, "took the parameters from others", peer, size, True)
+            return Notice(time_ms, "took the parameters from others", peer, size, True)
         case Diverged():
             what = "had other parameters than the run"
-            return Happening(time_ms, what, peer, f"after {event.param_round} rounds", True)
+            return Notice(time_ms, what, peer, f"after {event.param_round} rounds", True)
         case Stopped():
-            return Happening(time_ms, "stopped", peer, event.reason, True)
+            return Notice(time_ms, "stopped", peer, event.reason, True)
         case Finished():
-            return Happening(time_ms, "finished", peer, f"{event.param_round} rounds", True)
+            return Notice(time_ms, "finished", peer, f"{event.param_round} rounds", True)
     return None
 
 
-class Chronicle:
+class PeerHistory:
     """One peer's events, taken in as they were written."""
 
     def __init__(self) -> None:
@@ -349,7 +349,7 @@ class Chronicle:
         self.ended: Stopped | None = None
         """The last words of its last process; None while one runs, or if it was killed."""
         self.sent, self.received = Bytes(), Bytes()
-        self.course = Course()
+        self.course = RunHistory()
         """Of the run that it was in last."""
 
     def on_event(self, recorded: Recorded) -> None:
@@ -364,15 +364,15 @@ class Chronicle:
             case RunFound():
                 run = self.course.run
                 if run is not None and run.run_id != event.run_id:
-                    self.course = Course()
+                    self.course = RunHistory()
             case Traffic():
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)
-            case Taught():
+            case DistillStatsMeasured():
                 self.course.taught = event
-            case Answered():
+            case RolloutStatsMeasured():
                 self.course.answered = event
-            case MemoryLeft():
+            case DeviceMemoryMeasured():
                 self.course.free_bytes = event.free_bytes
         self.ended = event if isinstance(event, Stopped) else None
         peer = self.started.peer if self.started is not None else PeerId("")

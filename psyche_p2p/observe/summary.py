@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from psyche_p2p.events import Answered, Taught
+from psyche_p2p.events import DistillStatsMeasured, RolloutStatsMeasured
 from psyche_p2p.ids import PeerId
-from psyche_p2p.observe.run_history import Chronicle, ClosedRound, Course, Happening, Point
+from psyche_p2p.observe.run_history import ClosedRound, Notice, PeerHistory, Point, RunHistory
 
 _SILENT_MS = 15_000
 """Who runs says something every 5 s."""
@@ -70,9 +70,9 @@ class PeerView:
     received_per_s: float
     free_bytes: int | None
     """Of its trainer's device."""
-    taught: Taught | None
+    taught: DistillStatsMeasured | None
     """What it learned from a teacher last."""
-    answered: Answered | None
+    answered: RolloutStatsMeasured | None
     """What it had the run's model answer last, as a teacher."""
 
 
@@ -92,11 +92,11 @@ class Summary:
     former: list[FormerView]
     """The most points first."""
     rounds: list[ClosedRound]
-    happenings: list[Happening]
+    happenings: list[Notice]
     peers: list[PeerView]
 
 
-def summarize(chronicles: Sequence[Chronicle], now_ms: int) -> Summary:
+def summarize(chronicles: Sequence[PeerHistory], now_ms: int) -> Summary:
     """What these peers, of one run, know of it and of themselves."""
     leader = _find_leader(chronicles)
     course = leader.course
@@ -121,14 +121,14 @@ def summarize(chronicles: Sequence[Chronicle], now_ms: int) -> Summary:
     )
 
 
-def _find_leader(chronicles: Sequence[Chronicle]) -> Chronicle:
+def _find_leader(chronicles: Sequence[PeerHistory]) -> PeerHistory:
     """Of those that are about as far as the furthest, the one that saw the most rounds."""
     furthest = max(one.course.rounds_closed for one in chronicles)
     near = [one for one in chronicles if one.course.rounds_closed >= furthest - _NEAR_ROUNDS]
     return max(near, key=lambda one: one.course.loss.count)
 
 
-def _view_run(course: Course) -> RunView | None:
+def _view_run(course: RunHistory) -> RunView | None:
     if course.run is None:
         return None
     return RunView(
@@ -144,7 +144,7 @@ def _view_run(course: Course) -> RunView | None:
     )
 
 
-def _view_members(course: Course) -> list[MemberView]:
+def _view_members(course: RunHistory) -> list[MemberView]:
     told = course.standing
     if told is None:
         return []
@@ -157,13 +157,13 @@ def _view_members(course: Course) -> list[MemberView]:
     ]
 
 
-def _view_former(course: Course) -> list[FormerView]:
+def _view_former(course: RunHistory) -> list[FormerView]:
     present = () if course.standing is None else course.standing.peers
     left = [FormerView(peer, *one) for peer, one in course.credits.items() if peer not in present]
     return sorted(left, key=lambda one: -one.points)
 
 
-def _view_peer(chronicle: Chronicle, now_ms: int) -> PeerView:
+def _view_peer(chronicle: PeerHistory, now_ms: int) -> PeerView:
     started, sent, received = chronicle.started, chronicle.sent, chronicle.received
     return PeerView(
         peer=started.peer if started else PeerId(""),
@@ -180,7 +180,7 @@ def _view_peer(chronicle: Chronicle, now_ms: int) -> PeerView:
     )
 
 
-def _describe_state(chronicle: Chronicle, now_ms: int) -> str:
+def _describe_state(chronicle: PeerHistory, now_ms: int) -> str:
     if chronicle.ended is not None:
         return "stopped"
     if chronicle.started is None:

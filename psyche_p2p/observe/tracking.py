@@ -18,17 +18,17 @@ from typing_extensions import Self
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import require_library
 from psyche_p2p.events import (
-    Answered,
+    DeviceMemoryMeasured,
+    DistillStatsMeasured,
     Evaluated,
     Event,
-    ExpertsUsed,
-    MemoryLeft,
+    ExpertLoadMeasured,
     Recorded,
+    RolloutStatsMeasured,
     RoundClosed,
-    Taught,
 )
 from psyche_p2p.log import get_logger
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.observe.run_history import PeerHistory
 
 PROJECT = "psyche-p2p"
 _GOODBYE_S = 20.0
@@ -123,7 +123,7 @@ class Tracking:
             _log.warning("nothing is tracked any more", reason=reason[:200])
 
     def _write_all(self) -> None:
-        chronicle, tracker = Chronicle(), None
+        chronicle, tracker = PeerHistory(), None
         for before in takewhile(lambda one: one.time_ms < self._began_ms, self._past):
             chronicle.on_event(before)
         while (recorded := self._events.get()) is not None:
@@ -136,18 +136,18 @@ class Tracking:
             tracker.close()
 
 
-def find_values(chronicle: Chronicle, event: Event) -> dict[str, float]:
+def find_values(chronicle: PeerHistory, event: Event) -> dict[str, float]:
     """What an event adds to the curves."""
     match event:
         case Evaluated():
             return {f"heldout_loss/tier{event.tier}": event.loss}
-        case ExpertsUsed():
+        case ExpertLoadMeasured():
             return {f"expert_load/{10 * tenth}%": load for tenth, load in enumerate(event.loads)}
-        case MemoryLeft():
+        case DeviceMemoryMeasured():
             return {"free_memory_gb": event.free_bytes / 1e9}
-        case Taught():
+        case DistillStatsMeasured():
             return {"teacher_divergence": event.kd_raw}
-        case Answered():
+        case RolloutStatsMeasured():
             values = {"answers_whole": event.whole}
             by_mode = zip(event.modes, event.replies, event.lengths, strict=False)
             for mode, replies, length in by_mode:
@@ -158,7 +158,7 @@ def find_values(chronicle: Chronicle, event: Event) -> dict[str, float]:
     return {}
 
 
-def _sum_up(chronicle: Chronicle, event: RoundClosed) -> dict[str, float]:
+def _sum_up(chronicle: PeerHistory, event: RoundClosed) -> dict[str, float]:
     course = chronicle.course
     values = {
         "tokens": course.tokens,
@@ -172,7 +172,7 @@ def _sum_up(chronicle: Chronicle, event: RoundClosed) -> dict[str, float]:
     return values | ({"loss": newest.loss} if newest is not None else {})
 
 
-def _name_run(chronicle: Chronicle) -> str:
+def _name_run(chronicle: PeerHistory) -> str:
     """The same after a restart, and another for each peer."""
     run, started = chronicle.course.run, chronicle.started
     parts = (run and f"{run.name}-{run.run_id[:8]}", started and started.peer[-6:])

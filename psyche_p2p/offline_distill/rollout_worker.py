@@ -19,7 +19,7 @@ from psyche_p2p.distill.rollouts import Drawn, draw_by, draw_replies
 from psyche_p2p.distill.stats import count_answers
 from psyche_p2p.distill.teachers import Opinion, Teacher
 from psyche_p2p.distill.token_losses import Lesson
-from psyche_p2p.events import Answered, Event, Judged
+from psyche_p2p.events import Event, RolloutStatsMeasured, TeacherStatsMeasured
 from psyche_p2p.offline_distill.batches import Lessons
 from psyche_p2p.offline_distill.config import Phase, StagedPlan
 
@@ -124,9 +124,11 @@ class Writer:
         for mode, drawn in zip(answers.modes, answers.drawn, strict=True):
             lengths[mode].append(len(drawn.tokens))
         whole = sum(self._lessons.dialect.is_whole(drawn.tokens) for drawn in answers.drawn)
-        self._emit(Answered(self._batches, **asdict(count_answers(lengths, whole))))
+        self._emit(RolloutStatsMeasured(self._batches, **asdict(count_answers(lengths, whole))))
         reasoning_gap, answer_gap = (_mean(gaps[spans == span]) for span in (REASONING, ANSWER))
-        self._emit(Judged(self._batches, reasoning_gap, answer_gap, round(waited_s, 3)))
+        self._emit(
+            TeacherStatsMeasured(self._batches, reasoning_gap, answer_gap, round(waited_s, 3))
+        )
 
 
 def _mean(numbers: npt.NDArray[np.float32]) -> float:

@@ -18,7 +18,7 @@ import torch
 
 from psyche_p2p.distill.teachers import Teacher
 from psyche_p2p.distill.token_losses import Lesson, compute_loss, learn
-from psyche_p2p.events import Event, Learned
+from psyche_p2p.events import DistillProgressed, Event
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.gradients import Precision, is_bfloat16_fast, may_use_bfloat16
 from psyche_p2p.offline_distill.batches import Lessons
@@ -34,7 +34,7 @@ _MOST_GRADIENT = 1.0
 _BETWEEN_LINES_S = 5.0
 
 
-class Course:
+class StagedDistiller:
     """A student on its way through the stages.
 
     What it makes of the `canary`, other text than it learns from, is shown beside the held-out
@@ -105,7 +105,7 @@ class Course:
                 done += int((lesson.shares_bt > 0).sum())
                 step += 1
                 if step % plan.evaluate_every == 0 or done >= budget:
-                    learned = Learned(
+                    learned = DistillProgressed(
                         stage=stage,
                         step=step,
                         tokens=done,
@@ -118,7 +118,7 @@ class Course:
                     )
                     self._report(learned, is_last=done >= budget)
 
-    def _report(self, learned: Learned, *, is_last: bool) -> None:
+    def _report(self, learned: DistillProgressed, *, is_last: bool) -> None:
         self._emit(learned)
         now_s = time.monotonic()
         if now_s < self._next_line_s and not is_last:

@@ -27,12 +27,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from psyche_p2p.codec import (
-    Portion,
+    SignSource,
+    SignsT_co,
+    Stripe,
     VectorLayout,
-    VoteSource,
-    VotesT_co,
     count_common,
-    pack_votes,
+    pack_signs,
     read_together,
     take_corner,
 )
@@ -44,7 +44,7 @@ from psyche_p2p.optim.spectral_norm import find_strips
 
 MIN_JUDGED = 3
 """With fewer contributors nobody can say which of them lies."""
-MAX_NUMBER = Fraction(3, 2)
+MAX_DENSITY_RATIO = Fraction(3, 2)
 """How many times another's votes one peer may have, without its objecting."""
 FREE_NUMBER = Fraction(1, 64)
 """And on what share of the parameters beyond that.
@@ -64,7 +64,7 @@ MIN_COMMON = 2000
 MAX_SHARPNESS, FREE_SHARPNESS = 2, Fraction(1, 32)
 """How many times as sharp as another's votes one peer's may be (`sharpness.py`), and beyond."""
 TOKEN_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
-MIN_SPEAKERS = 2
+MIN_ROW_CONTRIBUTORS = 2
 """A token's row of these moves in a round if so many peers have votes in it."""
 VECTOR_UNIT = 0.5
 """Of a round's unit, what a vote moves a norm or a bias by.
@@ -78,11 +78,11 @@ _ON_CARDS = 1 << 26  # what is made of so many hardly needs room beside a large 
 
 
 @dataclass(frozen=True, slots=True)
-class Contribution(Generic[VotesT_co]):
+class Contribution(Generic[SignsT_co]):
     """One peer's votes of one round, on the vector of its tier."""
 
     tier: Tier
-    votes: VotesT_co
+    votes: SignsT_co
     peer: PeerId | None = None
     distrusted: tuple[PeerId, ...] = ()
     """Whose votes this peer finds to do harm (`distrust.py`)."""
@@ -90,30 +90,30 @@ class Contribution(Generic[VotesT_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class Aggregate:
     """What came of a round's votes."""
 
     counted: tuple[bool, ...]
     """For each contribution, whether it counts."""
     tiers: tuple[Tier, ...]
     """Of the trusted ones that do."""
-    sums: Iterable[tuple[Portion, NDArray[np.signedinteger]]]
+    sums: Iterable[tuple[Stripe, NDArray[np.signedinteger]]]
     """Their votes for up less those for down, for each parameter that we hold; to be read once."""
 
 
-class Onlooker(Protocol):
+class UpdateObserver(Protocol):
     """Is shown a round's votes while they are read anyway, and has no say in their count."""
 
-    def see_votes(
-        self, whose: Contribution[VoteSource], place: int, said_n: NDArray[np.int8]
+    def observe_signs(
+        self, whose: Contribution[SignSource], place: int, said_n: NDArray[np.int8]
     ) -> None:
         """Those on a part of our own vector, which begins there."""
 
-    def see_matrix(self, whose: Contribution[VoteSource], place: int, votes_rc: Tensor) -> None:
+    def observe_matrix(self, whose: Contribution[SignSource], place: int, signs_rc: Tensor) -> None:
         """Those on a strip of a matrix inside the model, which begins there in its vector."""
 
 
-class VoteCounter:
+class SignAggregator:
     """Applies rounds to the parameters of one tier, in main memory, a portion at a time.
 
     So the agreed bits depend on no graphics card, whatever its peer trains on.
@@ -132,11 +132,11 @@ class VoteCounter:
 
     def count(
         self,
-        contributions: Sequence[Contribution[VoteSource]],
-        onlooker: Onlooker | None = None,
+        contributions: Sequence[Contribution[SignSource]],
+        onlooker: UpdateObserver | None = None,
         *,
         fault_bound: int = 0,
-    ) -> Tally:
+    ) -> Aggregate:
         """Find whose votes count. If all do, and their sums can be kept, they are read once.
 
         `fault_bound` is the round's f: that many contributors can exclude no update by themselves.
@@ -153,9 +153,9 @@ class VoteCounter:
             (portion, self._add_up(portion, said, chosen)) for portion, said in self._read(chosen)
         )
         tiers = tuple(update.tier for update in chosen if update.is_trusted)
-        return Tally(counted, tiers, kept if has_room and all(counted) else again)
+        return Aggregate(counted, tiers, kept if has_room and all(counted) else again)
 
-    def apply(self, vector: Tensor, tally: Tally, unit: float) -> None:
+    def apply(self, vector: Tensor, tally: Aggregate, unit: float) -> None:
         """Move every parameter by the mean of the votes, times a unit (`compute_step`)."""
         moved, tiers = vector.numpy(), {self._tier, *(max(one, self._tier) for one in tally.tiers)}
         steps = {tier: compute_step(unit, tier, tally) for tier in sorted(tiers)}
@@ -171,8 +171,8 @@ class VoteCounter:
             moved[portion.parts[self._tier]] += moves_n
 
     def _read(
-        self, contributions: Sequence[Contribution[VoteSource]]
-    ) -> Iterator[tuple[Portion, NDArray[np.int8]]]:
+        self, contributions: Sequence[Contribution[SignSource]]
+    ) -> Iterator[tuple[Stripe, NDArray[np.int8]]]:
         """In the strips of the whole model, whatever the tiers are: sharpness depends on them."""
         sources = [(one.tier, one.votes) for one in contributions]
         tiers = {UNIVERSAL, self._tier, *(tier for tier, _ in sources)}
@@ -180,9 +180,9 @@ class VoteCounter:
 
     def _add_up(
         self,
-        portion: Portion,
+        portion: Stripe,
         said_pn: NDArray[np.int8],
-        contributions: Sequence[Contribution[VoteSource]],
+        contributions: Sequence[Contribution[SignSource]],
     ) -> NDArray[np.signedinteger]:
         """A portion's sums, but for token rows that fewer than two trusted peers update.
 
@@ -198,7 +198,7 @@ class VoteCounter:
             speakers_t = (
                 said_pn[:, part].reshape(peers, tokens, -1).any(2).sum(0, where=trusted_p[:, None])
             )
-            sums_n[part].reshape(tokens, -1)[speakers_t < MIN_SPEAKERS] = 0
+            sums_n[part].reshape(tokens, -1)[speakers_t < MIN_ROW_CONTRIBUTORS] = 0
         return portion.narrow(sums_n, self._tier)
 
 
@@ -207,10 +207,10 @@ class _Evidence:
 
     def __init__(
         self,
-        contributions: Sequence[Contribution[VoteSource]],
+        contributions: Sequence[Contribution[SignSource]],
         layouts: Sequence[VectorLayout],
         tier: Tier,
-        onlooker: Onlooker | None,
+        onlooker: UpdateObserver | None,
     ) -> None:
         peers = len(contributions)
         self._contributions = contributions
@@ -223,10 +223,10 @@ class _Evidence:
         """On how many parameters a peer and a later one both vote, and on how many alike."""
         self._sharpness = [Fraction(0)] * peers
 
-    def see(self, portion: Portion, said_pn: NDArray[np.int8]) -> None:
+    def see(self, portion: Stripe, said_pn: NDArray[np.int8]) -> None:
         if len(said_pn) < MIN_JUDGED:
             return
-        packed_p2w = pack_votes(said_pn)
+        packed_p2w = pack_signs(said_pn)
         for peer, said_n in enumerate(said_pn):
             self._common[peer, peer + 1 :] += count_common(packed_p2w[peer], packed_p2w[peer + 1 :])
             self._see_one(peer, portion, said_n)
@@ -252,18 +252,18 @@ class _Evidence:
         needed = max(len(judges) // 2, fault_bound) + 1
         return objections >= needed or reports >= max(needed, min(fault_bound + 2, len(judges)))
 
-    def _see_one(self, peer: int, portion: Portion, said_n: NDArray[np.int8]) -> None:
+    def _see_one(self, peer: int, portion: Stripe, said_n: NDArray[np.int8]) -> None:
         whose, onlooker = self._contributions[peer], self._onlooker
         held = {tier: portion.narrow(said_n, tier) for tier in portion.layouts}
         for tier, held_n in held.items():
             self._numbers[peer, tier] += np.count_nonzero(held_n) if tier >= whose.tier else 0
         if onlooker is not None:
-            onlooker.see_votes(whose, portion.parts[self._tier].start, held[self._tier])
+            onlooker.observe_signs(whose, portion.parts[self._tier].start, held[self._tier])
         layout, start = portion.layouts[whose.tier], portion.parts[whose.tier].start
         for name, strip in find_strips(layout.split(held[whose.tier])):
             self._sharpness[peer] = max(self._sharpness[peer], strip.measure_sharpness())
             if onlooker is not None:
-                onlooker.see_matrix(whose, start + layout.parts[name].start, strip.votes_rc)
+                onlooker.observe_matrix(whose, start + layout.parts[name].start, strip.signs_rc)
 
     def _objects(self, other: int, peer: int) -> bool:
         """Whether one peer's votes object to another's.
@@ -278,13 +278,13 @@ class _Evidence:
         opposes = both >= MIN_COMMON and alike < MIN_AGREEMENT * both
         by_chance = Fraction(own * others, size)
         avoids = by_chance >= MIN_COMMON and both < MIN_OVERLAP * by_chance
-        is_loud = own > MAX_NUMBER * others + FREE_NUMBER * size
+        is_loud = own > MAX_DENSITY_RATIO * others + FREE_NUMBER * size
         is_sharp = sharpness[peer] > MAX_SHARPNESS * sharpness[other] + FREE_SHARPNESS
         return bool(is_loud or opposes or avoids or is_sharp)
 
 
 def _cap_untrusted(
-    contributions: Sequence[Contribution[VoteSource]], passed: Sequence[bool]
+    contributions: Sequence[Contribution[SignSource]], passed: Sequence[bool]
 ) -> tuple[bool, ...]:
     """Keep the first untrusted updates that stay below a third of every parameter's holders.
 
@@ -307,7 +307,7 @@ def _count_holders(tier: Tier, tiers: Sequence[Tier]) -> int:
     return sum(held <= tier for held in tiers)
 
 
-def compute_step(unit: float, tier: Tier, tally: Tally) -> float:
+def compute_step(unit: float, tier: Tier, tally: Aggregate) -> float:
     """What one vote moves a parameter by that this tier holds, and no smaller one.
 
     The mean of a few is noisier than that of all, so what only some hold moves less: by as much as

@@ -46,7 +46,7 @@ Small ones would leave a graphics card idle one by one; a large model's would no
 _IN_CACHE = 1 << 18  # the same on a processor
 
 
-def turn_into_steps(
+def muon_step_(
     momentum: Mapping[str, Tensor],
     dtype: torch.dtype | None = None,
     device: torch.device | None = None,

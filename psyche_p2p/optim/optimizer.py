@@ -15,14 +15,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes, VoteSource, join_votes
+from psyche_p2p.codec import SignSource, SignUpdate, join_votes
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import VECTOR_UNIT, Contribution, Tally, VoteCounter, cut
-from psyche_p2p.optim.muon import turn_into_steps
-from psyche_p2p.optim.reputation import Distrust, Slope
+from psyche_p2p.optim.aggregation import VECTOR_UNIT, Aggregate, Contribution, SignAggregator, cut
+from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.optim.reputation import GradientSignSample, Reputation
 
 _EXPERT = ".experts."
 _OWN_SHARE = 2 / 3
@@ -35,14 +35,14 @@ _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 class _Sent:
     """This peer's votes of a round that is not applied yet, and what each moves."""
 
-    votes: Votes
+    votes: SignUpdate
     unit: float
-    slope: Slope | None
+    slope: GradientSignSample | None
     """Where that round began: others' votes are held against it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class OptimizerState:
     """All that an optimizer knows between two steps, to come back to it."""
 
     masters: Tensor
@@ -52,10 +52,10 @@ class Moment:
     window: tuple[int, int]
 
 
-class Optimizer:
+class SignMuon:
     """Masters, in main memory, are what the run agrees on; the model has a working copy of them.
 
-    A round is `begin_round`, then `local_steps` gradients given to `step`, then `take_votes`. A
+    A round is `begin_round`, then `local_steps` gradients given to `step`, then `make_update`. A
     peer that does not train in a round does none of these. `apply` comes once a round on every
     peer, whenever the round's contributions are known, and alone moves the masters. Another thread
     may do that, but not during `begin_round`, which alone reads them.
@@ -77,7 +77,7 @@ class Optimizer:
         """
         self._config = config
         self._tier = tier
-        self._counter = VoteCounter(model, tier)
+        self._counter = SignAggregator(model, tier)
         layout = self._counter.layout
         first = torch.cat([parameters[name].detach().reshape(-1) for name in layout.shapes])
         if places is None:
@@ -91,14 +91,14 @@ class Optimizer:
         self._ahead = first if places is None else None
         """All of the working copy at once, if it is one vector."""
         self._momentum = torch.zeros_like(first)
-        self._unsaid = torch.zeros_like(first)
+        self._residual = torch.zeros_like(first)
         self.masters = layout.split(self._masters)
         """The float32 parameters that are bit-identical on all peers."""
         for name, part in self._working.items():
             parameters[name].data = part
         self._sent: dict[int, _Sent] = {}
-        self._slope: Slope | None = None
-        self.distrust = Distrust(layout, config.vote_size)
+        self._slope: GradientSignSample | None = None
+        self.distrust = Reputation(layout, config.vote_size)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
@@ -123,7 +123,7 @@ class Optimizer:
         if window != self._window:
             self._window = window
             self._momentum.zero_()
-            self._unsaid.zero_()
+            self._residual.zero_()
         self._learning_rate, self._stretch, self._slope = learning_rate, stretch, None
         rounds = self._config.memory_rounds
         self._steps_left = (rounds - round_index % rounds) * self.local_steps
@@ -131,7 +131,7 @@ class Optimizer:
             self._send_working()
             return
         masters = self._masters if self._ahead.is_cpu else self._ahead.copy_(self._masters)
-        torch.add(masters, self._unsaid, alpha=_OWN_SHARE, out=self._ahead)
+        torch.add(masters, self._residual, alpha=_OWN_SHARE, out=self._ahead)
         for sent in self._sent.values():
             _move(self._ahead, sent.votes, _OWN_SHARE * sent.unit)
 
@@ -141,13 +141,13 @@ class Optimizer:
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
         layout, decay = self._counter.layout, self._config.momentum_decay
-        self._slope = self._slope or Slope.of(gradients, layout)
-        momentum, unsaid = layout.split(self._momentum), layout.split(self._unsaid)
+        self._slope = self._slope or GradientSignSample.of(gradients, layout)
+        momentum, unsaid = layout.split(self._momentum), layout.split(self._residual)
         for name, gradient in gradients.items():
             momentum[name].lerp_(gradient.mul_(scale), 1 - decay)
             gradient.lerp_(momentum[name], decay)
         device = next(iter(self._working.values())).device
-        turn_into_steps(gradients, self.dtype, device)
+        muon_step_(gradients, self.dtype, device)
         left = self._steps_left = max(0, self._steps_left - 1)
         rate = self._learning_rate * (_LAST_GAINS[left] if left < len(_LAST_GAINS) else 1)
         for name, step in gradients.items():
@@ -157,49 +157,49 @@ class Optimizer:
                 working = self._working[name]
                 working.sub_(step.to(working.device), alpha=rate)
 
-    def take_votes(self, round_index: int) -> Votes:
+    def make_update(self, round_index: int) -> SignUpdate:
         """The round's votes, which count as said then."""
         votes = self.choose_votes()
         self.say(round_index, votes)
         return votes
 
     @torch.no_grad()
-    def choose_votes(self) -> Votes:
+    def choose_votes(self) -> SignUpdate:
         """A vote wherever more than half a unit is unsaid; if that is nowhere, where most is.
 
         An update without votes is refused, after which its trainer would begin anew for ever.
         """
         unit = self._compute_unit(self._learning_rate, self._stretch)
         limit = unit / 2 or math.inf  # votes that move nothing are not worth their bytes
-        parts = cut(self._unsaid.numel(), self._unsaid.device)
-        votes = join_votes([_find_above(self._unsaid, part, limit) for part in parts])
+        parts = cut(self._residual.numel(), self._residual.device)
+        votes = join_votes([_find_above(self._residual, part, limit) for part in parts])
         if len(votes) or not unit:
             return votes
-        ends = int(self._unsaid.argmax()), int(self._unsaid.argmin())
-        most = max(ends, key=lambda one: abs(float(self._unsaid[one])))
-        return _find_above(self._unsaid, slice(most, most + 1), 0.0)
+        ends = int(self._residual.argmax()), int(self._residual.argmin())
+        most = max(ends, key=lambda one: abs(float(self._residual[one])))
+        return _find_above(self._residual, slice(most, most + 1), 0.0)
 
     @torch.no_grad()
-    def measure_distance(self, votes: Votes) -> float:
+    def measure_distance(self, votes: SignUpdate) -> float:
         """How far what is unsaid is from giving these votes, summed over all parameters.
 
         Each counts nothing if the vote is ours; 1 if we were halfway between yes and no and it was
         said, 2 and more if it is the opposite of ours.
         """
         limit = self._compute_unit(self._learning_rate, self._stretch) / 2 or math.inf
-        positions = torch.from_numpy(votes.positions).to(self._unsaid.device)
-        wishes = self._unsaid[positions] / limit
+        positions = torch.from_numpy(votes.positions).to(self._residual.device)
+        wishes = self._residual[positions] / limit
         heard = (1 - wishes * torch.from_numpy(votes.signs).to(wishes.device)).clamp(min=0)
-        silent = (self._unsaid.abs() / limit - 1).clamp_(min=0).index_fill_(0, positions, 0)
+        silent = (self._residual.abs() / limit - 1).clamp_(min=0).index_fill_(0, positions, 0)
         return float(heard.sum() + silent.sum())
 
     @torch.no_grad()
-    def say(self, round_index: int, votes: Votes) -> None:
+    def say(self, round_index: int, votes: SignUpdate) -> None:
         """These were the round's votes, whether `choose_votes` would have them or not."""
         unit = self._compute_unit(self._learning_rate, self._stretch)
-        for part in cut(self._unsaid.numel(), self._unsaid.device):
+        for part in cut(self._residual.numel(), self._residual.device):
             here = votes.on(part)
-            _move(self._unsaid[part], here, -unit)
+            _move(self._residual[part], here, -unit)
             if self._slope is not None:
                 self._slope.hide(part.start, here)
         self._sent[round_index] = _Sent(votes, unit, self._slope)
@@ -208,7 +208,7 @@ class Optimizer:
     def apply(
         self,
         round_index: int,
-        contributions: Sequence[Contribution[VoteSource]],
+        contributions: Sequence[Contribution[SignSource]],
         learning_rate: float,
         stretch: int = 1,
         fault_bound: int = 0,
@@ -225,7 +225,7 @@ class Optimizer:
     @torch.no_grad()
     def undo(
         self,
-        contributions: Sequence[Contribution[VoteSource]],
+        contributions: Sequence[Contribution[SignSource]],
         learning_rate: float,
         stretch: int,
         fault_bound: int,
@@ -235,27 +235,27 @@ class Optimizer:
         self._counter.apply(self._masters, tally, -self._compute_unit(learning_rate, stretch))
         self._masters.div_(1 - learning_rate * self._config.weight_decay)
 
-    def leave(self) -> Moment:
+    def leave(self) -> OptimizerState:
         """What to give to `return_to`."""
-        return Moment(
+        return OptimizerState(
             self._masters.clone(),
             self._momentum.clone(),
-            self._unsaid.clone(),
+            self._residual.clone(),
             dict(self._sent),
             self._window,
         )
 
-    def return_to(self, moment: Moment) -> None:
+    def return_to(self, moment: OptimizerState) -> None:
         """Know again what was known then."""
         self._masters.copy_(moment.masters)
         self._momentum.copy_(moment.momentum)
-        self._unsaid.copy_(moment.unsaid)
+        self._residual.copy_(moment.unsaid)
         self._sent, self._window = dict(moment.sent), moment.window
 
     def forget(self) -> None:
         """All private memory ends, as it does with a trainer's process."""
         self._momentum.zero_()
-        self._unsaid.zero_()
+        self._residual.zero_()
         self._sent = {}
 
     def forget_before(self, round_index: int) -> None:
@@ -264,8 +264,8 @@ class Optimizer:
             del self._sent[index]
 
     def _count(
-        self, round_index: int, contributions: Sequence[Contribution[VoteSource]], fault_bound: int
-    ) -> Tally:
+        self, round_index: int, contributions: Sequence[Contribution[SignSource]], fault_bound: int
+    ) -> Aggregate:
         """Count the votes; if we trained in this round, too, note where they lead."""
         sent = self._sent.get(round_index)
         if sent is None or sent.slope is None:
@@ -286,23 +286,23 @@ class Optimizer:
             target = self._working[name].view(-1)
             for part in cut(target.numel(), self._masters.device):
                 here = slice(whole.start + part.start, whole.start + part.stop)
-                ahead = torch.add(self._masters[here], self._unsaid[here], alpha=_OWN_SHARE)
+                ahead = torch.add(self._masters[here], self._residual[here], alpha=_OWN_SHARE)
                 for sent in self._sent.values():
                     _move(ahead, sent.votes.on(here), _OWN_SHARE * sent.unit)
                 target[part].copy_(ahead)
 
 
-def _find_above(vector: Tensor, part: slice, limit: float) -> Votes:
+def _find_above(vector: Tensor, part: slice, limit: float) -> SignUpdate:
     """Votes for what is further from 0 than this; numpy finds them in a third of torch's time."""
     if vector.is_cpu:
         values = vector[part].numpy()
         places = np.flatnonzero(np.abs(values) > np.float32(limit))
-        return Votes(places + part.start, values[places] < 0)
+        return SignUpdate(places + part.start, values[places] < 0)
     found = (vector[part].abs() > limit).nonzero().squeeze(1) + part.start
-    return Votes(found.cpu().numpy(), (vector[found] < 0).cpu().numpy())
+    return SignUpdate(found.cpu().numpy(), (vector[found] < 0).cpu().numpy())
 
 
-def _move(vector: Tensor, votes: Votes, unit: float) -> None:
+def _move(vector: Tensor, votes: SignUpdate, unit: float) -> None:
     steps = np.multiply(votes.signs, unit, dtype=np.float32)
     positions = torch.from_numpy(votes.positions).to(vector.device)
     vector.index_add_(0, positions, torch.from_numpy(steps).to(vector))

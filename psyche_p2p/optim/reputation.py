@@ -25,7 +25,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from psyche_p2p.codec import VectorLayout, Votes, VoteSource
+from psyche_p2p.codec import SignSource, SignUpdate, VectorLayout
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.optim.aggregation import TOKEN_TENSORS, Contribution
 from psyche_p2p.optim.muon import MATRIX_SIZE, ROW_SIZE
@@ -52,7 +52,7 @@ _CHANCE = 0.7
 
 
 @dataclass(frozen=True, slots=True)
-class Slope:
+class GradientSignSample:
     """Which way is downhill for every so many parameters; others do not know for which."""
 
     first: int
@@ -61,7 +61,7 @@ class Slope:
     """1 for up, -1 for down, 0 where nobody is judged."""
 
     @staticmethod
-    def of(gradients: Mapping[str, Tensor], layout: VectorLayout) -> Slope:
+    def of(gradients: Mapping[str, Tensor], layout: VectorLayout) -> GradientSignSample:
         """A sample of these gradients; some tensors may have none.
 
         Only of matrices inside the model. In norms, and in the rows of tokens that do not occur,
@@ -76,9 +76,9 @@ class Slope:
             start = layout.parts[name].start
             values = gradient.reshape(-1)[(first - start) % stride :: stride]
             sample[len(range(first, start, stride)) :][: len(values)].copy_(values)
-        return Slope(first, stride, -sample.sign().to(torch.int8).cpu().numpy())
+        return GradientSignSample(first, stride, -sample.sign().to(torch.int8).cpu().numpy())
 
-    def hide(self, place: int, own: Votes) -> None:
+    def hide(self, place: int, own: SignUpdate) -> None:
         """Judge nobody where we have said ourselves which way we want to go, from a place on."""
         beyond = own.positions + (place - self.first)
         sampled = beyond // self.stride
@@ -107,21 +107,21 @@ class Drift:
         self._right_c = _FAINT * unknown.standard_normal(columns, np.float32)
         self._pull = 0.0
 
-    def follow(self, votes_rc: Tensor) -> float:
+    def follow(self, signs_rc: Tensor) -> float:
         """Take in a round; the root mean square of a Muon step that pulls as hard, in votes."""
-        pulled_r = votes_rc.mv(torch.from_numpy(_normalize(self._right_c))).numpy()
+        pulled_r = signs_rc.mv(torch.from_numpy(_normalize(self._right_c))).numpy()
         self._pull += (1 - _DECAY) * (float(pulled_r @ _normalize(self._left_r)) - self._pull)
         self._left_r = _DECAY * self._left_r + pulled_r
-        pulled_c = votes_rc.T.mv(torch.from_numpy(_normalize(self._left_r))).numpy()
+        pulled_c = signs_rc.T.mv(torch.from_numpy(_normalize(self._left_r))).numpy()
         self._right_c = _DECAY * self._right_c + pulled_c
-        return self._pull / math.sqrt(max(votes_rc.shape))
+        return self._pull / math.sqrt(max(signs_rc.shape))
 
 
 def _normalize(vector: NDArray[np.float32]) -> NDArray[np.float32]:
     return vector / (math.sqrt(vector @ vector) or 1)
 
 
-class Watchlist:
+class BiasSketch:
     """Parameters drawn once and in secret, on which the mean of every peer's votes is kept.
 
     An honest peer's gradient changes as the model learns, so that its votes average out. A push has
@@ -160,12 +160,12 @@ class _Trace:
 
 
 @dataclass(slots=True)
-class Sighting:
+class RoundObservation:
     """What a trainer sees of the votes of a round that it trained in."""
 
-    slope: Slope
+    slope: GradientSignSample
     tier: Tier
-    watchlist: Watchlist
+    watchlist: BiasSketch
     traces: defaultdict[PeerId, _Trace]
     """These outlast the round."""
     ways: dict[PeerId, tuple[int, int]] = field(default_factory=dict)
@@ -173,8 +173,8 @@ class Sighting:
     drifts: dict[PeerId, float] = field(default_factory=dict)
     """That of each peer's fastest matrix."""
 
-    def see_votes(
-        self, whose: Contribution[VoteSource], place: int, said_n: NDArray[np.int8]
+    def observe_signs(
+        self, whose: Contribution[SignSource], place: int, said_n: NDArray[np.int8]
     ) -> None:
         # what is good for a larger model than ours we cannot tell
         if whose.peer is not None and whose.tier >= self.tier:
@@ -183,13 +183,13 @@ class Sighting:
             self.ways[whose.peer] = known[0] + downhill, known[1] + uphill
             self.watchlist.follow(self.traces[whose.peer].means, place, said_n)
 
-    def see_matrix(self, whose: Contribution[VoteSource], place: int, votes_rc: Tensor) -> None:
+    def observe_matrix(self, whose: Contribution[SignSource], place: int, signs_rc: Tensor) -> None:
         if whose.peer is None:
             return
         matrices, key = self.traces[whose.peer].drifts, (whose.tier, place)
         if key not in matrices:
-            matrices[key] = Drift(*votes_rc.shape)
-        drift = matrices[key].follow(votes_rc)
+            matrices[key] = Drift(*signs_rc.shape)
+        drift = matrices[key].follow(signs_rc)
         self.drifts[whose.peer] = max(self.drifts.get(whose.peer, 0.0), drift)
 
 
@@ -213,21 +213,21 @@ class _Record:
         self.until_round = index + self.rounds
 
 
-class Distrust:
+class Reputation:
     """Remembers what others' votes did; one thread may tell it of rounds, another of audits."""
 
     def __init__(self, layout: VectorLayout, vote_size: float) -> None:
         self._vote_size = vote_size
-        self._watchlist = Watchlist(layout)
+        self._watchlist = BiasSketch(layout)
         self._records: dict[PeerId, _Record] = {}
         self._traces = defaultdict[PeerId, _Trace](_Trace)
         self._caught: deque[PeerId] = deque(maxlen=MAX_DISTRUSTED)
         self.peers: tuple[PeerId, ...] = ()
         """Whom we distrust now, the worst first."""
 
-    def watch(self, slope: Slope, tier: Tier) -> Sighting:
+    def watch(self, slope: GradientSignSample, tier: Tier) -> RoundObservation:
         """What to show a round's votes to, which began on this slope."""
-        return Sighting(slope, tier, self._watchlist, self._traces)
+        return RoundObservation(slope, tier, self._watchlist, self._traces)
 
     def on_other_work(self, peer: PeerId) -> None:
         """We have done this peer's work again, and it gave other votes."""
@@ -240,7 +240,7 @@ class Distrust:
         drifts: Mapping[PeerId, float],
         untrusted: Container[PeerId | None] = (),
     ) -> None:
-        """Take in what a `Sighting` has found. `untrusted` peers are judged, but set no norm."""
+        """Take in what a `RoundObservation` has found. `untrusted` peers are judged, but set no norm."""
         for peer, (downhill, uphill) in ways.items():
             if downhill + uphill:
                 self._note_ways(self._note_seen(peer, index), downhill, uphill)

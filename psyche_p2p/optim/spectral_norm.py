@@ -31,12 +31,12 @@ class Strip:
 
     def __init__(self, said: NDArray[np.int8]) -> None:
         self._said = said
-        self.votes_rc = torch.from_numpy(said.astype(np.float32)).flatten(1)
+        self.signs_rc = torch.from_numpy(said.astype(np.float32)).flatten(1)
 
     def measure_sharpness(self) -> Fraction:
         """Of votes that lie and point anywhere it is about the share of the elements with one."""
-        rows, columns = self.votes_rc.shape
-        square = _estimate_square(self.votes_rc, _draw_probes(self._said, columns))
+        rows, columns = self.signs_rc.shape
+        square = _estimate_square(self.signs_rc, _draw_probes(self._said, columns))
         return square / count_by_chance(rows, columns)
 
 

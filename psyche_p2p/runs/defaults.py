@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 import torch
 
-from psyche_p2p.config import AdapterConfig, DataConfig, ModelConfig, RunConfig
+from psyche_p2p.config import DataConfig, LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.rules import has_tiers
-from psyche_p2p.data.tokens import About
+from psyche_p2p.data.tokens import DatasetInfo
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision
@@ -46,7 +46,7 @@ _MEASURED_TOKENS = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class RunSpec:
     """What the maker of a run says of it."""
 
     name: str
@@ -66,7 +66,12 @@ def choose_chat_length(model: ModelConfig, size_bytes: int) -> int:
 
 
 def propose_run(
-    model: ModelConfig, about: About, offer: Offer, *, chat_length: int = 0, first_token: int = 0
+    model: ModelConfig,
+    about: DatasetInfo,
+    offer: RunSpec,
+    *,
+    chat_length: int = 0,
+    first_token: int = 0,
 ) -> RunConfig:
     """A run that reads the text three times, and goes on as long as that takes.
 
@@ -148,7 +153,7 @@ def measure_round_s(config: RunConfig, model: Transformer) -> float:
     return seconds * config.data.sequence_length / length * config.rounds.global_batch_size_end
 
 
-def suit_pace(config: RunConfig, round_s: float) -> RunConfig:
+def tune_timeouts(config: RunConfig, round_s: float) -> RunConfig:
     """Rounds may take as long as on this machine alone, and some of them fit into an epoch.
 
     A run that nobody would wait for ends after a week, with a learning rate that has come down.
@@ -165,7 +170,7 @@ def suit_pace(config: RunConfig, round_s: float) -> RunConfig:
     return config.model_copy(update={"rounds": config.rounds.model_copy(update=rounds)})
 
 
-def describe_proposal(config: RunConfig, about: About, round_s: float) -> str:
+def describe_proposal(config: RunConfig, about: DatasetInfo, round_s: float) -> str:
     """For whoever decides whether to begin, and on which machines."""
     data, rounds, batch = config.data, config.run.total_rounds, config.rounds.global_batch_size_end
     passes = rounds * batch * data.sequence_length / about.tokens
@@ -201,7 +206,7 @@ def _describe_needs(config: RunConfig) -> Iterator[str]:
     )
     yield f"a trainer needs {tiers}"
     if not has_other_names(read_library_values(config.model)):
-        adapter = {"adapter": AdapterConfig(rank=USUAL_RANK)}
+        adapter = {"adapter": LoRAConfig(rank=USUAL_RANK)}
         adapted = config.model_copy(update={"model": config.model.model_copy(update=adapter)})
         yield (
             f"with --adapter {USUAL_RANK}, which trains only small matrices beside the model, it "

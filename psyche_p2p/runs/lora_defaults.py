@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from psyche_p2p.config import AdapterConfig, DataConfig, ModelConfig, RunConfig, RunSection
+from psyche_p2p.config import DataConfig, LoRAConfig, ModelConfig, RunConfig, RunSection
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -36,7 +36,7 @@ def add_adapters(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
             f"adapters of {name!r} would not open elsewhere",
             "train the model itself, without --adapter, or adapters of a newer one",
         )
-    adapter = AdapterConfig(
+    adapter = LoRAConfig(
         rank=rank,
         alpha=choose_alpha(config.model, rank),
         files=describe_base(base),
@@ -69,7 +69,7 @@ def estimate_least_bytes(model: ModelConfig) -> int:
     """What a trainer of adapters of this model needs at the least, before there is a run."""
     config = RunConfig(
         run=RunSection(name="run", total_rounds=1),
-        model=model.model_copy(update={"adapter": AdapterConfig(rank=USUAL_RANK)}),
+        model=model.model_copy(update={"adapter": LoRAConfig(rank=USUAL_RANK)}),
         data=DataConfig(sequence_length=min(_USUAL_LENGTH, model.max_seq_len)),
     )
     return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))

@@ -23,10 +23,10 @@ from typing import NoReturn
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
-from psyche_p2p.train.audit import Audits
+from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.data_parallel import start_workers
 from psyche_p2p.train.devices.select import find_unused_card
-from psyche_p2p.train.dispatcher import Lanes
+from psyche_p2p.train.dispatcher import CommandDispatcher
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.train.state import open_training_state, settle_offload
@@ -65,7 +65,7 @@ def _serve(pipe: MessagePipe, trainable: Trainable | None) -> int:
         begun = _begin(pipe, setup, stack, trainable)
         if begun is None:
             return 1
-        lanes = Lanes(*begun, pipe.send)
+        lanes = CommandDispatcher(*begun, pipe.send)
         while (command := pipe.receive()) is not None:
             lanes.take(command)
     return 0
@@ -73,7 +73,7 @@ def _serve(pipe: MessagePipe, trainable: Trainable | None) -> int:
 
 def _begin(
     pipe: MessagePipe, setup: Setup, stack: ExitStack, trainable: Trainable | None
-) -> tuple[Trainer, Audits] | None:
+) -> tuple[Trainer, AuditExecutor] | None:
     began = time.monotonic()
     try:
         setup = settle_offload(setup)
@@ -87,7 +87,7 @@ def _begin(
     pipe.send(trainer.ready(time.monotonic() - began))
     if hint := find_unused_card(setup.device):
         pipe.send(Warned(hint))
-    return trainer, Audits(state)
+    return trainer, AuditExecutor(state)
 
 
 def _end_with(pipe: MessagePipe) -> Callable[[str], None]:

@@ -23,16 +23,16 @@ import numpy as np
 import torch
 
 from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout, read_update
-from psyche_p2p.codec import Votes
+from psyche_p2p.codec import SignUpdate
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, BlobHash, Tier
 from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
-from psyche_p2p.optim.optimizer import Moment
+from psyche_p2p.optim.optimizer import OptimizerState
 from psyche_p2p.train.devices.memory import require_audit_memory, return_freed_memory
-from psyche_p2p.train.gradients import GradientMaker
+from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Train, Work
 from psyche_p2p.train.state import TrainingState, open_beside
 from psyche_p2p.train.targets_io import load_lesson
@@ -52,7 +52,7 @@ _ROUNDED = 0.0001
 """How far from ours each vote may be in any case: a window's first round has very few."""
 
 
-class Audits:
+class AuditExecutor:
     """What a trainer process repeats of others' work; it distrusts whoever did other work."""
 
     def __init__(self, state: TrainingState) -> None:
@@ -103,7 +103,7 @@ class Auditor:
         self._open = open_state
         self._base = _find_base(store, first)
         self._set_up(open_state(self._base))
-        self._half: Moment | None = None
+        self._half: OptimizerState | None = None
         """What we would remember in half the precision, where its trainer seems to use that."""
         self._unapplied: deque[Apply] = deque()
 
@@ -178,7 +178,7 @@ class Auditor:
         is_fresh = update.header.is_fresh
         return Repeated(work.round, len(said), differing, is_fresh, is_same, 0.0, distance)
 
-    def _train(self, work: Work, precision: Precision) -> Votes:
+    def _train(self, work: Work, precision: Precision) -> SignUpdate:
         """The votes that the work gives, with the same lesson if its trainer had one."""
         state, batch = self._state, BatchInterval(work.batch_start, work.batch_end)
         data_bt = torch.as_tensor(state.samples.train_samples(batch)).to(state.device)
@@ -227,7 +227,7 @@ def _open_trainer(state: TrainingState, precision: Precision) -> Trainer:
     def say_nothing(_: object) -> None:
         """Nobody waits for news of an audit."""
 
-    maker = GradientMaker(
+    maker = GradientAccumulator(
         state.config, state.model, state.tier, state.micro_batch, say_nothing, precision
     )
     return Trainer(state, say_nothing, maker)
@@ -257,11 +257,11 @@ def _hash(blob: str) -> BlobHash:
     return BlobHash(bytes.fromhex(blob))
 
 
-def _count_differing(ours: Votes, theirs: Votes) -> int:
+def _count_differing(ours: SignUpdate, theirs: SignUpdate) -> int:
     return len(np.setxor1d(_list_signed(ours), _list_signed(theirs), assume_unique=True))
 
 
-def _list_signed(votes: Votes) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
+def _list_signed(votes: SignUpdate) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
     """Each vote as a number of its own."""
     signed: np.ndarray[tuple[int], np.dtype[np.int64]] = 2 * votes.positions + votes.down
     return signed

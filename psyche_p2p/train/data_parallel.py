@@ -27,7 +27,7 @@ from psyche_p2p.errors import ExitCode, LocalError, local_error
 from psyche_p2p.model.nn.loss import count_predicted
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
-from psyche_p2p.train.gradients import Emit, GradientMaker
+from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Failed,
     Setup,
@@ -96,8 +96,8 @@ class Workers:
         return DataParallel(state, emit, self.processes, self.group)
 
 
-class DataParallel(GradientMaker):
-    """A `GradientMaker` for all of a trainer's devices, of which this process has the first."""
+class DataParallel(GradientAccumulator):
+    """A `GradientAccumulator` for all of a trainer's devices, of which this process has the first."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class DataParallel(GradientMaker):
         *,
         predicted: int | None = None,
     ) -> float:
-        """See `GradientMaker`. A failure leaves no answer behind for the next step."""
+        """See `GradientAccumulator`. A failure leaves no answer behind for the next step."""
         if loss is not None:
             loss.see_batch(tokens_bt)
         predicted = predicted or count_predicted(tokens_bt)

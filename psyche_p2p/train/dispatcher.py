@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from psyche_p2p.errors import LocalError, PsycheError
-from psyche_p2p.train.audit import Audits
+from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Apply,
     Compare,
@@ -35,10 +35,12 @@ from psyche_p2p.train.trainer import Trainer
 _OF_AGREED_PARAMETERS = (Apply, Save, Snapshot)
 
 
-class Lanes:
+class CommandDispatcher:
     """Carries out a peer's commands, each answered as soon as it is done."""
 
-    def __init__(self, trainer: Trainer, audits: Audits, send: Callable[[object], None]) -> None:
+    def __init__(
+        self, trainer: Trainer, audits: AuditExecutor, send: Callable[[object], None]
+    ) -> None:
         self._trainer = trainer
         self._audits = audits
         self._send = send

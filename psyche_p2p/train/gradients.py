@@ -23,7 +23,7 @@ _FIRST_PATIENCE = 32
 """Rounds until as many samples at once are tried again as there once was memory for."""
 
 
-class GradientMaker:
+class GradientAccumulator:
     """Makes a model's gradients; `emit` takes warnings.
 
     They are computed in what suits the device, unless a precision is given, and are found in the

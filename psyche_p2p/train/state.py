@@ -44,15 +44,15 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import tier_width, view_slice
 from psyche_p2p.model.spec.tokenizer_files import (
+    bundled_files,
     pack_companions,
     read_companions,
     split_companions,
-    travelling_files,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.train.devices.memory import choose_offload, largest_micro_batch, require_host_memory
-from psyche_p2p.train.devices.offload import GradientSums, leave_optimizer, share_out
+from psyche_p2p.train.devices.offload import GradientSums, assign_layers, enable_offload
 from psyche_p2p.train.devices.select import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.train.gradients import compile_blocks
 from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
@@ -74,7 +74,7 @@ class TrainingState:
     micro_batch: int
     """Samples at once on a device, to begin with."""
     model: Transformer
-    optimizer: Optimizer
+    optimizer: SignMuon
     samples: SampleSource
     store: BlobStore
     first_roots: tuple[ParamRoot, ...]
@@ -138,10 +138,10 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         model = model if is_apart else model.to(device)
     if setup.compile:
         compile_blocks(model)
-    places = share_out(config.model, tier, devices) if is_apart else None
+    places = assign_layers(config.model, tier, devices) if is_apart else None
     micro_batch = setup.micro_batch or _choose_micro_batch(config, tier, devices, is_apart)
     parameters = dict(model.named_parameters())
-    optimizer = Optimizer(config.optimizer, config.model, parameters, tier, places=places)
+    optimizer = SignMuon(config.optimizer, config.model, parameters, tier, places=places)
     return TrainingState(
         config=config,
         peer=PeerId(setup.peer),
@@ -154,11 +154,11 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
         companions=dict(read_companions(checkpoint.folder))
-        if checkpoint is not None and travelling_files(config.model)
+        if checkpoint is not None and bundled_files(config.model)
         else {},
         base=base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, base),
-        sums=leave_optimizer(model) if is_apart else None,
+        sums=enable_offload(model) if is_apart else None,
     )
 
 
@@ -182,7 +182,7 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
     else:
         base = replace(state.base, form=BaseForm(precision, recomputes=True))
         model = load_adapted(config, None, base, state.device)
-    optimizer = Optimizer(config.optimizer, config.model, dict(model.named_parameters()), tier)
+    optimizer = SignMuon(config.optimizer, config.model, dict(model.named_parameters()), tier)
     return replace(state, tier=tier, model=model, optimizer=optimizer, base=base, sums=None)
 
 

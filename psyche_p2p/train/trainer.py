@@ -23,7 +23,7 @@ from psyche_p2p.blobs import (
     read_layout,
     seal_update,
 )
-from psyche_p2p.codec import VectorLayout, Votes, VoteSource
+from psyche_p2p.codec import SignSource, SignUpdate, VectorLayout
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
@@ -46,7 +46,7 @@ from psyche_p2p.train.devices.memory import (
     estimate_worker_bytes,
 )
 from psyche_p2p.train.devices.select import describe_devices
-from psyche_p2p.train.gradients import Emit, GradientMaker
+from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Applied,
     Apply,
@@ -84,11 +84,11 @@ class Trainer:
     """
 
     def __init__(
-        self, state: TrainingState, emit: Emit, gradients: GradientMaker | None = None
+        self, state: TrainingState, emit: Emit, gradients: GradientAccumulator | None = None
     ) -> None:
         self._state = state
         self._emit = emit
-        self._gradients = gradients or GradientMaker(
+        self._gradients = gradients or GradientAccumulator(
             state.config,
             state.model,
             state.tier,
@@ -143,7 +143,7 @@ class Trainer:
         loss = self.take_steps(tokens_bt, command, taught)
         stats = None if taught is None else taught.statistics()
         loss, tokens = loss if stats is None else stats.ce, tokens_bt[:, 1:].numel()
-        votes = state.optimizer.take_votes(command.round)
+        votes = state.optimizer.make_update(command.round)
         sealed = self.seal(command, votes, tokens, loss, param_round)
         self._is_fresh = False
         return Trained(
@@ -161,7 +161,7 @@ class Trainer:
         )
 
     def seal(
-        self, command: Train, votes: Votes, tokens: int, loss: float, param_round: int = 0
+        self, command: Train, votes: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
         """The update that says these votes for the command's batch."""
         state = self._state
@@ -353,7 +353,7 @@ class Trainer:
         return torch.as_tensor(samples).to(self._state.device)
 
 
-def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[VoteSource]]:
+def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[SignSource]]:
     """A round's updates, whose votes stay on the disk until they are counted."""
     updates = (
         open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in settled.blobs

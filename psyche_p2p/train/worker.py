@@ -25,7 +25,7 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train.data_parallel import ProcessGroup, gradients_of, share_of, tensors_of
 from psyche_p2p.train.devices.memory import largest_micro_batch, require_memory
 from psyche_p2p.train.devices.select import choose_device, set_threads
-from psyche_p2p.train.gradients import GradientMaker, compile_blocks
+from psyche_p2p.train.gradients import GradientAccumulator, compile_blocks
 from psyche_p2p.train.ipc.messages import Failed, Step, StepDone, WorkerReady, WorkerSetup
 from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent, is_child_of
 
@@ -38,7 +38,7 @@ class Worker:
         setup: WorkerSetup,
         config: RunConfig,
         model: Transformer,
-        gradients: GradientMaker,
+        gradients: GradientAccumulator,
         group: ProcessGroup,
     ) -> None:
         self._setup = setup
@@ -113,7 +113,9 @@ def main() -> int:
     return 0
 
 
-def _prepare(setup: WorkerSetup, pipe: MessagePipe) -> tuple[RunConfig, Transformer, GradientMaker]:
+def _prepare(
+    setup: WorkerSetup, pipe: MessagePipe
+) -> tuple[RunConfig, Transformer, GradientAccumulator]:
     """The model without its parameters' values, which come with every step."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     tier, device = Tier(setup.tier), choose_device(setup.device)
@@ -127,7 +129,7 @@ def _prepare(setup: WorkerSetup, pipe: MessagePipe) -> tuple[RunConfig, Transfor
     micro_batch = setup.micro_batch or largest_micro_batch(
         config, tier, device, share, setup.sharing
     )
-    return config, model, GradientMaker(config, model, tier, micro_batch, pipe.send)
+    return config, model, GradientAccumulator(config, model, tier, micro_batch, pipe.send)
 
 
 def _serve(pipe: MessagePipe, worker: Worker) -> None:

@@ -41,7 +41,7 @@ from psyche_p2p.wire.messages import (
     Vote,
     VoteSignature,
     VoteStep,
-    Warm,
+    WarmupDone,
     Withdraw,
 )
 
@@ -67,7 +67,7 @@ __all__ = [
     "Capabilities",
     "Join",
     "Withdraw",
-    "Warm",
+    "WarmupDone",
     "OwnerAction",
     "OwnerOrder",
     "PeerRecord",

@@ -37,7 +37,7 @@ COMMAND_BYTES = GOSSIP_BODY_BYTES - 3 * KIB  # and with its block around it
 COMMANDS = (
     commands.Admit,
     commands.Release,
-    commands.Obey,
+    commands.OwnerCommand,
     commands.OpenEpoch,
     commands.BeginTraining,
     commands.CloseRound,
@@ -75,7 +75,7 @@ SPECS: dict[type[Any], Spec] = {
         (round_pb2.DESCRIPTOR, messages.Verdict, KIB),
         (membership_pb2.DESCRIPTOR, messages.Join, 16 * KIB),
         (membership_pb2.DESCRIPTOR, messages.Withdraw, 2 * KIB),
-        (membership_pb2.DESCRIPTOR, messages.Warm, KIB),
+        (membership_pb2.DESCRIPTOR, messages.WarmupDone, KIB),
         (membership_pb2.DESCRIPTOR, messages.Recount, KIB),
         (membership_pb2.DESCRIPTOR, messages.OwnerOrder, KIB),
         (membership_pb2.DESCRIPTOR, messages.Invitation, KIB),

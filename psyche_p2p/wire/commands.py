@@ -79,7 +79,7 @@ class Release:
 
 
 @dataclass(frozen=True, slots=True)
-class Obey:
+class OwnerCommand:
     """Pause or resume, as the owner ordered."""
 
     order: OwnerOrder
@@ -224,7 +224,7 @@ class Judge:
     first_round: RoundIndex
     accusation: Signature
     """The auditor's, over its Verdict that this was other work."""
-    is_other_work: bool
+    is_failed: bool
     judges: tuple[PeerSignature, ...]
     """Over the same Verdict, or over the opposite one."""
 

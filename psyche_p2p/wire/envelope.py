@@ -57,7 +57,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.WITHDRAW: messages.Withdraw,
     Kind.PROPOSAL: messages.Proposal,
     Kind.VOTE: messages.Vote,
-    Kind.WARM: messages.Warm,
+    Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,

@@ -165,7 +165,7 @@ class Verdict:
 
     peer: PeerId
     first_round: RoundIndex
-    is_other_work: bool
+    is_failed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +239,7 @@ class Withdraw:
 
 
 @dataclass(frozen=True, slots=True)
-class Warm:
+class WarmupDone:
     """A peer has the model that the next epoch begins with, or, with zeros, that of this one."""
 
     epoch: EpochIndex
@@ -288,7 +288,7 @@ class RunListing:
 
 
 @dataclass(frozen=True, slots=True)
-class Door:
+class Endpoint:
     """A peer, and the binary multiaddrs at which it answers."""
 
     peer: PeerId
@@ -311,7 +311,7 @@ class InviteCode:
     """A run's id, peers to bootstrap from, a trusted block, and perhaps the right to join."""
 
     run_id: RunId
-    doors: tuple[Door, ...]
+    doors: tuple[Endpoint, ...]
     height: Height | None
     block_hash: BlockHash | None
     voucher: Voucher | None = None

@@ -61,7 +61,7 @@ class Member:
     silent_rounds: int
     is_late: bool
     tokens_per_s: int
-    has_vote: bool
+    has_voting_rights: bool
     """Newcomers work first. With `committee.authorities` everyone's parameters count at once."""
     turn_end_round: int = 0
     """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""

@@ -17,7 +17,7 @@ from psyche_p2p.blobs import (
     seal_teacher_targets,
     seal_update,
 )
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
@@ -51,7 +51,7 @@ def make_update(seed: int = 0, *, origin: Origin = ORIGIN) -> SealedBlob:
 def make_tiny_update() -> SealedBlob:
     """One that can be checked by hand: a goes up at 0 and down at 5, b only down at 11."""
     layout = VectorLayout.of({"a": (2, 4), "b": (4, 4)})
-    votes = Votes(np.array([0, 5, 19]), np.array([False, True, True]))
+    votes = SignUpdate(np.array([0, 5, 19]), np.array([False, True, True]))
     return seal_update(ORIGIN, layout, votes, tokens=1, loss=0.0)
 
 

@@ -7,9 +7,9 @@ import pytest
 from numpy.typing import NDArray
 
 from psyche_p2p.blobs import Origin, Update
-from psyche_p2p.blobs.anomaly_score import find_oddest
+from psyche_p2p.blobs.anomaly_score import most_anomalous_peer
 from psyche_p2p.blobs.layout import draft_header
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, PeerId, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import BlobKind
@@ -33,7 +33,7 @@ def update(peer: PeerId, index: int, wishes: NDArray[np.float64]) -> Update:
         peer,
     )
     header = draft_header(BlobKind.UPDATE, origin, ())
-    return Update(header, LAYOUT, Votes(positions, wishes[positions] < 0))
+    return Update(header, LAYOUT, SignUpdate(positions, wishes[positions] < 0))
 
 
 def play(lie: str, likeness: float = 1.0) -> PeerId | None:
@@ -62,7 +62,7 @@ def play(lie: str, likeness: float = 1.0) -> PeerId | None:
         due = wishes[LIAR]
         last = wishes[LIAR] = lies[lie]
         rounds.append({peer: update(peer, index, one) for peer, one in wishes.items()})
-    return find_oddest(rounds, frozenset(PEERS))
+    return most_anomalous_peer(rounds, frozenset(PEERS))
 
 
 @pytest.mark.parametrize(
@@ -85,4 +85,4 @@ def test_of_two_alike_it_is_one() -> None:
 
 
 def test_of_nobody_nothing_is_known() -> None:
-    assert find_oddest([{}], frozenset(PEERS)) is None
+    assert most_anomalous_peer([{}], frozenset(PEERS)) is None

@@ -15,7 +15,7 @@ from psyche_p2p.blobs.summary import (
     summarise_update,
     summarise_whole,
 )
-from psyche_p2p.codec import VectorLayout, Votes, map_positions
+from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
 from psyche_p2p.wire import BlobKind
 from tests.blobs.builders import SHARED, make_tiny_update, make_update
 from tests.codec.builders import make_layout
@@ -65,7 +65,7 @@ def test_differences_by_tensor_add_up() -> None:
 def test_a_smaller_tier_is_compared_where_both_hold_the_parameters() -> None:
     full, layout = update_of(3), make_layout(1)
     positions, held = map_positions(full.votes.positions, full.layout, layout)
-    part = replace(full, layout=layout, votes=Votes(positions, full.votes.down[held]))
+    part = replace(full, layout=layout, votes=SignUpdate(positions, full.votes.down[held]))
     overlaps = compare_updates(full, part).values()
     assert sum(overlap.common for overlap in overlaps) == len(part.votes) < len(full.votes)
     for overlap in overlaps:

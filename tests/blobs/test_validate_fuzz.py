@@ -22,9 +22,9 @@ from psyche_p2p.blobs import (
     seal_update,
     validate_blob,
 )
-from psyche_p2p.codec import BLOCK, TopLogits, encode_top_logits, encode_votes
+from psyche_p2p.codec import BLOCK, TopLogits, encode_signs, encode_top_logits
 from psyche_p2p.ids import Tier
-from psyche_p2p.optim.aggregation import Contribution, VoteCounter
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.wire import BlobHeader, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.blobs.builders import (
     ORIGIN,
@@ -82,14 +82,14 @@ def test_sections_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     if not validate_blob(blob, expected):
         # another update, but a canonical one: its bytes are the only ones it has
         update = read_update(read_layout(blob))
-        again = encode_votes(update.votes, update.layout.size)
+        again = encode_signs(update.votes, update.layout.size)
         assert b"".join(again.values()) == bytes(read_layout(blob).payload)
 
 
 @given(st.data())
 def test_whatever_update_is_accepted_can_be_applied(data: st.DataObject) -> None:
     """Else one liar's update, once a block has it, would stop every honest trainer for good."""
-    counter = VoteCounter(MODEL, Tier(0))
+    counter = SignAggregator(MODEL, Tier(0))
     size = counter.layout.size
     votes = make_votes(size, np.random.default_rng(0))
     sealed = seal_update(ORIGIN, counter.layout, votes, tokens=1024, loss=2.5)

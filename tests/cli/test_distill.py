@@ -11,7 +11,7 @@ import torch
 from psyche_p2p.cli.main import _exit_code, cli
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Answered, Judged, Learned, Scored
+from psyche_p2p.events import DistillProgressed, RolloutStatsMeasured, Scored, TeacherStatsMeasured
 from psyche_p2p.observe.event_log import read_events
 from tests.data.synth_rows import ROWS, write_synth
 
@@ -78,13 +78,13 @@ def require_events(folder: Path) -> None:
     scored, *told = [one.event for one in read_events(folder / "out" / "events.jsonl")]
     about = json.loads((folder / "scores" / "scores.json").read_text())
     assert scored == Scored(about["reasoning_mean"], about["answer_mean"])
-    learned = [one for one in told if isinstance(one, Learned)]
+    learned = [one for one in told if isinstance(one, DistillProgressed)]
     assert [one.stage for one in learned] == ["warm start", "rescored", "on policy"]
     assert all(one.canary > 1 < one.heldout for one in learned)
     assert all(one.tokens and one.tokens_per_s and one.free_bytes for one in learned)
-    (answered,) = [one for one in told if isinstance(one, Answered)]
+    (answered,) = [one for one in told if isinstance(one, RolloutStatsMeasured)]
     assert (sum(answered.replies), set(answered.lengths), answered.whole) == (2, {2.0}, 0)
-    (judged,) = [one for one in told if isinstance(one, Judged)]
+    (judged,) = [one for one in told if isinstance(one, TeacherStatsMeasured)]
     assert abs(judged.reasoning_gap) < 0.1, "a teacher that was the student two steps ago"
 
 

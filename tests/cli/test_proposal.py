@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.config import load_run_config
-from psyche_p2p.data.tokens import About
+from psyche_p2p.data.tokens import DatasetInfo
 from psyche_p2p.runs.defaults import describe_proposal
 from tests.config.test_families import make_run
 
@@ -20,7 +20,7 @@ SMOLLM2_135M = {
     "tie_word_embeddings": True,
     "max_tier": 1,
 }
-TEXT = About(
+TEXT = DatasetInfo(
     tokens=10**6,
     documents=1,
     text_bytes=4 * 10**6,

@@ -139,7 +139,7 @@ def test_a_report_of_a_run_names_members_by_status_vote_tier_and_points() -> Non
     assert report["answered"] == {identity(2).peer_id: 7, identity(1).peer_id: 9}
     assert {row["peer"] for row in report["members"]} == {identity(i).peer_id for i in (1, 2, 3)}
     assert {row["status"] for row in report["members"]} == {"active"}
-    assert all(row["has_vote"] for row in report["members"])
+    assert all(row["has_voting_rights"] for row in report["members"])
     assert all(row["epoch_points"] > 0 for row in report["members"])
     facts, members = run_sheets(report)
     assert ("rounds settled", "3 of 20") in facts.rows

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import SignUpdate, VectorLayout
 
 _SHAPES = {
     "embed": (96, 32),
@@ -30,13 +30,13 @@ def make_layout(tier: int = 0) -> VectorLayout:
     )
 
 
-def make_votes(size: int, generator: np.random.Generator, share: float = 0.07) -> Votes:
+def make_votes(size: int, generator: np.random.Generator, share: float = 0.07) -> SignUpdate:
     """Votes on a random share of so many parameters."""
     positions = np.flatnonzero(generator.random(size) < share)
-    return Votes(positions, generator.random(len(positions)) < 0.5)
+    return SignUpdate(positions, generator.random(len(positions)) < 0.5)
 
 
-def assert_same(first: Votes, second: Votes) -> None:
+def assert_same(first: SignUpdate, second: SignUpdate) -> None:
     """Equal in every element."""
     np.testing.assert_array_equal(first.positions, second.positions)
     np.testing.assert_array_equal(first.down, second.down)
@@ -46,15 +46,15 @@ def assert_same(first: Votes, second: Votes) -> None:
 class InSegments:
     """Votes as they come from a blob: some at a time, and here and there none."""
 
-    votes: Votes
+    votes: SignUpdate
     count: int
     given: int = 0
 
-    def segments(self) -> Iterator[Votes]:
+    def segments(self) -> Iterator[SignUpdate]:
         for positions, down in zip(
             np.array_split(self.votes.positions, self.count),
             np.array_split(self.votes.down, self.count),
             strict=True,
         ):
             self.given += len(positions)
-            yield Votes(positions, down)
+            yield SignUpdate(positions, down)

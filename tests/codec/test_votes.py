@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.codec import BLOCK, Votes, compute_bound_bits, decode_votes, encode_votes
+from psyche_p2p.codec import BLOCK, SignUpdate, compute_bound_bits, decode_signs, encode_signs
 from psyche_p2p.errors import WireError
 from tests.codec.builders import assert_same, make_votes
 
@@ -18,7 +18,7 @@ SHARES = st.sampled_from([0.0, 1e-4, 0.01, 0.07, 0.3, 0.9, 1.0])
 @given(size=SIZES, share=SHARES, seed=st.integers(0, 2**32))
 def test_they_come_back(size: int, share: float, seed: int) -> None:
     sent = make_votes(size, np.random.default_rng(seed), share)
-    assert_same(decode_votes(encode_votes(sent, size), size), sent)
+    assert_same(decode_signs(encode_signs(sent, size), size), sent)
 
 
 @pytest.mark.parametrize(
@@ -28,14 +28,14 @@ def test_the_bytes_are_those_that_the_protocol_describes(blocks: int, share: flo
     """Bit by bit, by a program that shares nothing with the codec (docs/protocol.md)."""
     size = blocks * BLOCK + 77
     sent = make_votes(size, np.random.default_rng(blocks), share)
-    assert encode_votes(sent, size) == _encode_plainly(sent, size)
+    assert encode_signs(sent, size) == _encode_plainly(sent, size)
 
 
 @pytest.mark.parametrize("share", [0.01, 0.07, 0.15])
 def test_they_cost_little_more_than_the_bound(share: float) -> None:
     size = 1 << 20
     votes = make_votes(size, np.random.default_rng(0), share)
-    bits = 8 * sum(map(len, encode_votes(votes, size).values()))
+    bits = 8 * sum(map(len, encode_signs(votes, size).values()))
     assert bits <= (1.06 if share == 0.01 else 1.03) * compute_bound_bits(votes, size)
 
 
@@ -45,29 +45,29 @@ def test_any_change_is_refused_or_means_other_votes(
 ) -> None:
     """One update has one encoding: whatever still decodes encodes to exactly the changed bytes."""
     size = BLOCK + 500
-    sections = encode_votes(make_votes(size, np.random.default_rng(seed), share), size)
+    sections = encode_signs(make_votes(size, np.random.default_rng(seed), share), size)
     name = data.draw(st.sampled_from([key for key in sections if sections[key]]))
     changed = {**sections, name: data.draw(_damaged(sections[name]))}
     try:
-        decoded = decode_votes(changed, size)
+        decoded = decode_signs(changed, size)
     except WireError:
         return
-    assert encode_votes(decoded, size) == changed
+    assert encode_signs(decoded, size) == changed
 
 
 @given(parts=st.lists(st.binary(max_size=40), min_size=4, max_size=4), size=st.integers(1, 5000))
 def test_random_bytes_raise_only_the_wire_error(parts: list[bytes], size: int) -> None:
     sections = dict(zip(("counts", "low", "unary", "down"), parts, strict=True))
     try:
-        decoded = decode_votes(sections, size)
+        decoded = decode_signs(sections, size)
     except WireError:
         return
-    assert encode_votes(decoded, size) == sections
+    assert encode_signs(decoded, size) == sections
 
 
 @pytest.mark.parametrize("change", ["absent", "reordered", "foreign"])
 def test_the_wrong_sections_are_refused(change: str) -> None:
-    wrong = encode_votes(make_votes(100, np.random.default_rng(0)), 100)
+    wrong = encode_signs(make_votes(100, np.random.default_rng(0)), 100)
     if change == "foreign":
         wrong["foreign"] = b""
     else:
@@ -75,30 +75,30 @@ def test_the_wrong_sections_are_refused(change: str) -> None:
         if change == "reordered":
             wrong["low"] = low
     with pytest.raises(WireError, match="must be"):
-        decode_votes(wrong, 100)
+        decode_signs(wrong, 100)
 
 
 def test_more_votes_than_parameters_are_refused() -> None:
-    sections = encode_votes(make_votes(100, np.random.default_rng(0)), 100)
+    sections = encode_signs(make_votes(100, np.random.default_rng(0)), 100)
     counts = np.array([101], "<u2").tobytes()
     with pytest.raises(WireError, match="101 votes in one block"):
-        decode_votes({**sections, "counts": counts}, 100)
+        decode_signs({**sections, "counts": counts}, 100)
 
 
 def test_a_vote_outside_of_the_tier_is_refused() -> None:
     """A smaller model ends inside of the last block."""
-    votes = Votes(np.array([5, 99]), np.array([True, False]))
+    votes = SignUpdate(np.array([5, 99]), np.array([True, False]))
     with pytest.raises(WireError, match="behind the end"):
-        decode_votes(encode_votes(votes, 100), 99)
+        decode_signs(encode_signs(votes, 100), 99)
 
 
 def test_gaps_beyond_what_the_votes_need_are_refused() -> None:
-    sections = encode_votes(make_votes(100, np.random.default_rng(0)), 100)
+    sections = encode_signs(make_votes(100, np.random.default_rng(0)), 100)
     with pytest.raises(WireError, match="gaps of"):
-        decode_votes({**sections, "unary": bytes(1 << 20)}, 100)
+        decode_signs({**sections, "unary": bytes(1 << 20)}, 100)
 
 
-def _encode_plainly(votes: Votes, size: int) -> dict[str, bytes]:
+def _encode_plainly(votes: SignUpdate, size: int) -> dict[str, bytes]:
     blocks: list[list[tuple[int, bool]]] = [[] for _ in range(-(-size // 4096))]
     for position, down in zip(votes.positions.tolist(), votes.down.tolist(), strict=True):
         blocks[position // 4096].append((position % 4096, down))
@@ -145,5 +145,5 @@ def _damaged(data: bytes) -> st.SearchStrategy[bytes]:
 def test_no_votes_take_more_than_three_bits_a_parameter(share: float) -> None:
     """Larger updates are refused before anybody is asked for them."""
     size = 300 * BLOCK
-    sections = encode_votes(make_votes(size, np.random.default_rng(0), share), size)
+    sections = encode_signs(make_votes(size, np.random.default_rng(0), share), size)
     assert 8 * sum(map(len, sections.values())) < 3 * size

@@ -31,8 +31,8 @@ from psyche_p2p.wire.commands import (
     EjectForVotes,
     Enter,
     Judge,
-    Obey,
     OpenEpoch,
+    OwnerCommand,
     PeerSignature,
     Release,
 )
@@ -104,7 +104,7 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         action = data.draw(st.sampled_from(list(OwnerAction)))
         nonce = self.world.state.owner_nonce + data.draw(st.integers(0, 1))
         said = self.world.say(peer, OwnerOrder(action, nonce))
-        self.offer(Obey(said.message, said.signature))
+        self.offer(OwnerCommand(said.message, said.signature))
 
     @rule(peer=people, is_true=st.booleans())
     def accuse(self, peer: PeerId, is_true: bool) -> None:
@@ -117,9 +117,9 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     @rule(is_guilty=st.booleans(), count=st.integers(0, 4), data=st.data())
     def judge(self, is_guilty: bool, count: int, data: st.DataObject) -> None:
         audit = data.draw(st.sampled_from(self.world.state.audits))
-        about = Verdict(audit.peer, audit.first_round, is_other_work=True)
+        about = Verdict(audit.peer, audit.first_round, is_failed=True)
         others = sorted(list_judges(self.world.state, audit) - {audit.auditor})
-        said = [self.world.say(one, replace(about, is_other_work=is_guilty)) for one in others]
+        said = [self.world.say(one, replace(about, is_failed=is_guilty)) for one in others]
         judges = tuple(PeerSignature(one.sender, one.signature) for one in said[:count])
         accusation = self.world.say(audit.auditor, about).signature
         self.offer(Judge(audit.peer, audit.first_round, accusation, is_guilty, judges))

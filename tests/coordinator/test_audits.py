@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.coordinator import Mempool, apply, due_commands, tolerated_liars
+from psyche_p2p.coordinator import Mempool, apply, due_commands, max_faulty
 from psyche_p2p.coordinator.audits import (
     AUDIT_WINDOWS,
     MAX_FALSE_ACCUSATIONS,
@@ -51,8 +51,8 @@ def audit_of(world: World, peer: PeerId | None = None) -> Audit:
     return next(one for one in reversed(world.state.audits) if peer in (None, one.peer))
 
 
-def verdict(audit: Audit, *, is_other_work: bool = True) -> Verdict:
-    return Verdict(audit.peer, audit.first_round, is_other_work)
+def verdict(audit: Audit, *, is_failed: bool = True) -> Verdict:
+    return Verdict(audit.peer, audit.first_round, is_failed)
 
 
 def hear(
@@ -60,7 +60,7 @@ def hear(
 ) -> bool:
     """Let these judges speak, and settle the audit if that is enough; whether it is."""
     said = [world.say(one, verdict(audit)) for one in accusers]
-    said += [world.say(one, verdict(audit, is_other_work=False)) for one in friends]
+    said += [world.say(one, verdict(audit, is_failed=False)) for one in friends]
     commands = list(make_judgements(world.state, said))
     if commands:
         world.decide(*commands)
@@ -163,7 +163,7 @@ def test_a_first_failure_costs_the_points_and_a_second_the_place() -> None:
 @pytest.mark.parametrize("count", range(5, 18))
 def test_as_many_as_may_lie_decide_nothing(count: int) -> None:
     """Nor do they when the rest says nothing; and the rest needs none of them."""
-    world, most = audited(count), tolerated_liars(count)
+    world, most = audited(count), max_faulty(count)
     audit = audit_of(world)
     judges = others(world, audit)
     assert len(judges) == count - 2
@@ -233,7 +233,7 @@ def test_whoever_searches_accuses_one_trainer_and_answers_for_it() -> None:
     mempool = Mempool(world.state)
     assert mempool.find_accused(search) is None
     for peer, is_taken in ((first, True), (second, False)):
-        accusation = Verdict(peer, search.first_round, is_other_work=True)
+        accusation = Verdict(peer, search.first_round, is_failed=True)
         assert mempool.take(world.envelope(search.auditor, accusation)) is is_taken
     assert mempool.find_accused(search) == first
     audit = find(world, first)
@@ -262,12 +262,12 @@ def test_four_peers_hear_an_accusation_and_are_too_few_to_convict() -> None:
         world.decide(judgement(world, audit))
 
 
-def judgement(world: World, audit: Audit, *, is_other_work: bool = True) -> Judge:
+def judgement(world: World, audit: Audit, *, is_failed: bool = True) -> Judge:
     """Everybody's word against a trainer, or for it."""
-    said = verdict(audit, is_other_work=is_other_work)
+    said = verdict(audit, is_failed=is_failed)
     judges = (PeerSignature(one, world.say(one, said).signature) for one in others(world, audit))
     accusation = world.say(audit.auditor, verdict(audit)).signature
-    return Judge(audit.peer, audit.first_round, accusation, is_other_work, tuple(judges))
+    return Judge(audit.peer, audit.first_round, accusation, is_failed, tuple(judges))
 
 
 def with_judge(command: Judge, peer: PeerId) -> Judge:
@@ -287,7 +287,7 @@ def test_what_proves_nothing_is_refused_with_the_reason() -> None:
     with pytest.raises(Rejected, match="rising order"):
         world.decide(replace(good, judges=good.judges[::-1]))
     with pytest.raises(Rejected, match="did not sign this Verdict"):
-        world.decide(replace(good, is_other_work=False))
+        world.decide(replace(good, is_failed=False))
     with pytest.raises(Rejected, match="accuses, and cannot judge"):
         world.decide(with_judge(good, audit.auditor))
     with pytest.raises(Rejected, match="does not judge"):
@@ -313,11 +313,11 @@ def test_only_what_a_block_may_need_is_kept() -> None:
         return mempool.take(world.envelope(peer, about))
 
     assert not take(judge, replace(verdict(audit), first_round=world.state.next_round))
-    assert not take(audit.peer, verdict(audit, is_other_work=False))
+    assert not take(audit.peer, verdict(audit, is_failed=False))
     assert not take(identity(40).peer_id, verdict(audit))
     assert take(judge, verdict(audit))
     assert not take(judge, verdict(audit)), "it was said"
-    assert not take(judge, verdict(audit, is_other_work=False)), "it has judged"
+    assert not take(judge, verdict(audit, is_failed=False)), "it has judged"
     assert not mempool.is_accused(audit)
     assert take(audit.auditor, verdict(audit))
     assert mempool.is_accused(audit)

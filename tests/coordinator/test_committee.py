@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from psyche_p2p.coordinator import (
     committee_at,
     compute_quorum,
+    max_faulty,
     proposer_at,
     proposer_order,
-    tolerated_liars,
 )
 from psyche_p2p.coordinator.committee import MAX_COMMITTEE, select_committee
 from psyche_p2p.coordinator.state.replicated import new_member
@@ -38,7 +38,7 @@ def test_quorums_of_small_committees(size: int, quorum: int) -> None:
 
 @pytest.mark.parametrize("size", range(4, 257))
 def test_quorums_meet_in_an_honest_member_and_liars_cannot_block(size: int) -> None:
-    liars, quorum = tolerated_liars(size), compute_quorum(size)
+    liars, quorum = max_faulty(size), compute_quorum(size)
     assert 2 * quorum - size > liars
     assert size - liars >= quorum
 
@@ -75,7 +75,7 @@ def test_the_witness_role_comes_first_but_for_the_seats_kept_for_trainers(
     committee = set(select_committee(RULES, members, seed))
     assert len(committee) == min(MAX_COMMITTEE, witnesses + others)
     chosen = sum(one.peer in committee for one in members[:witnesses])
-    kept = min(others, tolerated_liars(MAX_COMMITTEE))
+    kept = min(others, max_faulty(MAX_COMMITTEE))
     assert chosen == min(MAX_COMMITTEE - kept, witnesses)
 
 
@@ -99,7 +99,7 @@ def test_a_small_committee_knows_every_tier_that_a_member_holds(
     seated = sorted(
         one.join.tier for one in members if one.peer in committee and Role.TRAINER in one.join.roles
     )
-    kept = max(1, tolerated_liars(size))
+    kept = max(1, max_faulty(size))
     assert seated[:kept] == trained[:kept]
 
 

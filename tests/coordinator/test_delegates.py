@@ -181,7 +181,7 @@ def convict(world: World, suspect: Identity) -> None:
             if audit.peer == suspect.peer_id:
                 judges = list_judges(world.state, audit)
                 assert MEMBER.peer_id not in judges, "a member does not judge its own delegate"
-                verdict = Verdict(audit.peer, audit.first_round, is_other_work=True)
+                verdict = Verdict(audit.peer, audit.first_round, is_failed=True)
                 said = {peer: world.say(peer, verdict).signature for peer in sorted(judges)}
                 accusation = said.pop(audit.auditor)
                 others = tuple(PeerSignature(*item) for item in said.items())

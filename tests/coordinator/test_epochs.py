@@ -12,8 +12,8 @@ from psyche_p2p.coordinator import (
     committee_at,
     compute_quorum,
     final_attestation,
+    max_faulty,
     ready_statement,
-    tolerated_liars,
 )
 from psyche_p2p.coordinator.proposal import DOOR_AFTER_MS
 from psyche_p2p.coordinator.transition import apply_command
@@ -25,8 +25,8 @@ from psyche_p2p.wire.commands import (
     BeginTraining,
     CloseEpoch,
     Enter,
-    Obey,
     OpenEpoch,
+    OwnerCommand,
     PeerSignature,
     Release,
 )
@@ -127,7 +127,7 @@ def test_one_honest_voter_left_out_gives_the_liars_no_veto(peers: int) -> None:
     world = World.start(make_config(), peers)
     world.run_until(Phase.WARMUP)
     everyone = sorted(one.peer for one in world.state.entrants)
-    liars, victim = everyone[: tolerated_liars(peers)], everyone[-1]
+    liars, victim = everyone[: max_faulty(peers)], everyone[-1]
     world.dead.add(victim)
     world.run_until(Phase.TRAIN)
     committee = committee_at(world.state)
@@ -427,7 +427,7 @@ def test_only_the_owner_orders_and_each_order_counts_once() -> None:
     order = OwnerOrder(OwnerAction.PAUSE, 1)
     stranger = world.say(identity(1).peer_id, order)
     with pytest.raises(Rejected, match="did not sign this OwnerOrder"):
-        world.decide(Obey(order, stranger.signature))
+        world.decide(OwnerCommand(order, stranger.signature))
     order_pause(world, 1)
     order_resume(world, 2)
     with pytest.raises(Rejected, match="not newer"):
@@ -449,7 +449,7 @@ def order_resume(world: World, nonce: int) -> None:
 
 
 def give_order(world: World, order: OwnerOrder) -> None:
-    world.decide(Obey(order, world.say(OWNER.peer_id, order).signature))
+    world.decide(OwnerCommand(order, world.say(OWNER.peer_id, order).signature))
 
 
 def leave(world: World, peer: PeerId) -> None:

@@ -10,7 +10,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.commands import Obey
+from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
 from tests.coordinator.test_misconduct import double_vote, proofs, vote
@@ -34,7 +34,7 @@ def start(**members: object) -> World:
 
 def order(world: World, action: OwnerAction, peer: PeerId | None) -> State:
     word = OwnerOrder(action, world.state.owner_nonce + 1, peer)
-    return world.decide(Obey(word, world.say(OWNER.peer_id, word).signature))
+    return world.decide(OwnerCommand(word, world.say(OWNER.peer_id, word).signature))
 
 
 def join(world: World, nonce: int) -> State:

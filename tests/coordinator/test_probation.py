@@ -55,7 +55,7 @@ def list_probation_audits(world: World) -> list[Audit]:
 
 
 def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True) -> EndProbation:
-    verdict = world.say(signer, Verdict(audit.peer, audit.first_round, is_other_work=not passes))
+    verdict = world.say(signer, Verdict(audit.peer, audit.first_round, is_failed=not passes))
     return EndProbation(audit.peer, audit.first_round, verdict.signature)
 
 

@@ -26,8 +26,8 @@ from psyche_p2p.wire.commands import (
     Admit,
     CloseRound,
     Contribution,
-    Obey,
     OpenEpoch,
+    OwnerCommand,
     RefusedTargets,
     Release,
     Witnessing,
@@ -158,6 +158,6 @@ def test_nobody_proposes_the_order_of_a_stranger() -> None:
         for who, nonce in ((stranger, 1), (owner, 2), (stranger, 3))
     )
     due = due_commands(world.state, Statements(orders=orders), world.clock_ms)
-    assert [command.order.nonce for command in due if isinstance(command, Obey)] == [2]
+    assert [command.order.nonce for command in due if isinstance(command, OwnerCommand)] == [2]
     world.decide(*due)
     assert world.state.phase is Phase.PAUSED

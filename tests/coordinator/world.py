@@ -295,7 +295,7 @@ class World:
 
     def _passing_verdicts(self) -> tuple[Signed, ...]:
         return tuple(
-            self.say(audit.auditor, Verdict(audit.peer, audit.first_round, is_other_work=False))
+            self.say(audit.auditor, Verdict(audit.peer, audit.first_round, is_failed=False))
             for audit in self.state.audits
             if audit.is_probation and audit.auditor not in self.dead
             if audit.peer not in self.cheats

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, decode_manifest, digest_of_blocks
-from psyche_p2p.data.serving import PIECE_BYTES, BaseShelf, DataShelf
+from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer, DataServer
 from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.errors import DataError
 from psyche_p2p.hashing import hash_bytes
@@ -30,7 +30,7 @@ def manifest(folder: Path) -> Manifest:
 
 
 def test_everything_that_a_newcomer_needs_can_be_read(folder: Path, manifest: Manifest) -> None:
-    shelf, whole = DataShelf(folder, manifest), (folder / "a.bin").read_bytes()
+    shelf, whole = DataServer(folder, manifest), (folder / "a.bin").read_bytes()
     assert decode_manifest(shelf.read("manifest.txt", 0), "it") == manifest
     assert digest_of_blocks(shelf.read("a.bin.blocks", 0)) == manifest.entries[0].digest
     starts = range(0, SIZE, BLOCK_BYTES)
@@ -38,22 +38,22 @@ def test_everything_that_a_newcomer_needs_can_be_read(folder: Path, manifest: Ma
 
 
 def test_what_is_not_here_or_damaged_is_not_given_away(folder: Path, manifest: Manifest) -> None:
-    hashes = DataShelf(folder, manifest).read("a.bin.blocks", 0)
+    hashes = DataServer(folder, manifest).read("a.bin.blocks", 0)
     (folder / "a.bin.blocks").write_bytes(hashes)
     with (folder / "a.bin").open("r+b") as file:  # as where only a part has been fetched
         file.write(bytes(10))
-    shelf = DataShelf(folder, manifest)
+    shelf = DataServer(folder, manifest)
     assert shelf.read("a.bin", BLOCK_BYTES)
     for name, start in (("a.bin", 0), ("a.bin", 7), ("a.bin", 1 << 40), ("../a.bin", 0)):
         with pytest.raises(DataError, match=r"no good block|none of the run's files"):
             shelf.read(name, start)
     (folder / "a.bin.blocks").unlink()
     with pytest.raises(DataError, match="not whole here"):
-        DataShelf(folder, manifest).read("a.bin.blocks", 0)
+        DataServer(folder, manifest).read("a.bin.blocks", 0)
 
 
 def test_token_file_replaced_by_a_link_is_not_served(folder: Path, manifest: Manifest) -> None:
-    shelf = DataShelf(folder, manifest)
+    shelf = DataServer(folder, manifest)
     assert shelf.read("a.bin", 0)
     (folder / "secret").write_bytes(b"s" * SIZE)
     (folder / "a.bin").unlink()
@@ -66,11 +66,11 @@ def test_base_model_file_is_served_only_with_its_pinned_content(tmp_path: Path) 
     path, content = tmp_path / "model.safetensors", bytes(range(256)) * (PIECE_BYTES // 200)
     lines = [f"{path.name} {len(content)} {hash_bytes(content).hex()}"]
     path.write_bytes(content)
-    shelf = BaseShelf(tmp_path, lines)
+    shelf = BaseModelServer(tmp_path, lines)
     assert shelf.read(path.name, 0) + shelf.read(path.name, PIECE_BYTES) == content
     assert shelf.read(path.name, len(content) - 3) == content[-3:]
     for other in (b"s" * len(content), content[:-1] + b"s", b""):
         path.write_bytes(other)
-        for either in (shelf, BaseShelf(tmp_path, lines)):
+        for either in (shelf, BaseModelServer(tmp_path, lines)):
             with pytest.raises(DataError, match="no verified piece"):
                 either.read(path.name, PIECE_BYTES)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from lab.attacks.poisoning import LIES
 
-from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
+from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.ids import Tier
 from psyche_p2p.optim import aggregation as counting
 from tests.optim.rounds import MODEL, make_contributions, make_layout
@@ -20,17 +20,17 @@ COVERED = [name for name in LIES if name.startswith("covered-")]
 LAYOUT = VectorLayout.of(dict(zip(PUSHED.values(), [(40, 16), (16, 16), (2000,)], strict=True)))
 
 
-def some_votes(seed: int) -> Votes:
+def some_votes(seed: int) -> SignUpdate:
     generator = np.random.default_rng(seed)
     positions = np.sort(generator.choice(LAYOUT.size, 200, replace=False))
-    return Votes(positions, generator.random(200) < 1 / 2)
+    return SignUpdate(positions, generator.random(200) < 1 / 2)
 
 
-def tell(name: str) -> tuple[Votes, Votes]:
+def tell(name: str) -> tuple[SignUpdate, SignUpdate]:
     """Honest votes, and what others read in their place."""
     honest, others = some_votes(0), [some_votes(1), some_votes(2)]
     lie = LIES[name](honest, others, LAYOUT)
-    read = decode_votes(encode_votes(lie, LAYOUT.size), LAYOUT.size)
+    read = decode_signs(encode_signs(lie, LAYOUT.size), LAYOUT.size)
     assert np.array_equal(read.positions, lie.positions)
     return honest, read
 
@@ -81,7 +81,7 @@ def test_a_covered_push_passes_every_rule_that_only_counts_votes(
     unheard = np.setdiff1d(lie.positions, np.concatenate([one.votes.positions for one in others]))
     assert len(unheard) > len(lie) / (5 if name == "covered-fainter" else 4)
     contributions = [counting.Contribution(Tier(0), lie), *others]
-    counter = counting.VoteCounter(MODEL, Tier(0))
+    counter = counting.SignAggregator(MODEL, Tier(0))
     assert counter.count(contributions).counted[0] is (name != "covered-pair")
     monkeypatch.setattr(counting, "FREE_SHARPNESS", 100)
     assert all(counter.count(contributions).counted)

@@ -33,9 +33,17 @@ def test_this_project_races_with_its_usual_audits_and_without(tmp_path: Path) ->
 
 
 def test_audits_have_no_faster_machine_than_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((audit, "GradientMaker"), (trainer, "GradientMaker"), (train, "Trainer")):
+    for module, name in (
+        (audit, "GradientAccumulator"),
+        (trainer, "GradientAccumulator"),
+        (train, "Trainer"),
+    ):
         monkeypatch.setattr(module, name, None)  # so that they are put back
     monkeypatch.setattr(train, "main", lambda: 0)
     monkeypatch.setattr(sys, "argv", ["trainer", "notes", "1", "20"])
     racing.main()
-    assert vars(audit)["GradientMaker"] is vars(trainer)["GradientMaker"] is racing.PacedGradients
+    assert (
+        vars(audit)["GradientAccumulator"]
+        is vars(trainer)["GradientAccumulator"]
+        is racing.PacedGradients
+    )

@@ -19,7 +19,7 @@ from psyche_p2p.member.inputs import (
     Roots,
     TimerFired,
 )
-from psyche_p2p.member.member import Member, Setting, Written
+from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from psyche_p2p.wire import Envelope, Phase
 from tests.coordinator.recorded import certify_last
 from tests.coordinator.world import BOTH, START_MS, World, make_join
@@ -43,21 +43,21 @@ class Follower:
         world: World,
         config: RunConfig,
         me: PeerId,
-        written: Written | None = None,
+        written: PersistedState | None = None,
         roles: Iterable[Any] = BOTH,
     ) -> None:
         self.world = world
         self.me = me
         history = RoundHistory()
         history.on_state(world.state)
-        setting = Setting(
+        setting = MemberConfig(
             IdentitySigner(world.people[me], world.run_id, world.state.genesis),
             make_join(roles, nonce=0),
             config.distillation,
             SignatureChecker(world.state.genesis),
             START_MS,
         )
-        self.member = Member(setting, world.state, history, written or Written())
+        self.member = Member(setting, world.state, history, written or PersistedState())
         self._timer_ms: int | None = None
 
     @property

@@ -31,7 +31,7 @@ from psyche_p2p.member.inputs import (
     TimerFired,
     UpdateTrained,
 )
-from psyche_p2p.member.member import Member, Setting, Written
+from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from tests.coordinator.world import (
     START_MS,
     World,
@@ -65,14 +65,14 @@ class SmallRun:
         for founder in self.genesis.members or self.genesis.applicants:
             history = RoundHistory()
             history.on_state(self.genesis)
-            setting = Setting(
+            setting = MemberConfig(
                 IdentitySigner(world.people[founder.peer], world.run_id, world.state.genesis),
                 founder.join,
                 config.distillation,
                 SignatureChecker(world.state.genesis),
                 START_MS,
             )
-            member = Member(setting, self.genesis, history, Written())
+            member = Member(setting, self.genesis, history, PersistedState())
             self.places[founder.peer] = Place(member, [])
         self._now_ms = 0
         self._count = 0

@@ -8,9 +8,9 @@ from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Mempool, State
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.audits import Audits
-from psyche_p2p.member.effects import FindOddest, RepeatWork
-from psyche_p2p.member.inputs import OddestFound
+from psyche_p2p.member.audits import AuditDuties
+from psyche_p2p.member.effects import FindSuspect, RepeatWork
+from psyche_p2p.member.inputs import SuspectFound
 from psyche_p2p.wire.records import MemberStatus
 from tests.coordinator.test_audits import audited
 
@@ -24,14 +24,14 @@ def test_whoever_seemed_odd_and_comes_back_is_not_audited_again() -> None:
     mempool = Mempool(state)
     signer = IdentitySigner(world.people[search.auditor], state.run_id, state.genesis)
     actions = Actions(signer, mempool)
-    audits = Audits(search.auditor, mempool, actions)
+    audits = AuditDuties(search.auditor, mempool, actions)
 
     def take_up(now: State) -> list[type]:
         audits.take_up(now)
         return [type(one) for one in actions.take_effects()]
 
-    assert FindOddest in take_up(state)
-    audits.on_found(OddestFound(search.first_round, odd.peer))
+    assert FindSuspect in take_up(state)
+    audits.on_found(SuspectFound(search.first_round, odd.peer))
     assert take_up(state) == [RepeatWork]
     gone = replace(odd, status=MemberStatus.DROPPED)
     assert take_up(with_members(state, {odd.peer: gone})) == []

@@ -204,7 +204,7 @@ def test_bad_targets_are_refused_once_and_their_teacher_is_named() -> None:
     expected = Refusal(one.epoch, one.round, one.batch, at.teacher, one.blob_hash)
     assert said(Refusal, effects) == [expected]
     fault = f"round {at.opened.round}: targets for batch {one.batch}: {REASON}"
-    assert of_kind(Report, effects) == [Report(events.Accused(at.teacher, fault))]
+    assert of_kind(Report, effects) == [Report(events.PeerFaulted(at.teacher, fault))]
     later = [*witness.hear(at.targets), *witness.wait(3 * PATIENCE_MS)]
     assert of_kind(FetchTargets, later) == []
     assert said(Refusal, later) == []

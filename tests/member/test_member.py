@@ -16,7 +16,7 @@ from psyche_p2p.member.effects import (
     Train,
 )
 from psyche_p2p.wire import Attestation, Commitment, Phase, Proposal, Refusal, Vote
-from psyche_p2p.wire.messages import Warm
+from psyche_p2p.wire.messages import WarmupDone
 from tests.coordinator.world import make_config
 from tests.member.follower import of_kind
 from tests.member.small_run import SmallRun
@@ -78,7 +78,7 @@ def test_a_block_is_stored_before_anything_is_said_of_what_follows_from_it(
                 assert follows_from(state, effect.envelope.message)
                 kinds.add(type(effect.envelope.message))
         assert state.phase is Phase.FINISHED
-    assert kinds >= {Vote, Proposal, Commitment, Attestation, Warm}
+    assert kinds >= {Vote, Proposal, Commitment, Attestation, WarmupDone}
 
 
 def follows_from(state: State, message: Any) -> bool:
@@ -91,7 +91,7 @@ def follows_from(state: State, message: Any) -> bool:
         case Attestation():
             is_final = state.phase is Phase.COOLDOWN and message.round == state.next_round
             return is_final or message.round in {one.round for one in state.open_rounds}
-        case Warm():
+        case WarmupDone():
             return state.phase is Phase.WARMUP and message.epoch == state.epoch
         case _:
             return True

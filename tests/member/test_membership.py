@@ -15,7 +15,7 @@ from psyche_p2p.member.member import REPEAT_MS
 from psyche_p2p.member.membership import ASK_AGAIN_MS, RECOUNT_AFTER_MS
 from psyche_p2p.wire import Attestation, Join, Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import EjectForVotes, Release
-from psyche_p2p.wire.messages import Recount, Warm, Withdraw
+from psyche_p2p.wire.messages import Recount, WarmupDone, Withdraw
 from tests.coordinator.world import World, admit, identity, make_config, make_join, param_roots
 from tests.member.follower import Follower, in_training, of_kind, repeated, said
 
@@ -102,13 +102,15 @@ def test_who_was_ejected_stops_with_the_reason() -> None:
 def test_an_entrant_is_ready_once_it_has_the_runs_parameters() -> None:
     member = founding()
     member.start(is_loaded=False)
-    assert said(Warm, member.follow_until(Phase.WARMUP)) == []
-    assert said(Warm, member.have(0, param_roots(7))) == [], "another run's"
+    assert said(WarmupDone, member.follow_until(Phase.WARMUP)) == []
+    assert said(WarmupDone, member.have(0, param_roots(7))) == [], "another run's"
     state = member.world.state
-    assert said(Warm, member.catch_up()) == [Warm(state.epoch, state.param_round, state.param_root)]
+    assert said(WarmupDone, member.catch_up()) == [
+        WarmupDone(state.epoch, state.param_round, state.param_root)
+    ]
     later = [*member.catch_up(), *member.wait(2 * REPEAT_MS)]
-    assert said(Warm, later) == []
-    assert repeated(Warm, later)
+    assert said(WarmupDone, later) == []
+    assert repeated(WarmupDone, later)
 
 
 def test_a_latecomer_that_was_not_heard_says_again_that_it_is_ready() -> None:
@@ -118,10 +120,10 @@ def test_a_latecomer_that_was_not_heard_says_again_that_it_is_ready() -> None:
     world = latecomer.world
     world.dead.add(NEWCOMER.peer_id)
     join = make_join(nonce=world.clock_ms)
-    counts = [len(said(Warm, latecomer.follow(admit(NEWCOMER, join, world.run_id))))]
+    counts = [len(said(WarmupDone, latecomer.follow(admit(NEWCOMER, join, world.run_id))))]
     for _ in range(ASK_AGAIN_MS // 1000):
         effects = [*latecomer.catch_up(), *latecomer.wait(1000), *latecomer.follow()]
-        counts.append(len(said(Warm, effects)))
+        counts.append(len(said(WarmupDone, effects)))
     assert counts == [1, *[0] * (len(counts) - 2), 1]
 
 
@@ -132,8 +134,8 @@ def test_who_kept_a_tier_that_nobody_vouches_for_any_more_brings_it_back() -> No
     member = Follower(world, CONFIG, ME)
     member.start(is_loaded=False)
     member.follow_until(Phase.WARMUP)
-    assert said(Warm, member.have(0, (first[0], *param_roots(7)[1:]))) == []
-    assert len(said(Warm, member.have(0, first))) == 1
+    assert said(WarmupDone, member.have(0, (first[0], *param_roots(7)[1:]))) == []
+    assert len(said(WarmupDone, member.have(0, first))) == 1
 
 
 def test_who_closes_the_epoch_vouches_for_its_last_parameters() -> None:

@@ -22,7 +22,7 @@ from psyche_p2p.member.effects import (
     Train,
 )
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, UpdateTrained
-from psyche_p2p.member.member import REPEAT_MS, Written
+from psyche_p2p.member.member import REPEAT_MS, PersistedState
 from psyche_p2p.member.rounds import PATIENCE_MS, PROMISED_ROUNDS
 from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
@@ -49,7 +49,7 @@ class Bench:
 
     def restart(self, *commitments: Commitment) -> Follower:
         """The member as a new process, which finds these commitments on its disk."""
-        return Follower(self.world, CONFIG, self.me, Written(commitments=commitments))
+        return Follower(self.world, CONFIG, self.me, PersistedState(commitments=commitments))
 
     def commit(self, slot: Slot, **changes: Any) -> Signed:
         made = make_commitment(self.world.state, self.opened, slot)
@@ -119,7 +119,7 @@ def test_the_first_word_counts_whatever_training_comes_to_the_second_time() -> N
 def test_who_lost_its_commitments_lets_the_open_rounds_pass() -> None:
     """Until the last of them is closed nothing is written down that would seem to be all."""
     at = Bench()
-    again = Follower(at.world, CONFIG, at.me, Written(commitments=None))
+    again = Follower(at.world, CONFIG, at.me, PersistedState(commitments=None))
     assert trained(again.start()) == []
     begun = [trained(again.follow()) for _ in range(3)]
     assert begun == [[], [3], [4]], "round 2 opened while round 1 was open"
@@ -200,7 +200,7 @@ def test_a_bad_update_is_held_against_its_trainer_and_not_looked_at_again() -> N
     at.member.hear(one)
     effects = at.member.tell(BlobRefused(one, "it carries nothing"))
     fault = f"round {at.opened.round}: it carries nothing"
-    assert of_kind(Report, effects) == [Report(events.Accused(one.sender, fault))]
+    assert of_kind(Report, effects) == [Report(events.PeerFaulted(one.sender, fault))]
     assert fetched([*at.member.hear(one), *at.member.wait(3 * PATIENCE_MS)]) == []
 
 

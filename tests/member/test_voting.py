@@ -9,7 +9,7 @@ from psyche_p2p.coordinator import decode_command, proposer_at
 from psyche_p2p.coordinator.proposal import DOOR_AFTER_MS
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.member.effects import AskForBlocks, Effect, Report, Send
-from psyche_p2p.member.member import Written
+from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import OTHERS_LOOK_MS, PROPOSER_LOOK_MS
 from psyche_p2p.wire import Proposal, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, CloseRound, EjectForVotes
@@ -33,7 +33,7 @@ def other_of(world: World) -> PeerId:
     return next(one.peer for one in world.state.members if one.peer != proposer_of(world))
 
 
-def ready_to_close(world: World, me: PeerId, written: Written | None = None) -> Follower:
+def ready_to_close(world: World, me: PeerId, written: PersistedState | None = None) -> Follower:
     """A member that has just heard everything that the round's end needs."""
     member = Follower(world, CONFIG, me, written)
     member.start()
@@ -100,7 +100,7 @@ def test_those_who_are_away_are_known_once_a_block_is_due(world: World) -> None:
 
 
 def test_who_may_have_forgotten_a_vote_does_not_speak(world: World) -> None:
-    member = ready_to_close(world, proposer_of(world), Written(is_whole=False))
+    member = ready_to_close(world, proposer_of(world), PersistedState(is_whole=False))
     effects = member.wait(10 * OTHERS_LOOK_MS)
     assert said(Proposal, effects) == []
     assert said(Vote, effects) == []
@@ -114,7 +114,7 @@ def test_who_votes_twice_is_named_and_ejected_by_the_next_block(world: World) ->
     for block in (A, B):
         vote = Vote(height, View(0), VoteStep.PREVOTE, block)
         effects += member.hear(world.say(liar, vote))
-    assert of_kind(Report, effects) == [Report(events.Accused(liar, "two votes for one view"))]
+    assert of_kind(Report, effects) == [Report(events.PeerFaulted(liar, "two votes for one view"))]
     assert commands_of(member.wait(PROPOSER_LOOK_MS)) == [EjectForVotes]
 
 

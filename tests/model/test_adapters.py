@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.config import AdapterConfig, ModelConfig, OptimizerConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, OptimizerConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint.pretrained import order_units
+from psyche_p2p.model.checkpoint.pretrained import sort_ffn_by_importance
 from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.lora import adapted_model
-from psyche_p2p.model.nn.quantized import FrozenMatrix
+from psyche_p2p.model.nn.quantized import QuantizedLinear
 from psyche_p2p.model.nn.transformer import (
     Transformer,
     initial_model,
@@ -25,7 +25,7 @@ from psyche_p2p.model.nn.transformer import (
 from psyche_p2p.model.spec.lora import BasePrecision, choose_alpha
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 from tests.model.configs import tiny_config
 
 ROUNDS, SAMPLES = 40, 4
@@ -41,7 +41,7 @@ def test_a_matrix_in_few_bits_is_near_and_has_its_own_gradient(
 ) -> None:
     generator = torch.Generator().manual_seed(0)
     weight = torch.randn(50, 70, generator=generator)
-    matrix = FrozenMatrix(weight, BasePrecision(precision))
+    matrix = QuantizedLinear(weight, BasePrecision(precision))
     known = matrix.read(torch.float32)
     assert (known - weight).square().mean().sqrt() <= error
     x = torch.randn(3, 70, generator=generator, requires_grad=True)
@@ -52,7 +52,7 @@ def test_a_matrix_in_few_bits_is_near_and_has_its_own_gradient(
 def test_every_number_becomes_the_nearest_of_sixteen() -> None:
     numbers = torch.linspace(-1, 1, 64 * 999).view(64, 999).T.contiguous()
     numbers[:, 0] = 1.0  # the largest of each block, which are the rows
-    found = FrozenMatrix(numbers, BasePrecision.NF4).read(torch.float32)
+    found = QuantizedLinear(numbers, BasePrecision.NF4).read(torch.float32)
     sixteen = torch.tensor(sorted(set(found.flatten().tolist())))
     distances = (numbers[..., None] - sixteen).abs()
     assert len(sixteen) == 16
@@ -65,7 +65,7 @@ def test_a_model_stored_in_half_precision_is_as_good_as_in_float32(
 ) -> None:
     config = tiny_config(max_tier=0)
     stored = {name: one.bfloat16() for name, one in initial_state(config, 0).items()}
-    adapted = config.model_copy(update={"adapter": AdapterConfig(rank=1)})
+    adapted = config.model_copy(update={"adapter": LoRAConfig(rank=1)})
 
     def hold(dtype: torch.dtype) -> dict[str, Tensor]:
         model = adapted_model(
@@ -84,7 +84,7 @@ def known() -> Transformer:
     )
     source_bt = read_text("asyncio/*.py")
     model = descend(initial_model(config, 0), source_bt, rate=2e-2, rounds=120)
-    order_units(model, source_bt[:64])
+    sort_ffn_by_importance(model, source_bt[:64])
     return model
 
 
@@ -112,7 +112,7 @@ def test_whole_models_learn_as_well_as_one_machine_with_adamw(
 def test_unlike_copies_learn_as_well_as_one_machine_with_adamw(known: Transformer) -> None:
     """The same, by adapters."""
     base = known.config.model_copy(update={"max_tier": 0})
-    adapter = AdapterConfig(rank=4, alpha=choose_alpha(base, 4))
+    adapter = LoRAConfig(rank=4, alpha=choose_alpha(base, 4))
     config = base.model_copy(update={"adapter": adapter})
     heldout_bt, tokens_bt = read_help()
 
@@ -154,7 +154,7 @@ def vote(
 ) -> Transformer:
     """Train these copies together; the first, with what all agree on."""
     optimizers = [
-        Optimizer(OptimizerConfig(), config, dict(one.named_parameters()), one.held_tier)
+        SignMuon(OptimizerConfig(), config, dict(one.named_parameters()), one.held_tier)
         for one in models
     ]
     batches = iter(torch.split(tokens_bt, SAMPLES))
@@ -166,7 +166,7 @@ def vote(
             model.zero_grad()
             compute_loss(model, next(batches)).backward()  # type: ignore[no-untyped-call]
             optimizer.step({name: one.grad for name, one in model.named_parameters()})  # type: ignore[misc]
-            said.append(Contribution(model.held_tier, optimizer.take_votes(number)))
+            said.append(Contribution(model.held_tier, optimizer.make_update(number)))
         for optimizer in optimizers:
             optimizer.apply(number, said, now)
     first = optimizers[0].masters

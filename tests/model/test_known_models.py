@@ -18,8 +18,8 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
-    order_units,
     require_same_loss,
+    sort_ffn_by_importance,
     take_first_layers,
 )
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
@@ -188,7 +188,7 @@ def test_half_of_a_trained_model_is_of_use_once_its_units_are_in_order() -> None
         return whole.item(), half.item()
 
     whole, half = losses()
-    order_units(model, torch.as_tensor(samples.train_samples(BatchInterval(0, 64))))
+    sort_ffn_by_importance(model, torch.as_tensor(samples.train_samples(BatchInterval(0, 64))))
     same, better = losses()
     assert abs(same - whole) < 1e-5
     assert half - whole > 0.05

@@ -7,7 +7,7 @@ from psyche_p2p.ids import EpochIndex, ParamRoot, RoundIndex, RunId
 from psyche_p2p.net.gossip.pubsub import validate_sender
 from psyche_p2p.wire import Withdraw, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Warm
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, WarmupDone
 from tests.coordinator.world import identity, make_join
 
 OWNER, OTHER = identity(1), identity(2)
@@ -23,7 +23,7 @@ def test_who_may_say_what() -> None:
     join, leave = make_join(), Withdraw(EpochIndex(0), "bye", 2)
     order = OwnerOrder(OwnerAction.PAUSE, 1)
     assert outcome(join, OTHER, is_member=False) is Outcome.ACCEPT
-    warm = Warm(EpochIndex(0), RoundIndex(0), ParamRoot(bytes(32)))
+    warm = WarmupDone(EpochIndex(0), RoundIndex(0), ParamRoot(bytes(32)))
     assert outcome(warm, OTHER, is_member=False) is Outcome.ACCEPT
     assert outcome(leave, OTHER, is_member=True) is Outcome.ACCEPT
     assert outcome(leave, OTHER, is_member=False) is Outcome.IGNORE

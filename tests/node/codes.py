@@ -9,11 +9,11 @@ from typing import Any
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.node.network.invite_code import format_invite_code, make_invite_code
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 
 
 def write_code(
-    run_id: RunId, addresses: Iterable[str], known: KnownBlock | None = None, **fields: Any
+    run_id: RunId, addresses: Iterable[str], known: TrustedBlock | None = None, **fields: Any
 ) -> str:
     """Return the code of a run at these addresses; `fields` add a voucher or a LAN token."""
     code = make_invite_code(run_id, map(parse_multiaddr, addresses), known)

@@ -19,7 +19,7 @@ class Doors(PeerDirectory):
     def __init__(self, contacts: Iterable[Contact]) -> None:
         self._contacts = {contact.peer: contact for contact in contacts}
 
-    def open_doors(self) -> dict[PeerId, Contact]:
+    def join_endpoints(self) -> dict[PeerId, Contact]:
         return dict(self._contacts)
 
     async def look(self) -> None:

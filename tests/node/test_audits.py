@@ -10,7 +10,7 @@ from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, WorkRepeated
-from psyche_p2p.node.training.audit_runner import Audits, Job
+from psyche_p2p.node.training.audit_runner import AuditRunner, Job
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc.messages import Failed, Repeat, Repeated
 from psyche_p2p.wire.records import Audit
@@ -46,7 +46,7 @@ class Bench:
         self.is_behind = False
         """Whether our own last batch came too late."""
         self.jobs: asyncio.Queue[Job] = asyncio.Queue()
-        self.audits = Audits(
+        self.audits = AuditRunner(
             self,
             history,
             self._find,
@@ -107,7 +107,7 @@ def test_a_round_at_a_time_and_accusations_first() -> None:
     found = bench.play(first, later, accused, jobs=5)
     assert [one.work.round for one in bench.asked] == [2, 3, 2, 2, 3]
     assert [one.peer for one in found] == [bench.peers[index] for index in (1, 3, 2)]
-    assert not any(one.is_other_work for one in found)
+    assert not any(one.is_failed for one in found)
     begun = [one.beginning for one in bench.asked]
     assert [one is None for one in begun] == [False, True, False, False, True]
     assert begun[0] is not None
@@ -138,7 +138,7 @@ def test_one_round_of_other_work_is_enough() -> None:
     bench = Bench()
     bench.answers = [False]
     (found,) = bench.play(bench.about(1), jobs=1)
-    assert found.is_other_work
+    assert found.is_failed
     (told,) = [one for one in bench.told if isinstance(one, events.Audited)]
     assert (told.peer, told.rounds, told.verdict) == (bench.peers[1], 1, "other work")
 
@@ -172,7 +172,7 @@ def test_who_did_nothing_did_no_other_work() -> None:
     bench = Bench()
     idle = Audit(identity(40).peer_id, bench.peers[0], RoundIndex(2), 2, SNAPSHOT.blob_hash)
     (found,) = bench.play(RepeatWork(idle, is_accused=True), jobs=1)
-    assert not found.is_other_work
+    assert not found.is_failed
     assert bench.asked == []
 
 

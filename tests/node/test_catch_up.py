@@ -15,7 +15,7 @@ from psyche_p2p.coordinator import compute_block_hash
 from psyche_p2p.coordinator.log_format import LogHead, begin_log
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import Height, PeerId
-from psyche_p2p.node.options import KnownBlock, parse_known_block
+from psyche_p2p.node.options import TrustedBlock, parse_trusted_block
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.sync import catch_up
 from psyche_p2p.node.sync.catch_up import (
@@ -24,8 +24,8 @@ from psyche_p2p.node.sync.catch_up import (
     compare_later,
     follow_one_log,
     replay_own,
-    require_known_block,
     require_one_log,
+    require_trusted_block,
 )
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
@@ -66,7 +66,7 @@ class Endpoint:
     def members(self) -> dict[str, object]:
         return {OTHER: self}
 
-    open_doors = members
+    join_endpoints = members
 
     def pull(self) -> Follower:
         """Who lacks every block asks the other peer for them, and is done."""
@@ -192,10 +192,10 @@ class Found:
 
     doors: Sequence[Door]
 
-    async def find_doors(self, _count: int) -> Sequence[Door]:
+    async def find_join_endpoints(self, _count: int) -> Sequence[Door]:
         return self.doors
 
-    def open_doors(self) -> dict[PeerId, Door]:
+    def join_endpoints(self) -> dict[PeerId, Door]:
         return {one.peer: one for one in self.doors}
 
 
@@ -209,7 +209,7 @@ def test_another_log_that_nobody_decided_stops_no_one(tmp_path: Path) -> None:
 
 
 def follow(
-    folder: Path, known: KnownBlock | None, *logs: Sequence[DecidedBlock]
+    folder: Path, known: TrustedBlock | None, *logs: Sequence[DecidedBlock]
 ) -> Sequence[DecidedBlock]:
     """What a newcomer has that finds peers with these logs."""
     log = BlockLog.create(folder / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
@@ -221,8 +221,8 @@ def follow(
     return log.blocks(Height(1), log.height)
 
 
-def block_of(log: Sequence[DecidedBlock], height: int) -> KnownBlock:
-    return KnownBlock(Height(height), compute_block_hash(log[height - 1].block))
+def block_of(log: Sequence[DecidedBlock], height: int) -> TrustedBlock:
+    return TrustedBlock(Height(height), compute_block_hash(log[height - 1].block))
 
 
 FALSE = history(25, other_from=7)
@@ -239,7 +239,7 @@ def test_a_newcomer_that_is_shown_two_logs_stops_with_both_whichever_it_followed
 
 
 def test_who_was_told_a_block_follows_those_who_have_it(tmp_path: Path) -> None:
-    known = parse_known_block(str(block_of(TRUE, 15)))
+    known = parse_trusted_block(str(block_of(TRUE, 15)))
     assert follow(tmp_path, known, FALSE, FALSE, TRUE[:9], TRUE, FALSE) == TRUE
 
 
@@ -256,12 +256,12 @@ def test_a_log_of_our_own_without_the_block_that_we_were_told_is_refused(tmp_pat
     log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     for decided in FALSE:
         log.append(decided)
-    require_known_block(log, block_of(TRUE, 6))
+    require_trusted_block(log, block_of(TRUE, 6))
     with pytest.raises(ForkedLog, match="another log of the run: it has block 7:"):
-        require_known_block(log, block_of(TRUE, 7))
+        require_trusted_block(log, block_of(TRUE, 7))
 
 
 @pytest.mark.parametrize("text", ["", "7", "x:00", "0:" + "00" * 32, "7:00", "7:" + "0g" * 32])
 def test_what_is_no_block_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a block"):
-        parse_known_block(text)
+        parse_trusted_block(text)

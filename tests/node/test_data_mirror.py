@@ -52,12 +52,12 @@ def fetch_parts(mirror: Mirror, numbers: Sequence[int]) -> bytes:
 async def mirroring(peer: Any) -> AsyncIterator[Mirror]:
     """What the trainer asks of this peer, the only one that there is."""
 
-    async def find_doors() -> Sequence[Contact]:
+    async def find_join_endpoints() -> Sequence[Contact]:
         door: Any = "the only one"
         return [door]
 
     async with DataMirror(RunId(bytes(32)), {"model": len(DATA)}) as served:
-        served.open(peer, find_doors)
+        served.open(peer, find_join_endpoints)
         mirror = Mirror(f"{served.address}0", HostPolicy.trusting(served.address))
         yield mirror
         mirror.close()

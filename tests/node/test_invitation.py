@@ -10,12 +10,12 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import (
     addresses_of,
     choose_run,
-    known_block_of,
     make_invite_code,
     meet_neighbours,
-    parse_invitation,
+    parse_invite_code,
+    trusted_block_of,
 )
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.messages import InviteCode
@@ -28,11 +28,11 @@ ME, OTHER = identity(1).peer_id, identity(2).peer_id
 PUBLIC, HOME, DOCKER, LOCAL = (
     f"/ip4/{host}/tcp/4001" for host in ("203.0.113.7", "192.168.1.5", "172.17.0.1", "127.0.0.1")
 )
-BLOCK = KnownBlock(Height(700), BlockHash(b"b" * 32))
+BLOCK = TrustedBlock(Height(700), BlockHash(b"b" * 32))
 
 
 def invited(
-    *addresses: str, through: tuple[str, ...] = (), known: KnownBlock | None = BLOCK
+    *addresses: str, through: tuple[str, ...] = (), known: TrustedBlock | None = BLOCK
 ) -> str:
     return write_code(RUN, [*(f"{address}/p2p/{ME}" for address in addresses), *through], known)
 
@@ -40,9 +40,9 @@ def invited(
 def test_it_carries_the_run_who_invites_and_a_block() -> None:
     text = invited(LOCAL, HOME, "/ip4/8.8.8.8/tcp/4001", known=BLOCK)
     assert len(text) < 220
-    invitation = parse_invitation(text)
+    invitation = parse_invite_code(text)
     assert invitation.run_id == RUN
-    assert known_block_of(invitation) == BLOCK
+    assert trusted_block_of(invitation) == BLOCK
     assert list(map(str, addresses_of(invitation))) == [
         f"/ip4/8.8.8.8/tcp/4001/p2p/{ME}",
         f"{HOME}/p2p/{ME}",
@@ -50,17 +50,17 @@ def test_it_carries_the_run_who_invites_and_a_block() -> None:
 
 
 def test_a_run_that_has_not_begun_has_no_block() -> None:
-    assert known_block_of(parse_invitation(invited(LOCAL, known=None))) is None
+    assert trusted_block_of(parse_invite_code(invited(LOCAL, known=None))) is None
 
 
 def test_on_one_machine_the_machines_own_address_is_good_enough() -> None:
-    assert list(map(str, addresses_of(parse_invitation(invited(LOCAL))))) == [f"{LOCAL}/p2p/{ME}"]
+    assert list(map(str, addresses_of(parse_invite_code(invited(LOCAL))))) == [f"{LOCAL}/p2p/{ME}"]
 
 
 def test_through_whom_a_peer_came_others_come_too() -> None:
     """Who is behind a router may be known to nobody at its own addresses."""
     through = f"{PUBLIC}/p2p/{OTHER}"
-    assert [str(one) for one in addresses_of(parse_invitation(invited(through=(through,))))] == [
+    assert [str(one) for one in addresses_of(parse_invite_code(invited(through=(through,))))] == [
         through
     ]
     assert make_invite_code(RUN, (), BLOCK) is None
@@ -72,7 +72,7 @@ def test_one_wrong_or_missing_character_is_noticed() -> None:
         other = "2" if text[place] != "2" else "3"
         for damaged in (text[:place] + other + text[place + 1 :], text[:place]):
             with pytest.raises(ConfigError, match=r"is damaged: .*; copy the whole line"):
-                parse_invitation(damaged)
+                parse_invite_code(damaged)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_one_wrong_or_missing_character_is_noticed() -> None:
 )
 def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        parse_invitation(text)
+        parse_invite_code(text)
     assert reason in str(refused.value)
     assert len(str(refused.value)) < 200
 
@@ -101,7 +101,7 @@ def test_malformed_body_with_valid_checksum_is_refused() -> None:
     for body in (b"\x0a\x00", encode(InviteCode(RUN, (), None, None))):
         text = PREFIX + base58_encode(invitation._check(body) + body)
         with pytest.raises(ConfigError, match="is malformed"):
-            parse_invitation(text)
+            parse_invite_code(text)
 
 
 def test_neighbours_lead_to_the_only_run_there_is() -> None:
@@ -110,7 +110,7 @@ def test_neighbours_lead_to_the_only_run_there_is() -> None:
     found = choose_run(["", "psyche:nonsense", invited(DOCKER), str(two)])
     assert found.run_id == RUN
     assert {one.peer for one in addresses_of(found)} == {ME, OTHER}
-    assert known_block_of(found) is None
+    assert trusted_block_of(found) is None
 
 
 async def test_neighbours_who_begin_the_same_run_are_met(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from psyche_p2p.config import canonical_bytes
 from psyche_p2p.events import Applied, RoundClosed
 from psyche_p2p.ids import Tier
 from psyche_p2p.node.training import trainer_client as trainer_module
-from psyche_p2p.node.training.trainer_client import Trainer, TrainerLost, TrainerProcess
+from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost, TrainerProcess
 from psyche_p2p.train.ipc.messages import Setup, Train, Trained
 from tests.node.living import living, make_config, write_run_file
 from tests.node.test_trainer import BITS, result_of, setup_in
@@ -91,7 +91,7 @@ async def test_a_dead_process_is_named_and_none_is_left_behind(
 ) -> None:
     """A worker is killed in mid-batch, and later the trainer."""
 
-    async with Trainer(setup_with(tmp_path, "cpu,cpu")) as trainer:
+    async with TrainerClient(setup_with(tmp_path, "cpu,cpu")) as trainer:
         ready = await trainer.started()
         assert ready.device == "cpu,cpu"
         assert trainer.pid is not None

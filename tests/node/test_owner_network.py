@@ -23,7 +23,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.node.network.invite_code import addresses_of, known_block_of, parse_invitation
+from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.sync.light_client import Visitor, give_order, sign_founding, visit
 from psyche_p2p.observe.model_card import CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction
@@ -49,7 +49,7 @@ async def test_the_owner_pauses_a_run_and_has_it_go_on(tmp_path: Path) -> None:
         address = await first.address()
         async with living(tmp_path / "b", SECOND, **_follow(await first.until(Invited))) as second:
             await _let_it_begin(address)
-            later = await first.until(Invited, lambda event: _follow(event)["known_block"])
+            later = await first.until(Invited, lambda event: _follow(event)["trusted_block"])
             assert _follow(later)["run"] == run_id(config).hex()
             await second.until(RoundClosed, lambda event: event.round == 2)
             scheduled = await second.until(CheckpointWritten)
@@ -70,11 +70,11 @@ async def test_the_owner_pauses_a_run_and_has_it_go_on(tmp_path: Path) -> None:
 
 def _follow(event: Invited) -> dict[str, Any]:
     """What an invitation tells a newcomer."""
-    invitation = parse_invitation(event.invitation)
+    invitation = parse_invite_code(event.invitation)
     return {
         "bootstrap": addresses_of(invitation),
         "run": invitation.run_id.hex(),
-        "known_block": known_block_of(invitation),
+        "trusted_block": trusted_block_of(invitation),
     }
 
 

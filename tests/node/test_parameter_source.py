@@ -15,7 +15,7 @@ from psyche_p2p.blobs import Origin, SealedBlob, seal_dense
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.coordinator import genesis_state
-from psyche_p2p.events import Event, ParametersArriving, Resynced
+from psyche_p2p.events import Event, Resynced, WeightsDownloadProgressed
 from psyche_p2p.ids import Height, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree
@@ -96,8 +96,8 @@ class Joiner:
         self.on_event(event)
 
     @property
-    def arriving(self) -> list[ParametersArriving]:
-        return [event for event in self.told if isinstance(event, ParametersArriving)]
+    def arriving(self) -> list[WeightsDownloadProgressed]:
+        return [event for event in self.told if isinstance(event, WeightsDownloadProgressed)]
 
     @property
     def given(self) -> dict[PeerId, int]:

@@ -19,7 +19,7 @@ from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
     Evaluate,
-    FindOddest,
+    FindSuspect,
     MakeTargets,
     ReplaceParameters,
     Train,
@@ -27,13 +27,13 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
     Input,
-    OddestFound,
     ParametersChanged,
+    SuspectFound,
     TargetsMade,
     UpdateTrained,
 )
 from psyche_p2p.node.training.checkpoints import Checkpoints
-from psyche_p2p.node.training.scheduler import Parameters, ParameterWork
+from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.wire import Commitment, SignedCommitment, encode
@@ -79,7 +79,7 @@ class Bench:
         self._applied = 0
         checkpoints = Checkpoints(folder, CONFIG, Tier(0), self.history, BlobHash(bytes(32)))
         everyone: Any = self
-        self.worker = Parameters(
+        self.worker = TrainerScheduler(
             everyone, everyone, everyone, everyone, everyone, checkpoints, self.told.append
         )
 
@@ -164,7 +164,7 @@ class Bench:
     def is_open(self, index: RoundIndex) -> bool:
         return index in {one.round for one in self.world.state.open_rounds}
 
-    async def find_oddest(
+    async def most_anomalous_peer(
         self, rounds: list[dict[PeerId, BlobHash]], suspects: frozenset[PeerId]
     ) -> PeerId | None:
         """The first of the suspects that had work accepted in every round."""
@@ -413,13 +413,13 @@ def test_what_students_and_teachers_measure_is_told(tmp_path: Path) -> None:
     stats = 3.0, 0.25, 1.5, 0.375, 1.0, 0.9, 0.8, 0.7
     student.seen = {"distillation": DistillationStats(*stats), "free_bytes": 5000}
     student.work(train(student))
-    assert events.Taught(0, *stats) in student.told
-    assert events.MemoryLeft(0, 5000) in student.told
+    assert events.DistillStatsMeasured(0, *stats) in student.told
+    assert events.DeviceMemoryMeasured(0, 5000) in student.told
     answers = ("low", "high"), (5, 3), (40.0, 300.5), 0.75
     teacher.seen = {"answers": AnswerStats(*answers)}
     batch = head(teacher.world).slots[0].batch
     teacher.work(MakeTargets(teacher.world.state.epoch, RoundIndex(0), batch))
-    assert events.Answered(0, *answers) in teacher.told
+    assert events.RolloutStatsMeasured(0, *answers) in teacher.told
 
 
 @pytest.mark.parametrize(
@@ -438,7 +438,7 @@ def test_a_teacher_is_named_only_if_several_looks_say_that_its_model_is_another(
     at.work(*[CompareTargets(at.world.say(teacher, said))] * len(distances))
     asked = messages.Compare(0, 0, batch.start, batch.end, teacher, BLOB.hex())
     assert at.asked == [asked] * len(distances)
-    named = [one.peer for one in at.told if isinstance(one, events.Accused)]
+    named = [one.peer for one in at.told if isinstance(one, events.PeerFaulted)]
     assert named == [teacher] * times
 
 
@@ -446,9 +446,9 @@ def test_whoever_searches_is_told_whom_to_look_at(tmp_path: Path) -> None:
     at = Bench(tmp_path, closed=3)
     peers = sorted(one.peer for one in at.world.state.members)
     suspects = (frozenset(peers[1:]), frozenset[PeerId]())
-    at.work(*(FindOddest(RoundIndex(1), 16, one) for one in suspects))
-    found = [one for one in at.told if isinstance(one, OddestFound)]
-    assert found == [OddestFound(RoundIndex(1), peers[1])]
+    at.work(*(FindSuspect(RoundIndex(1), 16, one) for one in suspects))
+    found = [one for one in at.told if isinstance(one, SuspectFound)]
+    assert found == [SuspectFound(RoundIndex(1), peers[1])]
 
 
 def test_what_a_search_found_is_repeated_like_what_was_drawn(tmp_path: Path) -> None:

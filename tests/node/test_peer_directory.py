@@ -73,7 +73,7 @@ def test_of_a_crowd_of_strangers_some_are_asked_each_time(monkeypatch: pytest.Mo
 
     async def look() -> list[PeerId]:
         await directory.look()
-        return list(directory.open_doors())
+        return list(directory.join_endpoints())
 
     asked = [asyncio.run(look()) for _ in range(5)]
     assert [len(one) for one in asked] == [1, 2, 2, 2, 2]
@@ -113,7 +113,7 @@ def test_strangers_that_are_gone_from_the_dht_are_forgotten(
 
     async def look() -> int:
         await directory.look()
-        return len(directory.open_doors())
+        return len(directory.join_endpoints())
 
     assert [asyncio.run(look()) for _ in range(6)] == [1, 2, 3, 1, 2, 3]
 

@@ -18,7 +18,7 @@ from psyche_p2p.node.reporting import (
     standing_event,
     what_is_missing,
 )
-from psyche_p2p.observe.run_history import Course
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
@@ -27,7 +27,7 @@ from tests.observe.run_events import ME, OTHER, THIRD, run_events
 
 
 def test_visitors_are_told_the_newest_losses() -> None:
-    course = Course()
+    course = RunHistory()
     for recorded in run_events(20):
         course.on_event(recorded.time_ms, recorded.event, ME)
     assert report_losses(course) == (LossReport(None, RoundIndex(19), 4.81),)
@@ -37,7 +37,7 @@ def test_visitors_are_told_the_newest_losses() -> None:
 
 def test_the_line_of_a_round_says_how_far_the_run_is(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "psyche_p2p")
-    course = Course()
+    course = RunHistory()
     for recorded in run_events(20):
         course.on_event(recorded.time_ms, recorded.event, ME)
     say_event(RoundClosed(19, 22, 3, 4, (ME, OTHER, THIRD), (PeerId("12D3KooWSomebody"),)), course)

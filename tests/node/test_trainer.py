@@ -18,7 +18,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ExitCode, ResourceError, Unavailable
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import (
-    Trainer,
+    TrainerClient,
     TrainerFailed,
     TrainerLost,
     TrainerProcess,
@@ -215,11 +215,11 @@ def test_a_teachers_targets_reach_a_student_in_another_process(tmp_path: Path) -
 # A trainer that dies is replaced, also when the replacement dies, and never for ever
 
 
-def trainer_with(folder: Path, fates: Sequence[str]) -> Trainer:
+def trainer_with(folder: Path, fates: Sequence[str]) -> TrainerClient:
     """One whose processes meet these fates, one after the other, and the last for ever."""
     (folder / "fates").write_text("\n".join(fates))
     command = (sys.executable, str(STAND_IN), str(folder / "fates"))
-    return Trainer(setup_in(folder), command)
+    return TrainerClient(setup_in(folder), command)
 
 
 async def test_a_trainer_loads_before_anybody_knows_what_it_will_train(tmp_path: Path) -> None:
@@ -229,7 +229,7 @@ async def test_a_trainer_loads_before_anybody_knows_what_it_will_train(tmp_path:
     async def has_loaded() -> bool:
         return fates.read_text() == "has loaded"
 
-    async with Trainer(command=(sys.executable, str(STAND_IN), str(fates))) as trainer:
+    async with TrainerClient(command=(sys.executable, str(STAND_IN), str(fates))) as trainer:
         await until(has_loaded)
         assert trainer.ready is None
         trainer.set_up(setup_in(tmp_path))

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 
 from psyche_p2p.events import (
     Event,
+    MembersListed,
     PhaseEntered,
     Received,
     Recorded,
     RoundClosed,
     RunFound,
-    Standing,
     Started,
     Traffic,
     Trained,
@@ -20,7 +20,7 @@ from psyche_p2p.events import (
 from psyche_p2p.ids import PeerId
 
 ME, OTHER, THIRD = (PeerId(f"12D3KooW{name}") for name in ("OwnPeer1", "SecondP2", "ThirdPe3"))
-ALONE = Standing((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,))
+ALONE = MembersListed((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,))
 """The two others have left."""
 ROUND_MS = 1000
 BATCH, LENGTH = 4, 128
@@ -33,7 +33,7 @@ def beginning(peer: PeerId = ME) -> list[Event]:
         RunFound("ab" * 32, "a-run", 100),
         Started(peer, 0, "trainer", (), ()),
         PhaseEntered("TRAIN", 1, 2),
-        Standing(
+        MembersListed(
             trainers,
             ("anna", "", "<b>"),
             (0, 1, 1),

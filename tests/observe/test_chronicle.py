@@ -9,25 +9,25 @@ from itertools import pairwise
 import pytest
 
 from psyche_p2p.events import (
-    Accused,
     Audited,
     Continued,
     Evaluated,
     Event,
     MemberChanged,
+    MembersListed,
+    PeerFaulted,
     Received,
     Recorded,
     Restarted,
     RoundClosed,
     RunFound,
-    Standing,
     Started,
     Stopped,
     Traffic,
     Trained,
 )
 from psyche_p2p.ids import PeerId
-from psyche_p2p.observe.run_history import Chronicle, Outcome, Point
+from psyche_p2p.observe.run_history import Outcome, PeerHistory, Point
 from psyche_p2p.observe.summary import FormerView, Summary, summarize
 from tests.observe.run_events import (
     ALONE,
@@ -43,21 +43,21 @@ from tests.observe.run_events import (
 )
 
 
-def told(*events: Event, time_ms: int = 0, chronicle: Chronicle | None = None) -> Chronicle:
-    chronicle = chronicle or Chronicle()
+def told(*events: Event, time_ms: int = 0, chronicle: PeerHistory | None = None) -> PeerHistory:
+    chronicle = chronicle or PeerHistory()
     for event in events:
         chronicle.on_event(Recorded(time_ms, event))
     return chronicle
 
 
-def after(rounds: int) -> Chronicle:
-    chronicle = Chronicle()
+def after(rounds: int) -> PeerHistory:
+    chronicle = PeerHistory()
     for recorded in run_events(rounds):
         chronicle.on_event(recorded)
     return chronicle
 
 
-def look(*chronicles: Chronicle, now_ms: int = 0) -> Summary:
+def look(*chronicles: PeerHistory, now_ms: int = 0) -> Summary:
     return summarize(chronicles, now_ms)
 
 
@@ -97,7 +97,7 @@ def test_a_round_shows_who_was_late_missing_or_refused() -> None:
     first, *others, closed, _ = round_events(0)
     told(first, chronicle=chronicle)
     told(others[0], time_ms=700, chronicle=chronicle)
-    told(Accused(THIRD, "round 0: it carries nothing"), chronicle=chronicle)
+    told(PeerFaulted(THIRD, "round 0: it carries nothing"), chronicle=chronicle)
     assert isinstance(closed, RoundClosed)
     told(RoundClosed(0, 3, 2, 4, (ME, OTHER), (THIRD, ME)), time_ms=900, chronicle=chronicle)
     (found,) = chronicle.course.rounds
@@ -141,7 +141,7 @@ def test_another_run_in_the_same_home_begins_anew() -> None:
 def test_a_run_that_goes_on_from_another_has_its_curve_and_its_contributors() -> None:
     chronicle = told(Continued(6), RunFound("cd" * 32, "next", 50), chronicle=after(10))
     standing = beginning()[-1]
-    assert isinstance(standing, Standing)
+    assert isinstance(standing, MembersListed)
     told(replace(standing, peers=(ME,), points=(2,)), chronicle=chronicle)
     told(*round_events(6), time_ms=20_000, chronicle=chronicle)
     course = chronicle.course

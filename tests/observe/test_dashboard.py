@@ -18,7 +18,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.events import Evaluated
-from psyche_p2p.observe.dashboard import Page
+from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.observe.run_events import round_events, run_events, to_lines
 
@@ -30,16 +30,16 @@ QUERIES = [target["expr"] for panel in PANELS for target in panel["targets"]]
 
 
 @pytest.fixture
-def page(tmp_path: Path) -> Iterator[Page]:
+def page(tmp_path: Path) -> Iterator[Dashboard]:
     path = tmp_path / "events.jsonl"
     path.write_bytes(to_lines(run_events(20)))
-    with EventLog.open(path) as log, Page([path]) as served:
+    with EventLog.open(path) as log, Dashboard([path]) as served:
         for event in (Evaluated(20, 0, 4.8), Evaluated(20, 1, 4.9), *round_events(20)):
             log.write(event)
         yield served
 
 
-def test_every_name_in_its_queries_is_a_metric(page: Page) -> None:
+def test_every_name_in_its_queries_is_a_metric(page: Dashboard) -> None:
     with urllib.request.urlopen(f"{page.address}metrics") as answer:
         families = text_string_to_metric_families(answer.read().decode())
     labels = {sample.name: set(sample.labels) for family in families for sample in family.samples}
@@ -53,7 +53,7 @@ def test_every_name_in_its_queries_is_a_metric(page: Page) -> None:
 
 
 @contextmanager
-def scraping(folder: Path, page: Page) -> Iterator[str]:
+def scraping(folder: Path, page: Dashboard) -> Iterator[str]:
     """A Prometheus that watches this page; what it is asked at."""
     target = urllib.parse.urlsplit(page.address).netloc
     config = {
@@ -81,7 +81,7 @@ def scraping(folder: Path, page: Page) -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.skipif(PROGRAM is None, reason="there is no Prometheus on this machine")
-def test_prometheus_answers_all_of_them(tmp_path: Path, page: Page) -> None:
+def test_prometheus_answers_all_of_them(tmp_path: Path, page: Dashboard) -> None:
     unanswered, end_s = set(QUERIES), time.monotonic() + LIMIT_S
     with scraping(tmp_path, page) as server:
         while unanswered and time.monotonic() < end_s:

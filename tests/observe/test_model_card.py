@@ -7,17 +7,17 @@ from huggingface_hub import ModelCard
 from psyche_p2p.config import RunConfig
 from psyche_p2p.events import Evaluated, MemberChanged, Recorded
 from psyche_p2p.observe.model_card import describe_model
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.observe.run_history import PeerHistory
 from tests.coordinator.world import make_config
 from tests.observe.run_events import ALONE, ME, OTHER, THIRD, run_events
 
 
-def describe(chronicle: Chronicle, config: RunConfig | None = None) -> str:
+def describe(chronicle: PeerHistory, config: RunConfig | None = None) -> str:
     return describe_model(config or make_config(), chronicle.course, 40)
 
 
-def after(rounds: int) -> Chronicle:
-    chronicle = Chronicle()
+def after(rounds: int) -> PeerHistory:
+    chronicle = PeerHistory()
     for recorded in run_events(rounds):
         chronicle.on_event(recorded)
         if recorded.time_ms == 0:
@@ -55,4 +55,4 @@ def test_who_left_keeps_its_credit_and_who_was_ejected_does_not() -> None:
 
 
 def test_a_run_that_has_learned_nothing_yet_has_a_card_too() -> None:
-    assert "trained by |" not in describe(Chronicle())
+    assert "trained by |" not in describe(PeerHistory())

@@ -14,16 +14,16 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
-    Accused,
-    Answered,
+    DeviceMemoryMeasured,
+    DistillStatsMeasured,
     Event,
-    MemoryLeft,
+    PeerFaulted,
     Recorded,
+    RolloutStatsMeasured,
     Started,
     Stopped,
-    Taught,
 )
-from psyche_p2p.observe.dashboard import Page
+from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.observe import browser
 from tests.observe.browser import Browser
@@ -40,13 +40,13 @@ def events(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def page(events: Path) -> Iterator[Page]:
-    with Page([events]) as served:
+def page(events: Path) -> Iterator[Dashboard]:
+    with Dashboard([events]) as served:
         yield served
 
 
 def ask(
-    page: Page, path: str, method: str = "GET", **headers: str
+    page: Dashboard, path: str, method: str = "GET", **headers: str
 ) -> tuple[int, http.client.HTTPMessage, bytes]:
     place = urlsplit(page.address)
     connection = http.client.HTTPConnection(str(place.hostname), place.port, timeout=10)
@@ -66,7 +66,7 @@ def write(path: Path, *events: Event) -> None:
             log.write(event)
 
 
-def test_it_shows_what_is_on_disk_and_what_is_added(page: Page, events: Path) -> None:
+def test_it_shows_what_is_on_disk_and_what_is_added(page: Dashboard, events: Path) -> None:
     status, headers, body = ask(page, "/status.json")
     assert (status, headers["Content-Type"]) == (200, "application/json")
     assert json.loads(body)["run"]["rounds"] == 20
@@ -77,7 +77,7 @@ def test_it_shows_what_is_on_disk_and_what_is_added(page: Page, events: Path) ->
 def test_a_long_run_is_shown_although_its_file_was_begun_anew(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.with_name("events.jsonl.1").write_bytes(to_lines(run_events(20)))
-    with EventLog.open(path) as log, Page([path]) as page:
+    with EventLog.open(path) as log, Dashboard([path]) as page:
         for event in round_events(20):
             log.write(event)
         assert len(json.loads(ask(page, "/status.json")[2])["loss"]) == 21
@@ -85,7 +85,7 @@ def test_a_long_run_is_shown_although_its_file_was_begun_anew(tmp_path: Path) ->
 
 
 def test_it_is_there_before_the_peer_has_said_anything(tmp_path: Path) -> None:
-    with Page([tmp_path / "events.jsonl"]) as page:
+    with Dashboard([tmp_path / "events.jsonl"]) as page:
         status, _, body = ask(page, "/status.json")
         assert status == 200
         assert json.loads(body)["run"] is None
@@ -93,7 +93,7 @@ def test_it_is_there_before_the_peer_has_said_anything(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/", "/page.js", "/chart.js", "/page.css", "/icon.svg"])
-def test_its_files_run_nothing_but_its_own(page: Page, path: str) -> None:
+def test_its_files_run_nothing_but_its_own(page: Dashboard, path: str) -> None:
     status, headers, body = ask(page, path)
     assert status == 200
     assert len(body) > 100
@@ -118,7 +118,9 @@ def test_its_files_run_nothing_but_its_own(page: Page, path: str) -> None:
     ],
 )
 @pytest.mark.parametrize("path", ["/", "/status.json", "/metrics"])
-def test_pages_from_elsewhere_get_nothing(page: Page, headers: dict[str, str], path: str) -> None:
+def test_pages_from_elsewhere_get_nothing(
+    page: Dashboard, headers: dict[str, str], path: str
+) -> None:
     status, _, body = ask(page, path, **headers)
     assert status == 403
     assert b"a-run" not in body
@@ -133,21 +135,21 @@ def test_pages_from_elsewhere_get_nothing(page: Page, headers: dict[str, str], p
         {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "navigate"},  # a link in a chat
     ],
 )
-def test_whoever_opens_it_here_sees_it(page: Page, headers: dict[str, str]) -> None:
+def test_whoever_opens_it_here_sees_it(page: Dashboard, headers: dict[str, str]) -> None:
     assert ask(page, "/", **headers)[0] == 200
 
 
 @pytest.mark.parametrize("path", ["/../page.py", "//etc/passwd", "/%2e%2e/page.py", "/nothing"])
-def test_no_other_file_is_served(page: Page, path: str) -> None:
+def test_no_other_file_is_served(page: Dashboard, path: str) -> None:
     assert ask(page, path)[0] == 404
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS"])
-def test_nothing_can_be_written(page: Page, method: str) -> None:
+def test_nothing_can_be_written(page: Dashboard, method: str) -> None:
     assert ask(page, "/", method)[0] == 501
 
 
-def test_it_is_on_the_loopback_interface_only(page: Page) -> None:
+def test_it_is_on_the_loopback_interface_only(page: Dashboard) -> None:
     port = urlsplit(page.address).port
     with socket.socket() as other:  # would fail were it bound to all addresses
         other.bind(("127.0.0.2", port))
@@ -155,24 +157,24 @@ def test_it_is_on_the_loopback_interface_only(page: Page) -> None:
 
 def test_its_address_stays_good_after_a_restart(tmp_path: Path) -> None:
     path, note = tmp_path / "events.jsonl", tmp_path / "page-port"
-    with Page([path], note=note) as page:
+    with Dashboard([path], note=note) as page:
         first = page.address
-    with Page([path], note=note) as page:
+    with Dashboard([path], note=note) as page:
         assert page.address == first
-        with Page([path], note=note) as second:
+        with Dashboard([path], note=note) as second:
             assert second.address != first
     note.write_text("nonsense")
-    with Page([path], note=note) as page:
+    with Dashboard([path], note=note) as page:
         assert page.address
 
 
-def test_a_port_that_is_taken_is_said_with_the_cure(page: Page, events: Path) -> None:
+def test_a_port_that_is_taken_is_said_with_the_cure(page: Dashboard, events: Path) -> None:
     port = urlsplit(page.address).port
     with pytest.raises(ResourceError, match=rf"port {port}: .*in use.*--page off"):
-        Page([events], port or 0).__enter__()
+        Dashboard([events], port or 0).__enter__()
 
 
-def test_prometheus_reads_the_metrics(page: Page) -> None:
+def test_prometheus_reads_the_metrics(page: Dashboard) -> None:
     status, headers, body = ask(page, "/metrics")
     assert (status, headers["Content-Type"][:10]) == (200, "text/plain")
     found = {
@@ -186,11 +188,11 @@ def test_prometheus_reads_the_metrics(page: Page) -> None:
     assert found["psyche_sent_bytes_total", ME] == 20_000
 
 
-def test_prometheus_sees_what_teachers_and_students_do(page: Page, events: Path) -> None:
+def test_prometheus_sees_what_teachers_and_students_do(page: Dashboard, events: Path) -> None:
     with EventLog.open(events) as log:
-        log.write(Taught(20, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8))
-        log.write(Answered(20, ("low", "high"), (5, 3), (40.0, 300.5), 0.75))
-        log.write(MemoryLeft(20, 5_000))
+        log.write(DistillStatsMeasured(20, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8))
+        log.write(RolloutStatsMeasured(20, ("low", "high"), (5, 3), (40.0, 300.5), 0.75))
+        log.write(DeviceMemoryMeasured(20, 5_000))
     families = text_string_to_metric_families(ask(page, "/metrics")[2].decode())
     found = {
         (sample.name, sample.labels.get("mode")): sample.value
@@ -215,12 +217,12 @@ def test_a_browser_shows_it_without_complaint(tmp_path: Path, events: Path) -> N
     with Browser(tmp_path / "profile") as chromium:
         phone = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
         chromium.ask("Emulation.setDeviceMetricsOverride", **phone)
-        with Page([events, other], note=note) as page:
+        with Dashboard([events, other], note=note) as page:
             chromium.ask("Page.navigate", url=page.address)
             chromium.wait_for(f"{shown}.includes('4.810')")
             assert chromium.evaluate(states) == ["says nothing"] * 2
             write(other, Stopped("in order", 0))
-            write(events, ALONE, Accused(OTHER, EVIL + 90 * "x"))
+            write(events, ALONE, PeerFaulted(OTHER, EVIL + 90 * "x"))
             chromium.wait_for(f"{shown}.includes('{EVIL}')")
             assert chromium.evaluate(states) == ["running", "stopped"]
             former = chromium.evaluate("document.getElementById('former').innerText")
@@ -232,7 +234,7 @@ def test_a_browser_shows_it_without_complaint(tmp_path: Path, events: Path) -> N
         chromium.wait_for("!document.getElementById('silence').hidden")
         write(other, Started(OTHER, 0, "trainer", (), ()))
         write(events, *round_events(20))
-        with Page([events, other], note=note):
+        with Dashboard([events, other], note=note):
             chromium.wait_for(f"{shown}.includes('4.800')")
             assert chromium.evaluate("document.getElementById('silence').hidden")
             assert chromium.evaluate(states) == ["running"] * 2

@@ -11,8 +11,13 @@ from typing import Any
 import pytest
 
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.events import Answered, Evaluated, MemoryLeft, Taught
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.events import (
+    DeviceMemoryMeasured,
+    DistillStatsMeasured,
+    Evaluated,
+    RolloutStatsMeasured,
+)
+from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.tracking import Tracking, find_tracker, find_values
 from tests.observe.run_events import run_events
 
@@ -61,11 +66,11 @@ def test_each_round_is_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n
 
 def test_teaching_has_its_curves() -> None:
     events = (
-        Taught(1, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8),
-        Answered(1, ("any",), (5,), (40.0,), 0.6),
-        MemoryLeft(1, 5_000_000),
+        DistillStatsMeasured(1, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8),
+        RolloutStatsMeasured(1, ("any",), (5,), (40.0,), 0.6),
+        DeviceMemoryMeasured(1, 5_000_000),
     )
-    assert [find_values(Chronicle(), event) for event in events] == [
+    assert [find_values(PeerHistory(), event) for event in events] == [
         {"teacher_divergence": 0.25},
         {"answers_whole": 0.6, "answers/any": 5, "answer_tokens/any": 40.0},
         {"free_memory_gb": 0.005},

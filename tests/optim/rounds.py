@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import VectorLayout, Votes, map_positions
+from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.optim.aggregation import Contribution, VoteCounter
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from tests.codec.builders import make_votes
 from tests.model.configs import tiny_config
 
@@ -71,11 +71,13 @@ def make_contributions(tiers: Sequence[int], seed: int, share: float = 0.2) -> l
     return [_make_contribution(Tier(tier), wanted, generator) for tier in tiers]
 
 
-def _make_contribution(tier: Tier, wanted: Votes, generator: np.random.Generator) -> Contribution:
+def _make_contribution(
+    tier: Tier, wanted: SignUpdate, generator: np.random.Generator
+) -> Contribution:
     positions, held = map_positions(wanted.positions, make_layout(0), make_layout(tier))
     said = generator.random(len(positions)) < 0.7
     down = wanted.down[held] ^ (generator.random(len(positions)) < 0.3)
-    return Contribution(tier, Votes(positions[said], down[said]))
+    return Contribution(tier, SignUpdate(positions[said], down[said]))
 
 
 def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
@@ -88,7 +90,7 @@ def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
 def hash_after_rounds(way: Way) -> str:
     """Fifty rounds at a falling unit, from fixed seeds."""
     torch.set_num_threads(way.threads)
-    counter = VoteCounter(MODEL, Tier(way.held_tier))
+    counter = SignAggregator(MODEL, Tier(way.held_tier))
     parameters = make_parameters(way.held_tier)
     for index in range(ROUNDS):
         share = 0.2 if index % 2 else 0.02  # with few votes, many tokens have one peer's alone

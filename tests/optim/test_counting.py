@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes
+from psyche_p2p.codec import SignUpdate
 from psyche_p2p.codec import stripes as portions
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import PeerId, Tier
-from psyche_p2p.optim.aggregation import Contribution, VoteCounter, cut
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator, cut
 from tests.codec.builders import InSegments
 from tests.model.configs import tiny_config
 from tests.optim.rounds import MODEL, make_contributions, make_layout, make_parameters
@@ -39,7 +39,7 @@ def drop(contribution: Contribution, part: slice) -> Contribution:
     """Without votes on a part of the vector."""
     votes = contribution.votes
     kept = (votes.positions < part.start) | (votes.positions >= part.stop)
-    return replace(contribution, votes=Votes(votes.positions[kept], votes.down[kept]))
+    return replace(contribution, votes=SignUpdate(votes.positions[kept], votes.down[kept]))
 
 
 def vote_up(contribution: Contribution, part: slice) -> Contribution:
@@ -49,20 +49,20 @@ def vote_up(contribution: Contribution, part: slice) -> Contribution:
     added = np.arange(part.start, part.stop)
     positions = np.insert(votes.positions, place, added)
     down = np.insert(votes.down, place, np.zeros(len(added), np.bool_))
-    return replace(contribution, votes=Votes(positions, down))
+    return replace(contribution, votes=SignUpdate(positions, down))
 
 
 def apply(contributions: list[Contribution], tier: int = 0, unit: float = UNIT) -> Tensor:
     """How the parameters moved."""
     parameters = make_parameters(tier)
     before = parameters.clone()
-    counter = VoteCounter(MODEL, Tier(tier))
+    counter = SignAggregator(MODEL, Tier(tier))
     counter.apply(parameters, counter.count(contributions), unit)
     return parameters - before
 
 
 def count(contributions: list[Contribution], fault_bound: int = 0) -> tuple[bool, ...]:
-    return VoteCounter(MODEL, Tier(2)).count(contributions, fault_bound=fault_bound).counted
+    return SignAggregator(MODEL, Tier(2)).count(contributions, fault_bound=fault_bound).counted
 
 
 def reverse(contribution: Contribution) -> Contribution:
@@ -101,7 +101,7 @@ def test_parameters_move_by_the_mean_and_less_where_few_hold(held_tier: int, sha
         unit = UNIT / 2 if len(name[1]) == 1 else UNIT
         step = np.float32(unit / math.sqrt(number * len(contributions)))
         expected.append(before + np.float32(total) * step)
-    counter = VoteCounter(MODEL, Tier(held_tier))
+    counter = SignAggregator(MODEL, Tier(held_tier))
     counter.apply(parameters, counter.count(contributions), UNIT)
     np.testing.assert_array_equal(parameters.numpy(), np.array(expected, np.float32))
 
@@ -161,7 +161,7 @@ def test_untrusted_updates_stay_below_a_third(trusted: int, kept: int) -> None:
 
 
 def test_an_untrusted_update_leaves_the_noise_of_the_step_as_it_is() -> None:
-    up = Contribution(Tier(0), Votes(np.array([7]), np.array([False])))
+    up = Contribution(Tier(0), SignUpdate(np.array([7]), np.array([False])))
     moved = apply([up] * 4 + untrusted([up]))
     assert moved[7] == pytest.approx(5 * UNIT / math.sqrt(4 * 5), rel=1e-4)
 
@@ -193,7 +193,7 @@ def test_who_keeps_away_from_where_others_vote_does_not_count() -> None:
     assert all(count([first, second, third])), "they meet as often as chance has it"
     taken = np.union1d(second.votes.positions, third.votes.positions)
     free = np.setdiff1d(np.arange(make_layout(0).size), taken)
-    liar = replace(first, votes=Votes(free, np.ones(len(free), np.bool_)))
+    liar = replace(first, votes=SignUpdate(free, np.ones(len(free), np.bool_)))
     assert count([liar, second, third]) == (False, True, True)
 
 
@@ -209,7 +209,7 @@ def test_who_votes_more_than_the_others_does_not_count() -> None:
         positions = np.concatenate([first.votes.positions, extra])
         down = np.concatenate([first.votes.down, np.zeros(len(extra), np.bool_)])
         order = np.argsort(positions)
-        larger = replace(first, votes=Votes(positions[order], down[order]))
+        larger = replace(first, votes=SignUpdate(positions[order], down[order]))
         assert count([larger, second, third]) == (counts, True, True)
 
 
@@ -232,7 +232,7 @@ def test_votes_are_read_once_if_all_count() -> None:
     honest = make_contributions([0, 1, 0], seed=2)
     sources = [InSegments(one.votes, 5) for one in honest]
     read = [Contribution(one.tier, source) for one, source in zip(honest, sources, strict=True)]
-    counter = VoteCounter(MODEL, Tier(0))
+    counter = SignAggregator(MODEL, Tier(0))
     counter.apply(make_parameters(0), counter.count(read), UNIT)
     assert [one.given for one in sources] == [len(one.votes) for one in honest]
 
@@ -243,8 +243,10 @@ def test_sharpness_is_the_same_to_peers_of_all_tiers(monkeypatch: pytest.MonkeyP
     seen: list[list[tuple[int, int]]] = []
     for tier in range(3):
         onlooker = Mock()
-        VoteCounter(MODEL, Tier(tier)).count(make_contributions([2, 2, 2], seed=2), onlooker)
-        seen.append([(one.args[1], one.args[2].numel()) for one in onlooker.see_matrix.mock_calls])
+        SignAggregator(MODEL, Tier(tier)).count(make_contributions([2, 2, 2], seed=2), onlooker)
+        seen.append(
+            [(one.args[1], one.args[2].numel()) for one in onlooker.observe_matrix.mock_calls]
+        )
     assert seen[0] == seen[1] == seen[2] != []
 
 
@@ -262,7 +264,7 @@ def test_few_common_votes_judge_nobody() -> None:
 @pytest.mark.parametrize("tensor", TOKEN_TENSORS)
 def test_one_peer_cannot_write_a_token_that_the_data_never_uses(tensor: str, peers: int) -> None:
     """Otherwise such a token makes the model say what one liar wants, after enough rounds."""
-    row, counter = find_row(tensor), VoteCounter(MODEL, Tier(0))
+    row, counter = find_row(tensor), SignAggregator(MODEL, Tier(0))
     parameters = make_parameters(0)
     before = parameters.clone()
     for index in range(20):
@@ -285,10 +287,10 @@ def test_a_token_of_which_two_peers_speak_moves_wherever_they_vote() -> None:
 
 def test_one_peer_cannot_write_a_token_of_tied_embeddings() -> None:
     """Their last row is directly before the blocks, where one peer's vote does count."""
-    counter = VoteCounter(tiny_config(tie_word_embeddings=True), Tier(0))
+    counter = SignAggregator(tiny_config(tie_word_embeddings=True), Tier(0))
     end = counter.layout.parts["model.embed_tokens.weight"].stop
-    votes = Votes(np.array([end - 1, end]), np.zeros(2, np.bool_))
-    silent = Votes(np.array([], np.int64), np.array([], np.bool_))
+    votes = SignUpdate(np.array([end - 1, end]), np.zeros(2, np.bool_))
+    silent = SignUpdate(np.array([], np.int64), np.array([], np.bool_))
     parameters = torch.zeros(counter.layout.size)
     tally = counter.count([Contribution(Tier(0), one) for one in (votes, silent, silent)])
     counter.apply(parameters, tally, UNIT)
@@ -312,7 +314,7 @@ def test_votes_that_do_not_fit_their_tier_are_refused() -> None:
 @pytest.mark.parametrize("sign", [-1, 1])
 def test_the_largest_sum_fits(peers: int, sign: int) -> None:
     """Up to as many peers as a run may have, all of one mind."""
-    one = Votes(np.array([7]), np.array([sign < 0]))
+    one = SignUpdate(np.array([7]), np.array([sign < 0]))
     moved = apply([Contribution(Tier(0), one)] * peers)
     assert moved[7] == pytest.approx(sign * UNIT, rel=1e-4)
     assert torch.count_nonzero(moved) == 1

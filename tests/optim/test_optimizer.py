@@ -10,25 +10,25 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import Votes
+from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.optim import muon
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.muon import choose_dtype, orthogonalize, turn_into_steps
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.muon import choose_dtype, muon_step_, orthogonalize
+from psyche_p2p.optim.optimizer import SignMuon
 from tests.model.configs import tiny_config
 
 MODEL = tiny_config()
 RATE = 0.01
 
 
-def make(**changes: Any) -> tuple[Optimizer, dict[str, Tensor]]:
+def make(**changes: Any) -> tuple[SignMuon, dict[str, Tensor]]:
     """An optimizer and the parameters that its model reads."""
     parameters: dict[str, Tensor] = dict(initial_model(MODEL, 1, Tier(0)).named_parameters())
-    return Optimizer(OptimizerConfig(**changes), MODEL, parameters), parameters
+    return SignMuon(OptimizerConfig(**changes), MODEL, parameters), parameters
 
 
 def make_gradients(parameters: dict[str, Tensor], seed: int, scale: float = 1.0) -> dict[str, Any]:
@@ -44,12 +44,12 @@ def join(tensors: dict[str, Tensor]) -> Tensor:
 
 
 def train(
-    optimizer: Optimizer, parameters: dict[str, Tensor], index: int, epoch: int = 0, seed: int = 0
-) -> Votes:
+    optimizer: SignMuon, parameters: dict[str, Tensor], index: int, epoch: int = 0, seed: int = 0
+) -> SignUpdate:
     optimizer.begin_round(epoch, index, RATE)
     for step in range(optimizer.local_steps):
         optimizer.step(make_gradients(parameters, 1000 * seed + 10 * index + step))
-    return optimizer.take_votes(index)
+    return optimizer.make_update(index)
 
 
 def test_training_never_changes_the_masters_by_a_bit() -> None:
@@ -65,19 +65,19 @@ def test_training_never_changes_the_masters_by_a_bit() -> None:
 def test_what_is_not_said_is_kept_until_it_is() -> None:
     """Votes times their unit, and what is still unsaid, are the sum of all steps."""
     optimizer, parameters = make(vote_size=3.0)
-    steps, said = (torch.zeros_like(optimizer._unsaid) for _ in range(2))
+    steps, said = (torch.zeros_like(optimizer._residual) for _ in range(2))
     for index in range(6):
-        before = optimizer._unsaid.clone()
+        before = optimizer._residual.clone()
         votes = train(optimizer, parameters, index)
         moved = torch.zeros_like(said)
         signs = torch.from_numpy(np.where(votes.down, np.float32(-1), np.float32(1)))
         moved[torch.from_numpy(votes.positions)] = signs * (3 * RATE)
-        steps += optimizer._unsaid + moved - before
+        steps += optimizer._residual + moved - before
         said += moved
-        size = (optimizer._unsaid + moved).abs()
+        size = (optimizer._residual + moved).abs()
         assert torch.equal(moved != 0, size > 1.5 * RATE)
     assert len(votes) > 100
-    assert torch.allclose(steps, said + optimizer._unsaid, atol=1e-6)
+    assert torch.allclose(steps, said + optimizer._residual, atol=1e-6)
 
 
 @pytest.mark.parametrize("then", [(0, 16), (1, 15)], ids=["window", "epoch"])
@@ -103,14 +103,14 @@ def test_a_late_round_is_in_the_parameters_that_the_next_one_trains_at() -> None
         votes = train(optimizer, parameters, index)
         optimizer.forget_before(index)  # all but this round's are applied
     optimizer.begin_round(0, 6, RATE)
-    expected = join(optimizer.masters) + optimizer._unsaid * 2 / 3
+    expected = join(optimizer.masters) + optimizer._residual * 2 / 3
     signs = torch.from_numpy(np.where(votes.down, np.float32(-1), np.float32(1)))
     expected[torch.from_numpy(votes.positions)] += signs * (2 * RATE) * 2 / 3
     assert len(votes) > 0
     assert torch.allclose(join(parameters), expected, atol=1e-7)
     optimizer.apply(5, [], RATE)
     optimizer.begin_round(0, 6, RATE)
-    assert torch.allclose(join(parameters), join(optimizer.masters) + optimizer._unsaid * 2 / 3)
+    assert torch.allclose(join(parameters), join(optimizer.masters) + optimizer._residual * 2 / 3)
 
 
 def test_local_steps_move_the_working_copy_and_make_larger_votes() -> None:
@@ -122,7 +122,7 @@ def test_local_steps_move_the_working_copy_and_make_larger_votes() -> None:
         optimizer.step(make_gradients(parameters, step))
     assert not torch.equal(points[0], points[1])
     assert not torch.equal(points[1], points[2])
-    one = Votes(np.array([3]), np.array([False]))
+    one = SignUpdate(np.array([3]), np.array([False]))
     before = float(optimizer._masters[3])
     optimizer.apply(0, [Contribution(Tier(0), one)], RATE)
     assert float(optimizer._masters[3]) - before == pytest.approx(3 * 2 * RATE, rel=1e-3)
@@ -142,11 +142,11 @@ def test_a_gradient_that_is_not_finite_never_reaches_the_memory(value: float) ->
     train(optimizer, parameters, 0)
     gradients = make_gradients(parameters, 1)
     gradients["lm_head.weight"][3, 3] = value
-    before = optimizer._momentum.clone(), optimizer._unsaid.clone()
+    before = optimizer._momentum.clone(), optimizer._residual.clone()
     with pytest.raises(ModelError, match="norm is"):
         optimizer.step(gradients)
     assert torch.equal(optimizer._momentum, before[0])
-    assert torch.equal(optimizer._unsaid, before[1])
+    assert torch.equal(optimizer._residual, before[1])
 
 
 def test_without_a_gradient_there_are_no_votes() -> None:
@@ -156,7 +156,7 @@ def test_without_a_gradient_there_are_no_votes() -> None:
         gradients = {name: torch.zeros_like(value) for name, value in parameters.items()}
         gradients["lm_head.weight"][0, :5] = 1.0
         optimizer.step(gradients)
-        votes = optimizer.take_votes(index)
+        votes = optimizer.make_update(index)
     begin = optimizer._counter.layout.parts["lm_head.weight"].start
     assert votes.positions.tolist() == [begin + column for column in range(5)]
 
@@ -175,7 +175,7 @@ def test_gradients_are_clipped_by_their_global_norm() -> None:
 def test_steps_are_even_in_size() -> None:
     _, parameters = make()
     steps = make_gradients(parameters, 1)
-    turn_into_steps(steps)
+    muon_step_(steps)
     for name, step in steps.items():
         size = float(step.square().mean().sqrt())
         in_matrix = 0.2 if ".layers." in name else 0.6
@@ -187,9 +187,9 @@ def test_matrices_that_do_not_fit_at_once_take_the_same_steps(
 ) -> None:
     _, parameters = make()
     together, apart = make_gradients(parameters, 1), make_gradients(parameters, 1)
-    turn_into_steps(together)
+    muon_step_(together)
     monkeypatch.setattr(muon, "_IN_CACHE", 1)
-    turn_into_steps(apart)
+    muon_step_(apart)
     for name, step in together.items():
         torch.testing.assert_close(apart[name], step)
 
@@ -200,7 +200,7 @@ def test_rare_words_learn_however_many_words_there_are(words: int) -> None:
     frequencies = 1 / torch.arange(1, words + 1)
     sizes_r1 = (frequencies / frequencies.sum()).sqrt().unsqueeze(1)
     rows_rc = sizes_r1 * torch.randn(words, 16, generator=torch.Generator().manual_seed(0))
-    turn_into_steps({"lm_head.weight": rows_rc})
+    muon_step_({"lm_head.weight": rows_rc})
     steps_r = rows_rc.square().mean(1).sqrt()
     assert float(steps_r[words // 2 :].mean()) > 0.35
     assert float(steps_r[:4].mean()) < 0.85
@@ -209,7 +209,7 @@ def test_rare_words_learn_however_many_words_there_are(words: int) -> None:
 def test_a_word_that_hardly_has_a_gradient_hardly_moves() -> None:
     rows_rc = torch.randn(100, 16, generator=torch.Generator().manual_seed(0))
     rows_rc[7] *= 0.01
-    turn_into_steps({"lm_head.weight": rows_rc})
+    muon_step_({"lm_head.weight": rows_rc})
     steps_r = rows_rc.square().mean(1).sqrt()
     assert float(steps_r[7]) < 0.05 < 0.4 < float(steps_r[8])
 
@@ -247,7 +247,7 @@ def test_a_unit_with_a_small_gradient_learns_and_a_dead_one_does_not() -> None:
     units_rc = torch.randn(256, 32, generator=torch.Generator().manual_seed(0))
     units_rc[3] *= 0.2
     units_rc[4] *= 1e-6
-    turn_into_steps({"model.layers.0.mlp.up_proj.weight": units_rc})
+    muon_step_({"model.layers.0.mlp.up_proj.weight": units_rc})
     steps_r = units_rc.norm(dim=1) / units_rc.norm(dim=1).median()
     assert float(steps_r[4]) < 1e-4 < 0.5 < float(steps_r[3])
 
@@ -259,7 +259,7 @@ def test_the_last_steps_of_a_window_are_longer(index: int, gain: float) -> None:
         optimizer, parameters = make()
         optimizer.begin_round(0, one, RATE)
         optimizer.step(make_gradients(parameters, 1))
-        steps.append(optimizer._unsaid)
+        steps.append(optimizer._residual)
     torch.testing.assert_close(steps[1], gain * steps[0])
 
 
@@ -267,7 +267,7 @@ def test_who_has_little_to_say_still_has_a_vote() -> None:
     optimizer, parameters = make(vote_size=1000.0)
     optimizer.begin_round(0, 0, RATE)
     optimizer.step(make_gradients(parameters, 1))
-    assert optimizer.choose_votes().positions.tolist() == [int(optimizer._unsaid.abs().argmax())]
+    assert optimizer.choose_votes().positions.tolist() == [int(optimizer._residual.abs().argmax())]
 
 
 @pytest.fixture(autouse=True)

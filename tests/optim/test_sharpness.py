@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from psyche_p2p.codec import VectorLayout, Votes, read_together
+from psyche_p2p.codec import SignUpdate, VectorLayout, read_together
 from psyche_p2p.hashing import draw_bytes
 from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
@@ -18,7 +18,7 @@ SHARE = 0.08
 
 def measure(matrix: NDArray[np.int64], name: str = "model.layers.0.weight") -> Fraction:
     positions = np.flatnonzero(matrix)
-    votes = Votes(positions, matrix.reshape(-1)[positions] < 0)
+    votes = SignUpdate(positions, matrix.reshape(-1)[positions] < 0)
     sharpest = Fraction(0)
     for portion, (said_n,) in read_together({0: VectorLayout({name: matrix.shape})}, [(0, votes)]):
         for _, strip in find_strips(portion.largest.split(said_n)):

@@ -20,15 +20,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
+from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.hashing import draw_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.optim.aggregation import Contribution, VoteCounter
-from psyche_p2p.optim.muon import turn_into_steps
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator
+from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -124,7 +124,7 @@ def _train(directory: Path, replayed: Sequence[Any] | None) -> Iterator[dict[str
             layout = VectorLayout.of(parameter_shapes(config.model, state.tier))
             signs = state.optimizer.choose_votes()
             residual = layout.split(state.optimizer.leave().unsaid)
-            sections = {k: v.hex() for k, v in encode_votes(signs, layout.size).items()}
+            sections = {k: v.hex() for k, v in encode_signs(signs, layout.size).items()}
             updates.append(
                 {
                     "sign_update": {"size": layout.size, **sections},
@@ -148,7 +148,7 @@ def _muon_steps() -> dict[str, Any]:
     for rows, columns in _MUON_SHAPES:
         values = _draw(f"momentum {rows}", rows * columns).astype(np.float32) - 127.5
         matrices[f"model.layers.{rows}x{columns}"] = torch.from_numpy(values).view(rows, columns)
-    turn_into_steps(matrices, torch.float32)
+    muon_step_(matrices, torch.float32)
     return _fingerprints(matrices)
 
 
@@ -157,7 +157,7 @@ def _filter_boundaries() -> dict[str, int]:
 
     The boundary moves with every threshold of the filter.
     """
-    counter = VoteCounter(_FILTERED_MODEL, Tier(0))
+    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
     size = counter.layout.size
     honest, dense = _draw_signs("honest", size, 4), _draw_signs("dense", size, 1)
     silent, rank_one = np.zeros_like(honest), np.zeros_like(honest)
@@ -189,7 +189,7 @@ def _filter_boundaries() -> dict[str, int]:
 
 def _exclusions() -> dict[str, str]:
     """Tabulate if an update is aggregated (+) after 0, 1, 2, ... objections or reports."""
-    counter = VoteCounter(_FILTERED_MODEL, Tier(0))
+    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
     signs = _draw_signs("honest", counter.layout.size, 4)
     suspect = Contribution(Tier(0), _to_votes(signs), identity(1).peer_id)
     neutral = replace(suspect, peer=None)
@@ -215,7 +215,7 @@ def _exclusions() -> dict[str, str]:
 
 def _untrusted_cap() -> dict[str, int]:
     """Count how many of four untrusted updates are aggregated beside some trusted ones."""
-    counter = VoteCounter(_FILTERED_MODEL, Tier(0))
+    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
     trusted = Contribution(Tier(0), _to_votes(_draw_signs("honest", counter.layout.size, 4)))
     untrusted = [replace(trusted, is_trusted=False)] * 4
     return {
@@ -245,13 +245,13 @@ def _draw_signs(label: str, size: int, one_in: int) -> Signs:
     return np.array(np.where(drawn & 1, 1, -1) * ((drawn >> 1) % one_in == 0), np.int8)
 
 
-def _to_votes(signs: Signs) -> Votes:
+def _to_votes(signs: Signs) -> SignUpdate:
     positions = np.flatnonzero(signs)
-    return Votes(positions, signs[positions] < 0)
+    return SignUpdate(positions, signs[positions] < 0)
 
 
 def _decode_signs(stored: Mapping[str, Any]) -> Signs:
     sections = {name: bytes.fromhex(text) for name, text in stored.items() if name != "size"}
-    votes, signs = decode_votes(sections, stored["size"]), np.zeros(stored["size"], np.int8)
+    votes, signs = decode_signs(sections, stored["size"]), np.zeros(stored["size"], np.int8)
     signs[votes.positions] = votes.signs
     return signs

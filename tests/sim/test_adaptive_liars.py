@@ -15,7 +15,7 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Lie, Schedule
 from lab.sim.world import World
 
-from psyche_p2p.coordinator import Statements, tolerated_liars
+from psyche_p2p.coordinator import Statements, max_faulty
 from psyche_p2p.ids import View
 from psyche_p2p.wire import Envelope, Proposal, Vote, VoteStep
 
@@ -109,9 +109,7 @@ def test_liars_that_never_contradict_themselves_part_nobody_and_stop_nobody(
     kind: type[Liar], loss: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulation, "Liar", kind)
-    liars = tuple(
-        (PEERS - 1 - one, (Lie.VOTE_WITHHOLDER,)) for one in range(tolerated_liars(PEERS))
-    )
+    liars = tuple((PEERS - 1 - one, (Lie.VOTE_WITHHOLDER,)) for one in range(max_faulty(PEERS)))
     links = LinkModel(latency_ms=50, jitter_ms=20, loss=loss)
     world = World(Schedule(seed=1, peers=PEERS, rounds=ROUNDS, liars=liars, links=links))
     result = world.run(600_000)

@@ -13,7 +13,7 @@ from lab.sim.trace import Mark, Trace
 from lab.sim.world import World
 
 from psyche_p2p.consensus import Timeouts
-from psyche_p2p.coordinator import tolerated_liars
+from psyche_p2p.coordinator import max_faulty
 from psyche_p2p.member.effects import SetTimer
 from psyche_p2p.member.inputs import TimerFired
 
@@ -25,7 +25,7 @@ NEVER_MS = 10_000_000
 def bound_ms(peers: int, view: int, delay_ms: int) -> int:
     """docs/protocol.md, "Bounds": from healing to the decision, from the highest view reached."""
     timeouts = Timeouts()
-    faulty = tolerated_liars(peers) + 1
+    faulty = max_faulty(peers) + 1
     views = range(view, view + faulty + 1)
     lasting = sum(
         timeouts.propose_ms + 2 * timeouts.vote_ms + 3 * one * timeouts.growth_ms + 3 * delay_ms

@@ -23,7 +23,7 @@ from psyche_p2p.coordinator import (
     committee_at,
     compute_quorum,
     decode_command,
-    tolerated_liars,
+    max_faulty,
 )
 from psyche_p2p.coordinator.committee import proposer_at
 from psyche_p2p.errors import Rejected
@@ -44,7 +44,7 @@ def crash(at_ms: int, index: int) -> Fault:
 
 def play(peers: int, rounds: int, *lies: Lie, liars: Sequence[int] = ()) -> World:
     """A run of which some members tell these lies: the last ones, as many as it tolerates."""
-    count = tolerated_liars(peers) if lies else 0
+    count = max_faulty(peers) if lies else 0
     lying = tuple((one, lies) for one in liars or range(peers)[::-1][:count])
     world = World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, liars=lying))
     result = world.run(rounds * LIMIT_MS)
@@ -121,7 +121,7 @@ def test_who_shows_every_witness_other_work_costs_nobody_a_round(
 ) -> None:
     """No proposer knows all of them, and yet what witnesses say of everybody's work counts."""
     monkeypatch.setattr(simulation, "Liar", Splitter)
-    honest, is_undisturbed = peers - tolerated_liars(peers), list[bool]()
+    honest, is_undisturbed = peers - max_faulty(peers), list[bool]()
     for first in range(peers):  # each lies in turn
         liars = [(first + number) % peers for number in range(peers - honest)]
         world = play(peers, 4, Lie.EQUIVOCATING_TRAINER, liars=liars)

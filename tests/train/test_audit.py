@@ -14,8 +14,8 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Signature
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train.audit import HONEST_DISTANCE, LYING_DISTANCE, SAME, Audits
-from psyche_p2p.train.gradients import GradientMaker
+from psyche_p2p.train.audit import HONEST_DISTANCE, LYING_DISTANCE, SAME, AuditExecutor
+from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Apply,
     Beginning,
@@ -81,7 +81,7 @@ def open_trainer(
     devices = "cpu,cpu" if offload == "on" else "cpu"  # which share the model
     state = open_training_state(replace(setup, device=devices, offload=offload))
     state.optimizer.dtype = precision.dtype
-    maker = GradientMaker(
+    maker = GradientAccumulator(
         config, state.model, state.tier, 8, lambda _: None, precision, state.sums, pieces=3
     )
     return Trainer(state, lambda _: None, maker)
@@ -188,7 +188,9 @@ class Run:
 
     def audit(self, peer: int, snapshot: int = WINDOW) -> list[Repeated]:
         """What somebody finds who holds the full model, and computes in other portions."""
-        audits = Audits(open_training_state(setup_of(self._folder, self._config, 0, 9, portions=3)))
+        audits = AuditExecutor(
+            open_training_state(setup_of(self._folder, self._config, 0, 9, portions=3))
+        )
         settled = tuple(self.settled(index) for index in range(snapshot, WINDOW))
         before = self.works[WINDOW - 1][peer]
         beginning: Beginning | None = Beginning(
@@ -242,7 +244,7 @@ def test_work_that_takes_more_of_the_model_than_we_hold_is_not_judged(
     """Its trainer may have come back with less, and then we are drawn to repeat what it did."""
     run = Run(tmp_path, config)
     run.play(WINDOW + 1)
-    smaller = Audits(open_training_state(setup_of(tmp_path, config, 1, 9)))
+    smaller = AuditExecutor(open_training_state(setup_of(tmp_path, config, 1, 9)))
     beginning = Beginning(run.snapshots[WINDOW], (), None)
     with pytest.raises(ModelError, match="more of the model than we hold"):
         smaller.repeat(Repeat(run.works[WINDOW][0], beginning))

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.config import AdapterConfig, ModelConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.data.serving import PIECE_BYTES, BaseShelf
+from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer
 from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_base
@@ -34,7 +34,7 @@ LINE = f"{NAME} {len(DATA)} {hash_bytes(DATA).hex()}"
 
 @pytest.fixture
 def model() -> ModelConfig:
-    return tiny_config().model_copy(update={"adapter": AdapterConfig(rank=1, files=(LINE,))})
+    return tiny_config().model_copy(update={"adapter": LoRAConfig(rank=1, files=(LINE,))})
 
 
 class Peers:
@@ -42,7 +42,7 @@ class Peers:
 
     def __init__(self, folder: Path) -> None:
         (folder / NAME).write_bytes(DATA)
-        self._shelf = BaseShelf(folder, [LINE])
+        self._shelf = BaseModelServer(folder, [LINE])
         self.has_liar = False
         self.given: list[int] = []
         """From which byte on."""
@@ -106,7 +106,7 @@ def test_a_model_in_several_files_opens_where_it_arrives(tmp_path: Path) -> None
     options = WriteOptions(max_shard_bytes=16 << 10, plain=True)
     write_checkpoint(tmp_path / "1", config, initial_state(config, seed=0), options=options)
     given = open_checkpoint(tmp_path / "1")
-    adapter = AdapterConfig(rank=1, files=describe_base(given))
+    adapter = LoRAConfig(rank=1, files=describe_base(given))
     model = config.model_copy(update={"adapter": adapter})
     web = WebServer(tmp_path)
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.config import AdapterConfig, RunConfig, load_run_config
+from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn import loss
@@ -142,7 +142,7 @@ def test_where_an_optimizer_has_no_room_either_the_tier_that_fits_is_named(
 def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model = config.model.model_copy(update={**LLAMA_3B, "adapter": AdapterConfig(rank=8)})
+    model = config.model.model_copy(update={**LLAMA_3B, "adapter": LoRAConfig(rank=8)})
     adapters = config.model_copy(update={"model": model})
     with_memory(monkeypatch, int(6e9))
     with pytest.raises(ResourceError, match=r"; use --base-precision nf4, which needs \d\.\d GB"):
@@ -152,7 +152,7 @@ def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
 
 def test_adapters_of_8b_parameters_need_10_gb_of_a_processors_memory(config: RunConfig) -> None:
     """As was measured."""
-    model = config.model.model_copy(update={**LLAMA_8B, "adapter": AdapterConfig(rank=8)})
+    model = config.model.model_copy(update={**LLAMA_8B, "adapter": LoRAConfig(rank=8)})
     data = config.data.model_copy(update={"sequence_length": 32})
     adapters = config.model_copy(update={"model": model, "data": data})
     form = BaseForm(BasePrecision.NF4, recomputes=True)

@@ -11,9 +11,9 @@ from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.train.devices import offload
-from psyche_p2p.train.devices.offload import leave_optimizer, share_out
+from psyche_p2p.train.devices.offload import assign_layers, enable_offload
 from tests.model.configs import tiny_config
 
 CPU = torch.device("cpu")
@@ -27,9 +27,9 @@ def test_gradients_of_all_portions_are_summed_and_none_stays(
     monkeypatch.setattr(offload, "_AT_ONCE", 100)  # not one of many tensors is as small
     config = tiny_config(**experts)
     whole, apart = (initial_model(config, 0) for _ in range(2))
-    places = share_out(config, Tier(0), devices)
-    Optimizer(OptimizerConfig(), config, dict(apart.named_parameters()), places=places)
-    sums = leave_optimizer(apart)
+    places = assign_layers(config, Tier(0), devices)
+    SignMuon(OptimizerConfig(), config, dict(apart.named_parameters()), places=places)
+    sums = enable_offload(apart)
     tokens_bt = torch.randint(0, config.vocab_size, (4, 9), generator=torch.Generator())
     accumulate_gradients(whole, tokens_bt)
     for _ in range(2):  # as when memory ran out once
@@ -47,7 +47,7 @@ def test_gradients_of_all_portions_are_summed_and_none_stays(
 @pytest.mark.parametrize("cards", [1, 2, 3])
 def test_cards_share_whole_blocks_in_their_order(cards: int) -> None:
     config = tiny_config(num_layers=12)
-    homes = share_out(config, Tier(0), range(cards))
+    homes = assign_layers(config, Tier(0), range(cards))
     blocks: list[set[int]] = [set() for _ in range(config.num_layers)]
     for name, card in homes.items():
         if ".layers." in name:

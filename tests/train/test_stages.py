@@ -25,13 +25,13 @@ from psyche_p2p.data.prepare.harmony import Mode
 from psyche_p2p.distill.rollouts import draw_replies
 from psyche_p2p.distill.teachers import ModelTeacher, Opinion, Reply
 from psyche_p2p.errors import DataError
-from psyche_p2p.events import Event, Learned
+from psyche_p2p.events import DistillProgressed, Event
 from psyche_p2p.offline_distill import stages
 from psyche_p2p.offline_distill.batches import Lessons
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
 from psyche_p2p.offline_distill.router_balance import BusyExperts
-from psyche_p2p.offline_distill.stages import Course
+from psyche_p2p.offline_distill.stages import StagedDistiller
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +106,9 @@ def test_a_student_comes_to_think_as_its_teacher(
     )
     plan, student = plan_of(on_policy=policy), student_of(data, seed=3, spread=0.15)
     before = examine(student, teacher, data)["divergence"]
-    Course(student, plan, Lessons(plan, data, None)).learn_from_answers(ModelTeacher(teacher))
+    StagedDistiller(student, plan, Lessons(plan, data, None)).learn_from_answers(
+        ModelTeacher(teacher)
+    )
     assert examine(student.eval(), teacher, data)["divergence"] < 0.9 * before
 
 
@@ -116,7 +118,7 @@ def test_answers_written_beside_the_learning_are_always_the_same(data: SmallConv
     for _ in range(2):
         student = student_of(data, seed=3)
         teacher = ModelTeacher(student_of(data, seed=2))
-        Course(student, plan, Lessons(plan, data, None)).learn_from_answers(teacher)
+        StagedDistiller(student, plan, Lessons(plan, data, None)).learn_from_answers(teacher)
         found.append(torch.cat([one.detach().flatten() for one in student.parameters()]))
     assert torch.equal(*found)
 
@@ -137,7 +139,7 @@ def test_a_teacher_judges_while_the_next_answers_are_drawn(data: SmallConversati
             return super().judge(replies, top)
 
     plan = plan_of(on_policy=OnPolicy(tokens=500, longest_reply=12, anchor=0.0))
-    course = Course(student_of(data, seed=3), plan, Watched(plan, data, None))
+    course = StagedDistiller(student_of(data, seed=3), plan, Watched(plan, data, None))
     course.learn_from_answers(Patient(student_of(data, seed=2)))
 
 
@@ -148,7 +150,7 @@ def test_rescored_rows_teach_what_the_teacher_trusts(
     scoring = Scoring("tiny", "medium", data.manifest.digest.hex(), 300, longest=100)
     scores = score_conversations(data, teacher, scoring, tmp_path / "scores")
     plan = plan_of(warm_start=WarmStart(tokens=1), rescored=Rescored(tokens=6_000))
-    course = Course(student_of(data, seed=5), plan, Lessons(plan, data, scores))
+    course = StagedDistiller(student_of(data, seed=5), plan, Lessons(plan, data, scores))
     course.warm_start()
     before = course.heldout_loss()
     course.learn_rescored()
@@ -162,8 +164,10 @@ def test_every_measurement_is_an_event_and_lines_for_people_are_far_apart(
     told, lines = list[Event](), Mock()
     monkeypatch.setattr(stages, "_log", lines)
     plan = plan_of(warm_start=WarmStart(tokens=2_000), evaluate_every=1)
-    Course(student_of(data, seed=1), plan, Lessons(plan, data, None), emit=told.append).warm_start()
-    learned = [one for one in told if isinstance(one, Learned)]
+    StagedDistiller(
+        student_of(data, seed=1), plan, Lessons(plan, data, None), emit=told.append
+    ).warm_start()
+    learned = [one for one in told if isinstance(one, DistillProgressed)]
     assert [one.step for one in learned] == [*range(1, len(learned) + 1)]
     assert len(learned) > 3
     said = [one.kwargs["tokens"] for one in lines.info.call_args_list]
@@ -189,7 +193,7 @@ def test_the_experts_of_a_student_are_kept_busy_alike(data: SmallConversations) 
     student: Any = Glm4MoeForCausalLM(config)
     plan = plan_of(warm_start=WarmStart(tokens=60_000))
     lessons, told = Lessons(plan, data, None), list[Any]()
-    Course(student, plan, lessons, emit=told.append).warm_start()
+    StagedDistiller(student, plan, lessons, emit=told.append).warm_start()
     assert len(told[-1].expert_loads) == 11
     with BusyExperts(student) as experts:
         student(input_ids=lessons.heldout().tokens_bt)

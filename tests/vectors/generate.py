@@ -32,7 +32,7 @@ from psyche_p2p.ids import (
     View,
 )
 from psyche_p2p.node.network.invite_code import open_voucher
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk
 from psyche_p2p.wire.messages import Voucher
 from tests.coordinator.world import make_config
@@ -174,7 +174,7 @@ def _invite_code(inviter: Identity, other: Identity) -> str:
         f"/ip4/203.0.113.7/tcp/4001/p2p/{inviter.peer_id}",
         f"/dns/a.example/tcp/4001/p2p/{other.peer_id}",
     )
-    known = KnownBlock(Height(9), BlockHash(b"\x22" * 32))
+    known = TrustedBlock(Height(9), BlockHash(b"\x22" * 32))
     return write_code(RUN, addresses, known, voucher=replace(unsigned, signature=signature))
 
 

@@ -34,7 +34,7 @@ from psyche_p2p.errors import require_library
 from psyche_p2p.offline_distill.batches import Lessons
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
-from psyche_p2p.offline_distill.stages import Course
+from psyche_p2p.offline_distill.stages import StagedDistiller
 
 _CAPITALS = {
     "France": "Paris",
@@ -192,7 +192,7 @@ class Miniature:
         torch.manual_seed(0)
         self.teacher = make_teacher(self._vocab_size)
         plan = _plan(0, warm_start=WarmStart(tokens=_TEACHER_TOKENS))
-        Course(self.teacher, plan, Lessons(plan, self._truth, None)).warm_start()
+        StagedDistiller(self.teacher, plan, Lessons(plan, self._truth, None)).warm_start()
         self._judge = ModelTeacher(self.teacher)
         scoring = Scoring("miniature", "medium", self.data.manifest.digest.hex(), _ROWS // 2, 100)
         began_s = time.process_time()
@@ -220,7 +220,7 @@ class Miniature:
             on_policy=OnPolicy(tokens=_STAGES[2], longest_reply=_LONGEST, may_shorten=False),
         )
         student = self._make_student(seed)
-        course = Course(student, plan, Lessons(plan, self.data, self._scores))
+        course = StagedDistiller(student, plan, Lessons(plan, self.data, self._scores))
         stages: dict[str, Callable[[], None]] = {
             "warm start": course.warm_start,
             "rescored": course.learn_rescored,
@@ -234,7 +234,7 @@ class Miniature:
         speed, total_s = _STAGES[0] / spent_s[0], 0.0
         for name, seconds in zip(stages, spent_s, strict=True):
             plan = _plan(seed, warm_start=WarmStart(tokens=round(speed * seconds)))
-            total_s += _time(Course(student, plan, lessons).warm_start)
+            total_s += _time(StagedDistiller(student, plan, lessons).warm_start)
             yield self._result(seed, f"data alone, beside {name}", total_s, student)
 
     def _make_student(self, seed: int) -> Any:

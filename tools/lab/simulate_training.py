@@ -30,7 +30,7 @@ from lab.race.racer import clip_and_step, make_optimizer, set_learning_rate
 from psyche_p2p.cli.localnet_options import config_option
 from psyche_p2p.cli.main import run_command
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.codec import VectorLayout, Votes, decode_votes, encode_votes
+from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.config import (
     DataConfig,
     DistillationConfig,
@@ -39,7 +39,7 @@ from psyche_p2p.config import (
     ScheduleConfig,
     load_run_config,
 )
-from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_learning_rate,
@@ -60,7 +60,7 @@ from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 
 _LOGITS_AT_ONCE = 1 << 22
 """For a held-out loss: new memory takes longer to get than to use."""
@@ -135,7 +135,7 @@ class Peer:
     number: int
     tier: Tier
     model: Transformer
-    optimizer: Optimizer
+    optimizer: SignMuon
     average: dict[str, Tensor]
     sent_bytes: int = 0
     uncounted: int = 0
@@ -211,7 +211,7 @@ def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str,
 def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
     model = initial_model(setting.model, setting.seed, tier)
     parameters = dict(model.named_parameters())
-    optimizer = Optimizer(setting.optimizer, setting.model, parameters, tier)
+    optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier)
     has_average = tier == 0 and setting.teaching.average > 0
     average = _copies(optimizer.masters) if has_average else {}
     return Peer(number, tier, model, optimizer, average)
@@ -292,7 +292,7 @@ def _train(
         peer.optimizer.step(
             {name: _gradient(value) for name, value in peer.model.named_parameters()}
         )
-    return _through_bytes(peer, simulation.setting, peer.optimizer.take_votes(index))
+    return _through_bytes(peer, simulation.setting, peer.optimizer.make_update(index))
 
 
 def _student_loss(
@@ -315,12 +315,12 @@ def _gradient(parameter: Tensor) -> Tensor:
     return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
 
 
-def _through_bytes(peer: Peer, setting: Setting, votes: Votes) -> Contribution:
+def _through_bytes(peer: Peer, setting: Setting, votes: SignUpdate) -> Contribution:
     size = _layout(setting, peer.tier).size
-    sections = encode_votes(votes, size)
+    sections = encode_signs(votes, size)
     peer.sent_bytes += sum(len(data) for data in sections.values())
     name, distrusted = PeerId(str(peer.number)), peer.optimizer.distrust.peers
-    return Contribution(peer.tier, decode_votes(sections, size), name, distrusted)
+    return Contribution(peer.tier, decode_signs(sections, size), name, distrusted)
 
 
 def _layout(setting: Setting, tier: Tier) -> VectorLayout:
@@ -330,7 +330,7 @@ def _layout(setting: Setting, tier: Tier) -> VectorLayout:
 @torch.no_grad()
 def _apply_oldest(simulation: Simulation) -> None:
     index, contributions, rate = simulation.pending.popleft()
-    fault_bound = tolerated_liars(len(simulation.peers))
+    fault_bound = max_faulty(len(simulation.peers))
     for peer in simulation.peers:
         counted = peer.optimizer.apply(index, list(contributions.values()), rate, 1, fault_bound)
         peer.uncounted += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)

@@ -16,7 +16,7 @@ from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode, ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint.peft import fold_adapter, is_adapter
+from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -108,7 +108,7 @@ def merge(sliced: Path, universal: Path, out: Path, replace_old: bool) -> None:
     """
     whole = _open(universal)
     if is_adapter(sliced):
-        state = fold_adapter(sliced, whole.read_state())
+        state = merge_lora(sliced, whole.read_state())
         _write_merged(out, whole, state, replace_old=replace_old)
         return
     part = _open(sliced)

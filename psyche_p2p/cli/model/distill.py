@@ -30,7 +30,7 @@ from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.offline_distill.batches import Lessons, plain_text
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rescoring import open_scores
-from psyche_p2p.offline_distill.stages import Course
+from psyche_p2p.offline_distill.stages import StagedDistiller
 from psyche_p2p.train.devices.select import DEVICE_HELP, choose_device
 from psyche_p2p.train.teacher import load_library_model, open_teacher
 
@@ -81,9 +81,9 @@ def distill(
         conversations = open_conversations(data, on_progress)
     scored = open_scores(scores, conversations) if scores else None
     lessons = Lessons(plan, conversations, scored)
-    stages: dict[str, tuple[int, Callable[[Course], None]]] = {
-        "warm-start": (plan.warm_start.tokens, Course.warm_start),
-        "rescored": (plan.rescored.tokens, Course.learn_rescored),
+    stages: dict[str, tuple[int, Callable[[StagedDistiller], None]]] = {
+        "warm-start": (plan.warm_start.tokens, StagedDistiller.warm_start),
+        "rescored": (plan.rescored.tokens, StagedDistiller.learn_rescored),
         "on-policy": (
             plan.on_policy.tokens,
             lambda course: course.learn_from_answers(
@@ -106,7 +106,7 @@ def distill(
             about = scored.about
             log.write(Scored(about.reasoning_mean or 0.0, about.answer_mean or 0.0))
         for name in wanted[len(done) :]:
-            stages[name][1](Course(student, plan, lessons, other, log.write))
+            stages[name][1](StagedDistiller(student, plan, lessons, other, log.write))
             _save(student, data / TOKENIZER, out / name)
             click.echo(str(out / name))
 

@@ -41,9 +41,9 @@ from psyche_p2p.node.network.invite_code import (
     make_invite_code,
     make_voucher,
     open_voucher,
-    parse_invitation,
+    parse_invite_code,
 )
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
@@ -60,7 +60,7 @@ from psyche_p2p.node.sync.light_client import (
     visit,
 )
 from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.observe.run_history import Chronicle
+from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire.messages import InviteCode, OwnerAction, Phase
 
 _LOOK_S = 0.1
@@ -274,7 +274,7 @@ def revoke(
     made for its delegates. Machines that the code has admitted stay, and are listed: `psyche-peer
     run ban` removes them. Exit codes as for `run pause`.
     """
-    code = parse_invitation(text)
+    code = parse_invite_code(text)
     if code.voucher is None:
         raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
     key, (signed, _) = _load_inviter_key(key_path, home), open_voucher(code.run_id, code.voucher)
@@ -305,7 +305,7 @@ async def _locate_as_inviter(
             f"this machine's peer is not a full member of run {visitor.config.run.name}",
             "only a peer that the owner invited can have delegates, once the run has begun",
         )
-    known = KnownBlock(state.height, state.block_hash) if state and state.height else None
+    known = TrustedBlock(state.height, state.block_hash) if state and state.height else None
     code = make_invite_code(visitor.run_id, addresses, known)
     assert code is not None, "the run was found through these addresses"
     return code
@@ -361,7 +361,7 @@ def _recall(kept: RunFolder, events: Path) -> dict[str, Any]:
     with copied_log(kept.log) as log:
         state = replay_own(log, lambda state: names.update(find_names(state)))
         report = report_run(log.head.config, state, {}, names)
-    chronicle = Chronicle()
+    chronicle = PeerHistory()
     for recorded in follow_events(events):
         chronicle.on_event(recorded)
     is_over = state.phase is Phase.FINISHED

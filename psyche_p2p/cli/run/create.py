@@ -23,15 +23,15 @@ from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import find_answer_end, find_first_token, load_encoder
 from psyche_p2p.data.prepare.shards import NOTE, Plan, plan_preparation, prepare
 from psyche_p2p.data.samples import SampleSource, without_prediction
-from psyche_p2p.data.tokens import TOKENIZER, About, read_about
+from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_about
 from psyche_p2p.errors import DataError, ModelError, ResourceError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity, load_key, save_key
 from psyche_p2p.ids import BatchInterval, ParamRoot
 from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
-    order_units,
     require_same_loss,
+    sort_ffn_by_importance,
     take_first_layers,
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
@@ -41,7 +41,7 @@ from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
-    Companions,
+    TokenizerFiles,
     describe_companions,
     make_companions,
     read_companions,
@@ -51,12 +51,12 @@ from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
 from psyche_p2p.node.training.snapshots import choose_store_bytes
 from psyche_p2p.runs.defaults import (
-    Offer,
+    RunSpec,
     choose_chat_length,
     describe_proposal,
     measure_round_s,
     propose_run,
-    suit_pace,
+    tune_timeouts,
 )
 from psyche_p2p.runs.folder import (
     RUN_FILE,
@@ -182,7 +182,7 @@ def create(
         key = out / OWNER_KEY  # of a command that was interrupted
         owner = load_key(key) if key.exists() else Identity.generate()
         told = "" if private_data else _describe_run(known, place)
-        offer = Offer(
+        offer = RunSpec(
             out.name, told, owner, trainers or (1 if is_open else 2), not private_data, is_open
         )
         draft = _propose(known, place, out, offer, rank)
@@ -249,14 +249,14 @@ class _Draft:
     samples: SampleSource
     state: Mapping[str, Tensor]
     """The first parameters, if they are to be written."""
-    companions: Companions
+    companions: TokenizerFiles
     is_computable: bool = False
     """Whether every peer can make the first parameters, and all that goes with them, itself."""
     remarks: tuple[str, ...] = ()
     """For whoever decides whether to begin it."""
 
 
-def _propose(known: Checkpoint, place: str, out: Path, offer: Offer, rank: int | None) -> _Draft:
+def _propose(known: Checkpoint, place: str, out: Path, offer: RunSpec, rank: int | None) -> _Draft:
     """A run of a model and what is in a place, whose tokens are then in the run's folder."""
     if rank is None:
         require_possible_size(known.config)
@@ -274,8 +274,8 @@ def _propose(known: Checkpoint, place: str, out: Path, offer: Offer, rank: int |
         else:
             config, state = suit_adapters(_adapt(config, known, samples, rank)), {}
             round_s = _measure_adapters_s(config, known)
-    config = suit_pace(config, round_s)
-    companions: Companions = sanitize_settings(read_companions(known.folder))
+    config = tune_timeouts(config, round_s)
+    companions: TokenizerFiles = sanitize_settings(read_companions(known.folder))
     if rank is None:
         end = find_answer_end(path) if length else None
         companions = companions if end is None else with_end(companions, end)
@@ -340,7 +340,7 @@ def _require_memory(known: Checkpoint, rank: int | None) -> None:
     )
 
 
-def _with_companions(config: RunConfig, companions: Companions) -> RunConfig:
+def _with_companions(config: RunConfig, companions: TokenizerFiles) -> RunConfig:
     """The run of a model that has these files."""
     files = {"files": describe_companions(companions)}
     imported = config.model.imported.model_copy(update=files)
@@ -406,7 +406,7 @@ def _begin_folder(out: Path) -> Iterator[None]:
         raise
 
 
-def _prepare_tokens(plan: Plan, folder: Path) -> About:
+def _prepare_tokens(plan: Plan, folder: Path) -> DatasetInfo:
     """The model's tokens of what the plan reads."""
     tell_left_out(plan.left_out)
     with show_progress("preparing", plan.size_bytes) as on_done:
@@ -425,7 +425,7 @@ def _pin_data(
     return pin_data(config, samples), samples
 
 
-def _find_tokenizer(config: RunConfig, data_dir: Path | None) -> Companions:
+def _find_tokenizer(config: RunConfig, data_dir: Path | None) -> TokenizerFiles:
     """What the checkpoints of a new model need to be of use, if its data was prepared here."""
     if data_dir is None or config.data.provider != "tokens" or not (data_dir / TOKENIZER).exists():
         return {}
@@ -443,7 +443,7 @@ def _make_state(
     model = model_from_state(config.model, known.read_state())
     tokens_bt = _read_some(samples, -(-_MEASURED_TOKENS // config.data.sequence_length))
     require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
-    order_units(model, tokens_bt)
+    sort_ffn_by_importance(model, tokens_bt)
     return dict(model.named_parameters())
 
 

@@ -89,7 +89,11 @@ class State(StateRecord):
             one
             for one in self.members
             if one.status is MemberStatus.ACTIVE
-            or (one.status is MemberStatus.DROPPED and one.has_vote and one.silent_rounds < most)
+            or (
+                one.status is MemberStatus.DROPPED
+                and one.has_voting_rights
+                and one.silent_rounds < most
+            )
         )
 
     @property
@@ -100,7 +104,7 @@ class State(StateRecord):
     @property
     def active_voters(self) -> tuple[Member, ...]:
         """Those of them that also work: without authorities there is always one."""
-        return tuple(one for one in self.active_members if one.has_vote)
+        return tuple(one for one in self.active_members if one.has_voting_rights)
 
     @property
     def vouchers(self) -> tuple[Member, ...]:
@@ -206,7 +210,7 @@ class State(StateRecord):
     def is_trusted(self, peer: PeerId) -> bool:
         """Return True if this peer is invited or has voting rights. Other keys may be Sybils."""
         member = self.find_member(peer)
-        return (member is not None and member.has_vote) or self.is_invited(peer)
+        return (member is not None and member.has_voting_rights) or self.is_invited(peer)
 
     def trust_of(self, peer: PeerId) -> Trust:
         """Return how far the run relies on this peer's updates."""
@@ -231,7 +235,7 @@ class State(StateRecord):
 
 @cached_by_identity(maxsize=64)  # asked for with every statement that is heard
 def _select_voters(state: State) -> tuple[Member, ...]:
-    return tuple(one for one in state.participants if one.has_vote)
+    return tuple(one for one in state.participants if one.has_voting_rights)
 
 
 @cached_by_identity(maxsize=64)
@@ -307,7 +311,7 @@ def genesis_hash(genesis: Genesis) -> BlockHash:
 def new_member(peer: PeerId, join: Join) -> Member:
     """A founder, or whoever else votes from the beginning, at the speed it claims."""
     speed = join.capabilities.tokens_per_s
-    return Member(peer, join, MemberStatus.ACTIVE, 0, 0, False, speed, has_vote=True)
+    return Member(peer, join, MemberStatus.ACTIVE, 0, 0, False, speed, has_voting_rights=True)
 
 
 def note_enough(state: State) -> State:

@@ -48,7 +48,7 @@ from psyche_p2p.data.tokens import (
     MANIFEST,
     READ_ONLY,
     TOKENIZER,
-    About,
+    DatasetInfo,
     Skipped,
     describe_skipped,
     encoding_of,
@@ -398,7 +398,7 @@ def _finish(plan: Plan, folder: Path, note: Note, entries: list[ManifestEntry]) 
         cause = "; ".join(["the input holds no text", *describe_skipped(note.skipped)])
         raise DataError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
-    about = About(
+    about = DatasetInfo(
         tokens=note.tokens,
         documents=note.documents,
         text_bytes=note.text_bytes,

@@ -8,7 +8,7 @@ from pathlib import Path
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.manifest import digest_file
-from psyche_p2p.model.checkpoint.peft import fold_adapter, is_adapter, read_base_name
+from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
@@ -56,7 +56,7 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
 def load_folded(folder: Path) -> Transformer:
     """The model that adapters are for, with these in it."""
     base = open_checkpoint(_find_base_of(folder))
-    return model_from_state(base.config, fold_adapter(folder, base.read_state()))
+    return model_from_state(base.config, merge_lora(folder, base.read_state()))
 
 
 def find_tokenizer(folder: Path) -> Path | None:

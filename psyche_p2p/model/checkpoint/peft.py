@@ -21,7 +21,7 @@ from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, r
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
-from psyche_p2p.model.spec.tokenizer_files import Companions
+from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 
 ADAPTER_CONFIG = "adapter_config.json"
@@ -39,7 +39,7 @@ def is_adapter(folder: Path) -> bool:
 
 
 def write_adapter(
-    folder: Path, config: ModelConfig, state: Mapping[str, Tensor], base: str, files: Companions
+    folder: Path, config: ModelConfig, state: Mapping[str, Tensor], base: str, files: TokenizerFiles
 ) -> CheckpointManifest:
     """Write a run's adapters for the model `base`, a folder or a name, with a tokenizer's files."""
     stored = {name: tensor.detach().cpu().contiguous() for name, tensor in sorted(state.items())}
@@ -87,7 +87,7 @@ def find_adapters(folder: Path) -> dict[str, StoredTensor]:
     return {name.removeprefix(_PREFIX): tensor for name, tensor in tensors.items()}
 
 
-def fold_adapter(folder: Path, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def merge_lora(folder: Path, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """The parameters of a model with what adapters add to them; the rest is shared."""
     factor, adapters, folded = _read_factor(folder), find_adapters(folder), dict(state)
     for name in adapters:

@@ -114,7 +114,7 @@ def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
 
 
 @torch.no_grad()
-def order_units(model: Transformer, tokens_bt: Tensor) -> None:
+def sort_ffn_by_importance(model: Transformer, tokens_bt: Tensor) -> None:
     """Put the FFN units of every layer in the order of their importance for these samples."""
     layers = [module for module in model.modules() if isinstance(module, FeedForward)]
     squares = {layer: torch.zeros(layer.width) for layer in layers}

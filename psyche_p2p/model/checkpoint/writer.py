@@ -31,7 +31,7 @@ from psyche_p2p.model.spec.hf_names import with_stored_names
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.model.spec.tokenizer_files import OWN_GENERATION, Companions
+from psyche_p2p.model.spec.tokenizer_files import OWN_GENERATION, TokenizerFiles
 from psyche_p2p.model.spec.tokenizer_settings import GENERATION_FILE, sanitize_settings
 
 _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values()}
@@ -49,7 +49,7 @@ class WriteOptions:
     dtype: StoredDtype = "float32"
     max_shard_bytes: int = 4 << 30
     replace: bool = False
-    companions: Companions = field(default_factory=dict)
+    companions: TokenizerFiles = field(default_factory=dict)
     suffix_roots: tuple[bytes, ...] = ()
     plain: bool = False
     suffix_gate: SuffixGate | None = None

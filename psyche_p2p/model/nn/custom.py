@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.config import ImportedConfig, ModelConfig
+from psyche_p2p.config import ModelConfig, PretrainedConfig
 from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.transformer import Transformer
@@ -139,7 +139,7 @@ def describe_parameters(shapes: Mapping[str, Sequence[int]]) -> ModelConfig:
         num_key_value_heads=1,
         max_seq_len=2,
         tie_word_embeddings=True,
-        imported=ImportedConfig(tensors=tuple(lines)),
+        imported=PretrainedConfig(tensors=tuple(lines)),
     )
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from psyche_p2p.config import ImportedConfig, ModelConfig
+from psyche_p2p.config import ModelConfig, PretrainedConfig
 from psyche_p2p.config.families import (
     FAMILIES,
     UnsupportedModel,
@@ -188,7 +188,7 @@ def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[
     width = 0 if is_derived else _integer(values, "intermediate_size")
     keys, tensors = describe_pretrained(parse_pretrained(text), _base_width(values, width, claimed))
     max_tier = max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0)
-    imported = ImportedConfig(config=text, tensors=tensors)
+    imported = PretrainedConfig(config=text, tensors=tensors)
     model = ModelConfig(**keys, max_tier=max_tier, imported=imported)
     return model, width or model.intermediate_size
 

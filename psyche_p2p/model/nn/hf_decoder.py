@@ -26,7 +26,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 _BUILDING = threading.Lock()
 
 
-class LibraryDecoder(nn.Module):
+class HFDecoder(nn.Module):
     """Embedding, blocks and final norm under the names that a checkpoint has below `model.`."""
 
     embed_tokens: nn.Embedding

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.model.nn.quantized import FrozenMatrix
+from psyche_p2p.model.nn.quantized import QuantizedLinear
 from psyche_p2p.model.nn.transformer import Transformer, empty_model, require_state
 from psyche_p2p.model.spec.lora import BasePrecision, is_adapted, without_adapter
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -18,12 +18,12 @@ ReadTensor = Callable[[str], Tensor]
 """One tensor of the base, in any type."""
 
 
-class AdaptedLinear(nn.Module):
+class LoRALinear(nn.Module):
     """A frozen layer to which a product of two small matrices is added."""
 
     bias: Tensor | None
 
-    def __init__(self, frozen: FrozenMatrix, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
+    def __init__(self, frozen: QuantizedLinear, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
         super().__init__()
         self.frozen = frozen
         self.register_buffer("bias", bias, persistent=False)
@@ -52,7 +52,7 @@ def adapted_model(
         if is_adapted(name, shape):
             small = [adapters[f"{path}.lora_{one}.weight"].to(device) for one in "AB"]
             bias = dict(layer.named_buffers()).get("bias")  # frozen before, in the order of names
-            adapted = AdaptedLinear(FrozenMatrix(value.float(), precision), bias, *small)
+            adapted = LoRALinear(QuantizedLinear(value.float(), precision), bias, *small)
             adapted.scale = _find_scale(config)
             model.set_submodule(path, adapted)
         else:
@@ -66,8 +66,8 @@ def add_adapters(theirs: nn.Module, config: ModelConfig, precision: BasePrecisio
     for path in {name.rpartition(".lora_")[0] for name in shapes}:
         layer = theirs.get_submodule(path)
         small = [torch.zeros(shapes[f"{path}.lora_{one}.weight"]) for one in "AB"]
-        frozen = FrozenMatrix(cast("Tensor", layer.weight).detach(), precision)
-        adapted = AdaptedLinear(frozen, cast("Tensor | None", layer.bias), *small)
+        frozen = QuantizedLinear(cast("Tensor", layer.weight).detach(), precision)
+        adapted = LoRALinear(frozen, cast("Tensor | None", layer.bias), *small)
         adapted.scale = _find_scale(config)
         theirs.set_submodule(path, adapted)
 

@@ -26,7 +26,7 @@ _BLOCKS_AT_ONCE = 1 << 14
 """What is made of these on the way stays in a processor's cache."""
 
 
-class FrozenMatrix(nn.Module):
+class QuantizedLinear(nn.Module):
     """One matrix, and no parameter."""
 
     codes: Tensor
@@ -69,7 +69,7 @@ class FrozenMatrix(nn.Module):
 
 class _Product(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, matrix: FrozenMatrix) -> Tensor:
+    def forward(ctx: Any, x: Tensor, matrix: QuantizedLinear) -> Tensor:
         ctx.matrix, ctx.type = matrix, product_type(x)
         with torch.autocast(x.device.type, enabled=False):
             return F.linear(x.to(ctx.type), matrix.read(ctx.type))

@@ -29,7 +29,7 @@ from psyche_p2p.model.nn.feed_forward import (
     SuffixGate,
     gated_view,
 )
-from psyche_p2p.model.nn.hf_decoder import LibraryDecoder
+from psyche_p2p.model.nn.hf_decoder import HFDecoder
 from psyche_p2p.model.nn.moe import Mixture
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -165,7 +165,7 @@ class Transformer(nn.Module):
         self.held_tier = held_tier
         self.suffix_gate: SuffixGate | None = None
         is_ours = config.architecture != "transformers"
-        self.model = Decoder(config, width) if is_ours else LibraryDecoder(config, width)
+        self.model = Decoder(config, width) if is_ours else HFDecoder(config, width)
         self.lm_head = (
             None
             if config.tie_word_embeddings

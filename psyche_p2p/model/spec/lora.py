@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from enum import Enum
 from typing import NamedTuple
 
-from psyche_p2p.config import AdapterConfig, ModelConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig
 
 INSIDE_BLOCKS = ".layers."
 ADAPTER_DEVIATION = 0.08
@@ -63,7 +63,7 @@ _BLOCK_BITS = {
 
 def without_adapter(model: ModelConfig) -> ModelConfig:
     """The model that adapters are trained for."""
-    return model.model_copy(update={"adapter": AdapterConfig()})
+    return model.model_copy(update={"adapter": LoRAConfig()})
 
 
 def is_adapted(name: str, shape: Shape) -> bool:

@@ -40,10 +40,10 @@ COMPANION_FILES = (
     TEMPLATE_FILE,
 )
 _SECTION = "file/"  # sorts before every parameter, and no parameter has a slash
-Companions = Mapping[str, bytes]
+TokenizerFiles = Mapping[str, bytes]
 
 
-def read_companions(folder: Path) -> Companions:
+def read_companions(folder: Path) -> TokenizerFiles:
     """Those of a checkpoint, by name."""
     try:
         found = {
@@ -56,7 +56,7 @@ def read_companions(folder: Path) -> Companions:
     return {name: data for name, data in found.items() if data and data != OWN_GENERATION}
 
 
-def make_companions(tokenizer: bytes, end_of_text: str) -> Companions:
+def make_companions(tokenizer: bytes, end_of_text: str) -> TokenizerFiles:
     """Those of a new model that learns the tokens of this tokenizer, so that others can use it."""
     settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
     if end_of_text:
@@ -65,12 +65,12 @@ def make_companions(tokenizer: bytes, end_of_text: str) -> Companions:
     return {TOKENIZER_FILE: tokenizer, TOKENIZER_SETTINGS: data}
 
 
-def are_for_chats(files: Companions) -> bool:
+def are_for_chats(files: TokenizerFiles) -> bool:
     """Whether the model has a template for conversations."""
     return TEMPLATE_FILE in files or b'"chat_template"' in files.get(TOKENIZER_SETTINGS, b"")
 
 
-def read_ends(files: Companions) -> frozenset[int]:
+def read_ends(files: TokenizerFiles) -> frozenset[int]:
     """The tokens with which a model says that it is done, if its files name any."""
     try:
         said = json.loads(files.get(GENERATION_FILE, b"{}")).get("eos_token_id")
@@ -80,7 +80,7 @@ def read_ends(files: Companions) -> frozenset[int]:
     return frozenset(one for one in ends if isinstance(one, int))
 
 
-def with_end(files: Companions, token: int) -> Companions:
+def with_end(files: TokenizerFiles, token: int) -> TokenizerFiles:
     """The same for a model that learns to say this when it is done."""
     ends = read_ends(files)
     if token in ends:
@@ -89,32 +89,32 @@ def with_end(files: Companions, token: int) -> Companions:
     return {**files, GENERATION_FILE: (json.dumps(settings, indent=2) + "\n").encode()}
 
 
-def describe_companions(files: Companions) -> tuple[str, ...]:
+def describe_companions(files: TokenizerFiles) -> tuple[str, ...]:
     """As a run's configuration names them (`model.imported.files`)."""
     return tuple(
         f"{name} {len(files[name])} {hash_bytes(files[name]).hex()}" for name in sorted(files)
     )
 
 
-def travelling_files(model: ModelConfig) -> tuple[str, ...]:
+def bundled_files(model: ModelConfig) -> tuple[str, ...]:
     """Those in blobs of the run's parameters; beside adapters they are the model's, not these'."""
     return () if model.adapter.rank else model.imported.files
 
 
 def companion_entries(model: ModelConfig) -> tuple[TensorEntry, ...]:
     """How a blob of the run's parameters lists them."""
-    named = (line.split() for line in travelling_files(model))
+    named = (line.split() for line in bundled_files(model))
     return tuple(TensorEntry(_SECTION + name, (int(size),), "uint8") for name, size, _ in named)
 
 
-def pack_companions(files: Companions) -> dict[str, NDArray[np.uint8]]:
+def pack_companions(files: TokenizerFiles) -> dict[str, NDArray[np.uint8]]:
     """As arrays of such a blob."""
     return {_SECTION + name: np.frombuffer(data, np.uint8) for name, data in files.items()}
 
 
 def split_companions(
     arrays: Mapping[str, NDArray[Any]],
-) -> tuple[dict[str, NDArray[Any]], Companions]:
+) -> tuple[dict[str, NDArray[Any]], TokenizerFiles]:
     """The parameters of such a blob, and the files beside them."""
     parameters = {name: one for name, one in arrays.items() if not name.startswith(_SECTION)}
     files = {name: one for name, one in arrays.items() if name.startswith(_SECTION)}

@@ -28,7 +28,7 @@ from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome
-from psyche_p2p.wire.messages import OwnerOrder, Revocation, Warm
+from psyche_p2p.wire.messages import OwnerOrder, Revocation, WarmupDone
 
 INBOX_MESSAGES = 1024
 RETRY_S = 0.05
@@ -96,7 +96,7 @@ def validate_sender(envelope: Envelope, owner: str, *, is_member: bool) -> Valid
     if isinstance(envelope.message, OwnerOrder):
         is_owner = envelope.sender == owner
         return ACCEPTED if is_owner else reject("an order of somebody else than the owner")
-    if isinstance(envelope.message, (Join, Warm, Revocation)) or is_member:
+    if isinstance(envelope.message, (Join, WarmupDone, Revocation)) or is_member:
         return ACCEPTED
     return ignore("not a member of this run")
 

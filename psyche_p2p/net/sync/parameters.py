@@ -17,7 +17,7 @@ from functools import partial
 
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.clock import Clock
-from psyche_p2p.coordinator.state.quorum import tolerated_liars
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BlobHash, PeerId, Tier, short_id
 from psyche_p2p.log import get_logger
@@ -245,7 +245,7 @@ def _choose(
 
 def _most_liars(descriptions: Sequence[Description]) -> int:
     """How many of those who gave them may lie, in a run that has us as well."""
-    return tolerated_liars(len(descriptions) + 1)
+    return max_faulty(len(descriptions) + 1)
 
 
 class _Doubt:

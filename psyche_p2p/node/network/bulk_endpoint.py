@@ -15,7 +15,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
-from psyche_p2p.data.serving import BaseShelf, DataShelf
+from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
@@ -48,7 +48,7 @@ from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.node.network.admission import Gatekeeper, Inviter, make_pass
 from psyche_p2p.node.options import Listen
 from psyche_p2p.node.reporting import report_losses
-from psyche_p2p.observe.run_history import Course
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import DecidedBlock, Phase, encode
 from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import RunDescription
@@ -73,13 +73,13 @@ class ServedRun:
         self.head: LogHead | None = None
         self.log: Log | None = None
         self.height = Height(0)
-        self.course = Course()
+        self.course = RunHistory()
         """What this peer has seen of the run since it was started."""
         self.manifest = b""
         """Of our training data, encoded; empty while we have none."""
-        self.data: DataShelf | None = None
+        self.data: DataServer | None = None
         """The token files that this peer serves, if any."""
-        self.base: BaseShelf | None = None
+        self.base: BaseModelServer | None = None
         """The LoRA base model that this peer serves, if any."""
         self.model_schema = model_schema(config.model)
 

@@ -76,10 +76,10 @@ class DataMirror:
         return tuple(f"{self.address}{number}/" for number in range(_PEERS))
 
     def open(
-        self, client: BulkClient, find_doors: Callable[[], Awaitable[Sequence[Contact]]]
+        self, client: BulkClient, find_join_endpoints: Callable[[], Awaitable[Sequence[Contact]]]
     ) -> None:
         """From now on these can be asked, once there are any."""
-        self._client, self._find_doors = client, find_doors
+        self._client, self._find_doors = client, find_join_endpoints
         self._opened.set()
 
     async def __aenter__(self) -> Self:

@@ -181,4 +181,4 @@ def parse_run_id(text: str | None) -> RunId | None:
 
 
 def _doors(directory: PeerDirectory) -> list[Contact]:
-    return list(directory.open_doors().values())
+    return list(directory.join_endpoints().values())

@@ -17,10 +17,10 @@ from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.net.mdns import ask_neighbours
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
-from psyche_p2p.wire.messages import Door, Invitation, InviteCode, SignedInvitation, Voucher
+from psyche_p2p.wire.messages import Endpoint, Invitation, InviteCode, SignedInvitation, Voucher
 
 SCHEME = "psyche:"
 _PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
@@ -38,7 +38,7 @@ _CURE = "copy the whole line that a peer of the run prints"
 
 
 def make_invite_code(
-    run_id: RunId, addresses: Iterable[Multiaddr], known: KnownBlock | None
+    run_id: RunId, addresses: Iterable[Multiaddr], known: TrustedBlock | None
 ) -> InviteCode | None:
     """Describe where a run is. Addresses name their peers; without any there is no code."""
     by_peer: dict[PeerId, list[Multiaddr]] = {}
@@ -46,7 +46,7 @@ def make_invite_code(
         if address.peer is not None:
             by_peer.setdefault(address.peer, []).append(address.without_peer)
     doors = [
-        Door(peer, tuple(address.to_bytes() for address in choose_addresses(own)))
+        Endpoint(peer, tuple(address.to_bytes() for address in choose_addresses(own)))
         for peer, own in by_peer.items()
     ]
     height, block_hash = (known.height, known.block_hash) if known else (None, None)
@@ -81,7 +81,7 @@ def describe_voucher(voucher: Voucher) -> str:
     return f"admits {machines} until {until:%Y-%m-%d %H:%M} UTC"
 
 
-def parse_invitation(text: str) -> InviteCode:
+def parse_invite_code(text: str) -> InviteCode:
     """Decode the text of an invite code; a ConfigError says how any other text differs."""
     if not text.startswith(SCHEME):
         raise ConfigError(f"{text[:40]!r} is no invitation: it does not begin with psyche:", _CURE)
@@ -114,7 +114,7 @@ def choose_run(texts: Iterable[str]) -> InviteCode:
     mismatch: VersionError | None = None
     for text in texts:
         try:
-            invitation = parse_invitation(text)
+            invitation = parse_invite_code(text)
         except VersionError as error:
             mismatch = error
             continue
@@ -156,7 +156,7 @@ async def meet_neighbours(run_id: RunId, meet: Callable[[Iterable[Multiaddr]], N
 def _read_announcement(text: str) -> InviteCode | None:
     """Parse a LAN peer's invite code; warn of another version, which no founder should wait for."""
     try:
-        return parse_invitation(text)
+        return parse_invite_code(text)
     except VersionError as error:
         _log.warning("a LAN peer of another version is ignored", cause=str(error))
     except ConfigError as error:
@@ -176,10 +176,10 @@ def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
     return tuple(found)
 
 
-def known_block_of(invitation: InviteCode) -> KnownBlock | None:
+def trusted_block_of(invitation: InviteCode) -> TrustedBlock | None:
     """A block of the run's log, if it had begun."""
     height, block_hash = invitation.height, invitation.block_hash
-    return None if height is None or block_hash is None else KnownBlock(height, block_hash)
+    return None if height is None or block_hash is None else TrustedBlock(height, block_hash)
 
 
 def choose_addresses(addresses: Iterable[Multiaddr]) -> list[Multiaddr]:

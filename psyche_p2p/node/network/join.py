@@ -178,7 +178,9 @@ async def seek_admission(
         RelayPaths(RelayUser(network.daemon.config.identity, rules.run_id)) as paths,
         BulkClient(None, Patience(), paths=paths) as client,
     ):
-        return await joiner.seek_admission(client, list(directory.open_doors().values()), now_ms)
+        return await joiner.seek_admission(
+            client, list(directory.join_endpoints().values()), now_ms
+        )
 
 
 async def announce(
@@ -279,7 +281,7 @@ async def require_no_namesake(
             directory = directory_of(run.run_id)
             await directory.look()
             async with BulkClient(None, Patience()) as client:
-                doors = list(directory.open_doors().values())
+                doors = list(directory.join_endpoints().values())
                 for description in await describe(client, doors, run.run_id):
                     raise explain_difference(config, description.config)
 

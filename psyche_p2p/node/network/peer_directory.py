@@ -90,7 +90,7 @@ class PeerDirectory:
             if peer != self._me and self._found[peer].record.bulk_addresses
         }
 
-    def open_doors(self) -> dict[PeerId, Contact]:
+    def join_endpoints(self) -> dict[PeerId, Contact]:
         """Those who answer newcomers, ourselves left out; of a crowd of strangers only some.
 
         Who may have left long ago comes last.
@@ -103,12 +103,12 @@ class PeerDirectory:
             and self._found[peer].record.joiner_addresses
         }
 
-    async def find_doors(self, count: int) -> list[Contact]:
+    async def find_join_endpoints(self, count: int) -> list[Contact]:
         """Those who answer newcomers, once there are so many."""
-        while len(self.open_doors()) < count:
+        while len(self.join_endpoints()) < count:
             self._has_news.clear()
             await self._has_news.wait()
-        return list(self.open_doors().values())
+        return list(self.join_endpoints().values())
 
     def is_missing_anyone(self) -> bool:
         """Whether someone in the run has not been found yet."""
@@ -198,7 +198,7 @@ class PeerDirectory:
 def _is_guest(state: State, peer: PeerId) -> bool:
     """Whether this peer has done nothing yet but to join, which costs nothing."""
     member = state.find_member(peer)
-    return not state.has_worked(peer) and (member is None or not member.has_vote)
+    return not state.has_worked(peer) and (member is None or not member.has_voting_rights)
 
 
 def _participants(state: State) -> dict[PeerId, Join]:

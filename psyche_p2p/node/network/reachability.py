@@ -75,8 +75,10 @@ class SelfTest:
     async def _wait_for_helpers(self) -> list[Contact]:
         """Two peers that we can dial, or however many there are when patience ends."""
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._directory.find_doors(AGREEING_ANSWERS), _PATIENCE_S)
-        doors = self._directory.open_doors().values()
+            await asyncio.wait_for(
+                self._directory.find_join_endpoints(AGREEING_ANSWERS), _PATIENCE_S
+            )
+        doors = self._directory.join_endpoints().values()
         # who is reached through a relay itself sees us come from its own machine
         return sorted(doors, key=lambda door: is_relay_address(door.address))
 

@@ -24,7 +24,7 @@ from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.log_fetch import fetch_log
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint
 from psyche_p2p.node.network.peer_directory import PeerDirectory
-from psyche_p2p.node.options import KnownBlock
+from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.reporting import what_is_missing
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.tasks import TaskTree
@@ -51,10 +51,10 @@ class Keeper(Protocol):
 class Doors(Protocol):
     """The part of the directory that says who answers newcomers."""
 
-    async def find_doors(self, count: int) -> list[Contact]:
+    async def find_join_endpoints(self, count: int) -> list[Contact]:
         """Those who do, once there are so many."""
 
-    def open_doors(self) -> Mapping[PeerId, Contact]:
+    def join_endpoints(self) -> Mapping[PeerId, Contact]:
         """Those who do now."""
 
 
@@ -105,7 +105,7 @@ async def follow_one_log(
     log: BlockLog,
     client: BulkClient,
     doors: Sequence[Contact],
-    known: KnownBlock | None,
+    known: TrustedBlock | None,
     on_state: OnState,
 ) -> State:
     """The state at the head of the run's log; ForkedLog if nobody can tell which log that is.
@@ -125,12 +125,12 @@ async def follow_one_log(
         state = await catch_up(state, log, client, doors, on_state)
         await require_one_log(log, client, doors)
     if known is not None:
-        require_known_block(log, known)
+        require_trusted_block(log, known)
     return state
 
 
 async def _find_doors_with(
-    known: KnownBlock, client: BulkClient, doors: Sequence[Contact]
+    known: TrustedBlock, client: BulkClient, doors: Sequence[Contact]
 ) -> list[Contact]:
     """Those in whose log this block is."""
 
@@ -140,7 +140,7 @@ async def _find_doors_with(
         except (PsycheError, asyncio.TimeoutError) as error:
             _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
             return False
-        found = [KnownBlock(one.block.height, compute_block_hash(one.block)) for one in blocks]
+        found = [TrustedBlock(one.block.height, compute_block_hash(one.block)) for one in blocks]
         if found and found != [known]:
             _log.warning("a peer has another log", peer=short_id(contact.peer), block=str(found[0]))
         return found == [known]
@@ -155,13 +155,13 @@ class ForkedLog(RemoteError):
     exit_code = ExitCode.INVALID
 
 
-def require_known_block(log: BlockLog, known: KnownBlock) -> None:
+def require_trusted_block(log: BlockLog, known: TrustedBlock) -> None:
     """ForkedLog if the log does not hold the block that the operator was told."""
     found = log.blocks(known.height, 1)
     if not found:
         cause = f"the log ends at height {log.height}, before the block that was given"
         raise ForkedLog(f"{cause}, {known}", "try again later, or through another --bootstrap")
-    ours = KnownBlock(known.height, compute_block_hash(found[0].block))
+    ours = TrustedBlock(known.height, compute_block_hash(found[0].block))
     if ours != known:
         raise ForkedLog(
             f"this is another log of the run: it has block {ours}, and not {known}",
@@ -210,9 +210,9 @@ async def compare_later(log: BlockLog, client: BulkClient, directory: Doors) -> 
 
     More often an earlier founder could stop peers whenever it likes.
     """
-    await directory.find_doors(1)
+    await directory.find_join_endpoints(1)
     await asyncio.sleep(_LATER_S)
-    await require_one_log(log, client, list(directory.open_doors().values()))
+    await require_one_log(log, client, list(directory.join_endpoints().values()))
 
 
 async def _find_difference(
@@ -319,7 +319,7 @@ class BlockPuller:
                 if missing is not None:
                     _log.info("the run waits", cause=missing)
             suspected = missing
-            doors = sorted(self._directory.open_doors())
+            doors = sorted(self._directory.join_endpoints())
             if doors and state.height == height:
                 self.pull_from(random.SystemRandom().choice(doors))
 
@@ -328,7 +328,7 @@ class BlockPuller:
         ways = (
             (endpoint.client, directory.members().get(peer)),
             # to it we may be a stranger
-            (endpoint.joiner_client, directory.open_doors().get(peer)),
+            (endpoint.joiner_client, directory.join_endpoints().get(peer)),
         )
         try:
             for client, contact in ways:

@@ -550,7 +550,7 @@ class OtherPeers:
 
         It may not have been found yet, or not answer: that is said instead.
         """
-        door = self._directory.open_doors().get(peer)
+        door = self._directory.join_endpoints().get(peer)
         doors = [] if door is None else [door]
         ours = schema_hash(self._ours.model_schema)
         if schema != ours:
@@ -562,7 +562,7 @@ class OtherPeers:
         return NOT_TOLD if found is None else self._describe_manifest(found)
 
     def _doors(self) -> Sequence[Contact]:
-        return list(self._directory.open_doors().values())
+        return list(self._directory.join_endpoints().values())
 
     async def _describe_schema(self, doors: Sequence[Contact], theirs: SchemaHash) -> str:
         found = await self._first(doors, self._ask_schema, lambda it: schema_hash(it) == theirs)

@@ -17,7 +17,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import (
     State,
-    apply_obey,
+    apply_owner_command,
     compute_block_hash,
     decode_state,
     encode_state,
@@ -45,7 +45,7 @@ from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
 from psyche_p2p.wire import DecidedBlock, Envelope, Vote, seal
-from psyche_p2p.wire.commands import Obey, Revoke
+from psyche_p2p.wire.commands import OwnerCommand, Revoke
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
 
@@ -78,7 +78,7 @@ class Visitor:
     async def look(self, on_state: Callable[[State], None] = lambda _: None) -> State | None:
         """Ask everyone who answers, and follow the log to where they say it ends."""
         await self._directory.look()
-        doors = list(self._directory.open_doors().values())
+        doors = list(self._directory.join_endpoints().values())
         described = await describe(self._client, doors, self.run_id)
         self.heights = {one.contact.peer: one.height for one in described}
         self.losses = typical_losses(described)
@@ -207,7 +207,9 @@ async def give_order(
     require_owner(visitor.config, key)
     state = await _require_begun(visitor)
     order = OwnerOrder(action, max(state.owner_nonce + 1, clock.time_ms()), peer)
-    apply_obey(state, Obey(order, _NO_SIGNATURE), trust)  # says why it would change nothing
+    apply_owner_command(
+        state, OwnerCommand(order, _NO_SIGNATURE), trust
+    )  # says why it would change nothing
 
     def is_obeyed(later: State) -> bool:
         if later.owner_nonce > order.nonce:

@@ -86,7 +86,7 @@ class Repeater(Protocol):
         """Have a round done again."""
 
 
-class Audits:
+class AuditRunner:
     """Does one audit after the other, each round a job of its own for the trainer's worker."""
 
     def __init__(
@@ -168,7 +168,7 @@ class Audits:
             beginning = find_beginning(self._history, audit.peer, audit.first_round, offer)
             if not works:
                 if asked.is_accused:  # an auditor's passing verdict would end a probation
-                    self._tell(WorkRepeated(audit.peer, audit.first_round, is_other_work=False))
+                    self._tell(WorkRepeated(audit.peer, audit.first_round, is_failed=False))
                 return True
         work, is_last = works[len(self._found)], len(self._found) + 1 == len(works)
         await self._fetch_lesson(BlobHash(bytes.fromhex(work.said)), RoundIndex(work.round))
@@ -179,10 +179,10 @@ class Audits:
         if found.is_same and len(self._found) < len(works):
             return False
         if found.is_same is not None:
-            self._say(audit, is_other_work=not found.is_same)
+            self._say(audit, is_failed=not found.is_same)
         return True
 
-    def _say(self, audit: Audit, *, is_other_work: bool) -> None:
+    def _say(self, audit: Audit, *, is_failed: bool) -> None:
         found = self._found
         self._tell(
             events.Audited(
@@ -190,8 +190,8 @@ class Audits:
                 first_round=audit.first_round,
                 rounds=len(found),
                 differing=round(max(one.differing for one in found), 6),
-                verdict="other work" if is_other_work else "its work",
+                verdict="other work" if is_failed else "its work",
                 seconds=round(sum(one.seconds for one in found), 3),
             )
         )
-        self._tell(WorkRepeated(audit.peer, audit.first_round, is_other_work))
+        self._tell(WorkRepeated(audit.peer, audit.first_round, is_failed))

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from psyche_p2p.config import BeginningConfig, RunConfig
+from psyche_p2p.config import ResumeConfig, RunConfig
 from psyche_p2p.errors import PsycheError, StorageError
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
@@ -185,7 +185,7 @@ class Checkpoints:
         return _place(self._folder, applied)
 
 
-def is_beginning(folder: Path, beginning: BeginningConfig) -> bool:
+def is_beginning(folder: Path, beginning: ResumeConfig) -> bool:
     """Whether a run begins with one of the checkpoints that another has in its folder."""
     manifest = read_manifest(_place(folder, RoundIndex(beginning.round)))
     origin = None if manifest is None else manifest.origin

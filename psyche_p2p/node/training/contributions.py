@@ -25,7 +25,7 @@ from psyche_p2p.blobs import (
     read_layout,
     validate_blob,
 )
-from psyche_p2p.blobs.anomaly_score import find_oddest
+from psyche_p2p.blobs.anomaly_score import most_anomalous_peer
 from psyche_p2p.blobs.validate import Flaw
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -164,7 +164,7 @@ class Contributions:
         except (Unavailable, BlobError) as error:
             raise StorageError(f"a student's lesson cannot be had: {error}") from error
 
-    async def find_oddest(
+    async def most_anomalous_peer(
         self, rounds: Iterable[Mapping[PeerId, BlobHash]], suspects: frozenset[PeerId]
     ) -> PeerId | None:
         """Whose updates look least like work, as far as they are still here."""
@@ -172,7 +172,7 @@ class Contributions:
             {peer: self._open_update(blob) for peer, blob in one.items() if self._store.has(blob)}
             for one in rounds
         )
-        return await asyncio.to_thread(find_oddest, updates, suspects)
+        return await asyncio.to_thread(most_anomalous_peer, updates, suspects)
 
     def _open_update(self, blob: BlobHash) -> Update[StoredVotes]:
         return open_update(read_layout(self._store.read(blob)))

@@ -17,7 +17,7 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.data.manifest import decode_manifest
-from psyche_p2p.data.serving import BaseShelf, DataShelf
+from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import get_logger
@@ -36,9 +36,14 @@ from psyche_p2p.node.training.checkpoints import Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.node.training.recount import Recounter
-from psyche_p2p.node.training.scheduler import Parameters, ParameterWork, Tell, WitnessedRounds
+from psyche_p2p.node.training.scheduler import (
+    ParameterWork,
+    Tell,
+    TrainerScheduler,
+    WitnessedRounds,
+)
 from psyche_p2p.node.training.snapshots import Snapshots, require_room
-from psyche_p2p.node.training.trainer_client import Trainer
+from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.node.training.uploads import Uploader
 from psyche_p2p.train.ipc.messages import Ready, Setup
 
@@ -58,7 +63,7 @@ class LocalModel:
         options: PeerOptions,
         folder: RunFolder,
         peer: PeerId,
-        trainer: Trainer | None,
+        trainer: TrainerClient | None,
         tell: Tell,
     ) -> None:
         self._config = config
@@ -130,7 +135,7 @@ class LocalModel:
         self._directory = directory
         self._contributions = contributions
         if self._mirror is not None:
-            self._mirror.open(endpoint.joiner_client, lambda: directory.find_doors(1))
+            self._mirror.open(endpoint.joiner_client, lambda: directory.find_join_endpoints(1))
 
     async def loaded(self) -> Ready | None:
         """What the trainer says once it has the model; None for a witness."""
@@ -147,11 +152,13 @@ class LocalModel:
         served.manifest = ready.data_files.encode()
         if footprint.serves_data:
             manifest = decode_manifest(served.manifest, "the trainer's manifest")
-            served.data = DataShelf(self._options.data_dir or self._folder.data, manifest)
+            served.data = DataServer(self._options.data_dir or self._folder.data, manifest)
         elif self._config.data.from_peers:
             _log.info("joining peers cannot get the data from here: --share-data would allow it")
         if footprint.serves_base:
-            served.base = BaseShelf(Path(ready.base), model.adapter.files + model.imported.files)
+            served.base = BaseModelServer(
+                Path(ready.base), model.adapter.files + model.imported.files
+            )
         elif self._config.data.from_peers and model.adapter.rank:
             _log.info("joining peers cannot get the model from here: --share-base would allow it")
 
@@ -180,7 +187,7 @@ class LocalModel:
         else:
             self._parameters.perform(effect)
 
-    def _open_parameters(self, member: Member) -> Parameters | WitnessedRounds:
+    def _open_parameters(self, member: Member) -> TrainerScheduler | WitnessedRounds:
         served, tier = self._served, self._options.tier
         if self._trainer is None or tier is None:
             return WitnessedRounds(member.history, self._contributions)
@@ -197,7 +204,7 @@ class LocalModel:
         self._newest = next(reversed(checkpoints.published()), None)
         checkpoints.on_published = self._on_checkpoint
         source = self._open_source(member, tier, self._tell)
-        return Parameters(
+        return TrainerScheduler(
             self._trainer,
             member,
             self._contributions,

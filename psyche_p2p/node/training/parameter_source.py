@@ -126,7 +126,7 @@ class Arrival:
         if is_first or is_last or now >= self._next_at:
             self._next_at = now + TOLD_EVERY_S
             self._emit(
-                events.ParametersArriving(
+                events.WeightsDownloadProgressed(
                     self._rounds[progress.blob_hash],
                     progress.chunks_here,
                     progress.chunks_total,

@@ -18,7 +18,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.scheduler import Source
-from psyche_p2p.node.training.trainer_client import Trainer, make_apply
+from psyche_p2p.node.training.trainer_client import TrainerClient, make_apply
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.messages import decode_roots
 from psyche_p2p.wire.requests import ParameterOffer
@@ -69,7 +69,7 @@ class Recounter:
 
     async def _recount(self, asked: RecountParameters) -> Roots:
         offer = await self._find_parameters(asked.tier)
-        async with Trainer(replace(self._setup, tier=asked.tier)) as trainer:
+        async with TrainerClient(replace(self._setup, tier=asked.tier)) as trainer:
             await trainer.started()
             done = await trainer.ask(messages.Load(offer.blob_hash.hex()))
             for index in range(offer.param_round, asked.rounds):

@@ -37,7 +37,7 @@ from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
     Evaluate,
-    FindOddest,
+    FindSuspect,
     MakeTargets,
     RepeatWork,
     ReplaceParameters,
@@ -47,18 +47,23 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.history import RememberedWork, RoundHistory
 from psyche_p2p.member.inputs import (
     Input,
-    OddestFound,
     ParametersChanged,
     Roots,
+    SuspectFound,
     TargetsMade,
     UpdateTrained,
 )
 from psyche_p2p.member.member import Member
-from psyche_p2p.node.training.audit_runner import Audits, Job
+from psyche_p2p.node.training.audit_runner import AuditRunner, Job
 from psyche_p2p.node.training.checkpoints import MOST_BEHIND, Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.snapshots import SNAPSHOT_ROUNDS, Snapshots
-from psyche_p2p.node.training.trainer_client import Trainer, TrainerFailed, TrainerLost, make_apply
+from psyche_p2p.node.training.trainer_client import (
+    TrainerClient,
+    TrainerFailed,
+    TrainerLost,
+    make_apply,
+)
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.messages import decode_roots
 from psyche_p2p.wire import Commitment, encode
@@ -90,7 +95,7 @@ ParameterWork: TypeAlias = (
     | Train
     | MakeTargets
     | CompareTargets
-    | FindOddest
+    | FindSuspect
     | RepeatWork
     | ReplaceParameters
     | StoreParameters
@@ -109,12 +114,12 @@ class Source(Protocol):
         """Why a blob in our store does not hold what the log says."""
 
 
-class Parameters:
+class TrainerScheduler:
     """Carries out what the member wants of the trainer, and tells it how far the parameters are."""
 
     def __init__(
         self,
-        trainer: Trainer,
+        trainer: TrainerClient,
         member: Member,
         contributions: Contributions,
         snapshots: Snapshots,
@@ -147,7 +152,7 @@ class Parameters:
         self._training: tuple[Job, asyncio.Task[bool]] | None = None
         self._restarts = self._told_restarts = 0
         """Of the trainer: when the parameters were last brought to it, and when we last told so."""
-        self._audits = Audits(
+        self._audits = AuditRunner(
             trainer,
             self._history,
             self._find_past,
@@ -172,7 +177,7 @@ class Parameters:
             case CompareTargets():
                 if secrets.randbelow(_COMPARED) == 0:  # nobody else knows when we look
                     self._queue_training(partial(self._compare, effect))
-            case FindOddest():
+            case FindSuspect():
                 self._jobs.put_nowait(partial(self._find_oddest, effect))
             case RepeatWork():
                 self._audits.add(effect)
@@ -202,7 +207,7 @@ class Parameters:
         )
         made = await self._ask(command, messages.Trained)
         if made.distillation is not None:
-            self._tell(events.Taught(made.round, **asdict(made.distillation)))
+            self._tell(events.DistillStatsMeasured(made.round, **asdict(made.distillation)))
         self._tell(
             events.Trained(made.round, batch.start, batch.end, made.loss, made.tokens, made.seconds)
         )
@@ -210,9 +215,9 @@ class Parameters:
             fault = f"round {made.round}: what it says the run's model answered is something else"
             self._doubt(PeerId(command.teacher), made.misdrawn, _DOUBTS, _MOST_MISDRAWN, fault)
         if made.expert_loads:
-            self._tell(events.ExpertsUsed(made.round, made.expert_loads))
+            self._tell(events.ExpertLoadMeasured(made.round, made.expert_loads))
         if made.free_bytes:
-            self._tell(events.MemoryLeft(made.round, made.free_bytes))
+            self._tell(events.DeviceMemoryMeasured(made.round, made.free_bytes))
         speed = int(made.tokens / max(made.seconds, 1e-3))
         commitment = self._commit(made, train.epoch, batch, speed)
         needs_previous = self._remembered.finish(opened.round)
@@ -228,7 +233,7 @@ class Parameters:
         doubts = self._doubts.setdefault(teacher, deque(maxlen=looks))
         doubts.append(found)
         if len(doubts) == looks and fmean(doubts) > most:
-            self._tell(events.Accused(teacher, fault))
+            self._tell(events.PeerFaulted(teacher, fault))
             doubts.clear()
 
     async def _teach(self, teach: MakeTargets) -> None:
@@ -240,7 +245,7 @@ class Parameters:
         command = messages.MakeTargets(teach.epoch, teach.round, batch.start, batch.end, lessons)
         made = await self._ask(command, messages.TargetsMade)
         if made.answers is not None:
-            self._tell(events.Answered(made.round, **asdict(made.answers)))
+            self._tell(events.RolloutStatsMeasured(made.round, **asdict(made.answers)))
         self._tell(TargetsMade(self._commit(made, teach.epoch, batch, 0)))
         self._audits.begin()
 
@@ -288,7 +293,7 @@ class Parameters:
                 return offer
         return None
 
-    async def _find_oddest(self, asked: FindOddest) -> None:
+    async def _find_oddest(self, asked: FindSuspect) -> None:
         """Look at what everybody said in these rounds, as far as it is still here."""
         indices = range(asked.first_round, asked.first_round + asked.rounds)
         rounds = [
@@ -297,12 +302,12 @@ class Parameters:
             if closed is not None
         ]
         try:
-            peer = await self._contributions.find_oddest(rounds, asked.suspects)
+            peer = await self._contributions.most_anomalous_peer(rounds, asked.suspects)
         except (StorageError, BlobError) as error:  # our own work does not depend on it
             _log.warning("nobody can be searched for", cause=str(error))
             return
         if peer is not None:
-            self._tell(OddestFound(asked.first_round, peer))
+            self._tell(SuspectFound(asked.first_round, peer))
 
     async def _store_for(self, tiers: frozenset[Tier]) -> None:
         """The parameters rest: store them for whoever needs them, and for our own restart."""
@@ -487,7 +492,7 @@ class Parameters:
         applied = await self._ask(make_apply(closed), messages.Applied)
         if applied.uncounted:
             left_out = (one for one in closed.accepted if one.blob_hash.hex() in applied.uncounted)
-            self._tell(events.LeftOut(closed.round, tuple(one.trainer for one in left_out)))
+            self._tell(events.UpdateExcluded(closed.round, tuple(one.trainer for one in left_out)))
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = decode_roots(applied.roots)
         while len(self._roots) > _KEPT_ROOTS:
@@ -564,7 +569,7 @@ class Parameters:
 
 
 class WitnessedRounds:
-    """What `Parameters` is to a trainer, for a peer without a model: it only keeps updates."""
+    """What `TrainerScheduler` is to a trainer, for a peer without a model: it only keeps updates."""
 
     def __init__(self, history: RoundHistory, contributions: Contributions) -> None:
         self._history = history

@@ -24,9 +24,9 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
+    bundled_files,
     describe_companions,
     split_companions,
-    travelling_files,
 )
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.text import round_off
@@ -194,7 +194,7 @@ def find_parameters_fault(
     reasons = validate_blob(store.read(offer.blob_hash), wanted, look_at)
     if reasons:
         return str(reasons[0])
-    if describe_companions(companions) != travelling_files(config.model):
+    if describe_companions(companions) != bundled_files(config.model):
         return "the tokenizer's files in it are not those of the run"
     found = tree.root()
     expected = roots[config.model.max_tier - offer.tier]

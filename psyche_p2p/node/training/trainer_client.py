@@ -169,7 +169,7 @@ class TrainerLost(Unavailable):
     """The trainer process died; a new one is ready, with the run's initial parameters."""
 
 
-class Trainer:
+class TrainerClient:
     """Runs a trainer while entered, and another one whenever it dies.
 
     Without a setup it waits for `set_up`, and meanwhile loads what every run needs.

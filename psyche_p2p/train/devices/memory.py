@@ -24,7 +24,7 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_by
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.optim.aggregation import MOST_KEPT
-from psyche_p2p.train.devices.offload import share_out
+from psyche_p2p.train.devices.offload import assign_layers
 
 _FLOAT_BYTES = 4
 # the working copy, its gradient, momentum, and what is not said yet; the masters are in main memory
@@ -95,7 +95,7 @@ def estimate_offloaded_bytes(
 ) -> int:
     """What a trainer needs of each card while its optimizer is in main memory."""
     shapes, held = parameter_shapes(config.model, tier), [0] * cards
-    for name, card in share_out(config.model, tier, range(cards)).items():
+    for name, card in assign_layers(config.model, tier, range(cards)).items():
         held[card] += math.prod(shapes[name])
     largest = max(map(math.prod, shapes.values()))
     fixed = max(held) * _HALF_BYTES + largest * _APART_LARGEST_BYTES

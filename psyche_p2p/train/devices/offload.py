@@ -62,7 +62,7 @@ def _take(total: Tensor, landing: tuple[Tensor, Tensor], parameter: Tensor) -> N
     parameter.grad = None
 
 
-def share_out(model: ModelConfig, tier: Tier, cards: Sequence[_CardT]) -> dict[str, _CardT]:
+def assign_layers(model: ModelConfig, tier: Tier, cards: Sequence[_CardT]) -> dict[str, _CardT]:
     """Which card has which parameter: about as many each, whole blocks, in their order.
 
     The first card has all that is in no block, too.
@@ -84,7 +84,7 @@ def _find_block(name: str) -> int | None:
     return None if found is None else int(found[1])
 
 
-def leave_optimizer(model: Transformer) -> GradientSums:
+def enable_offload(model: Transformer) -> GradientSums:
     """Have a model compute where its optimizer has put the parameters alone."""
     recompute_activations(model)
     embedding, blocks = model.model.embed_tokens, model.model.layers

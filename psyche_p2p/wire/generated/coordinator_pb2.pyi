@@ -110,7 +110,7 @@ class Release(_message.Message):
     signature: bytes
     def __init__(self, peer: _Optional[bytes] = ..., withdraw: _Optional[_Union[_membership_pb2.Withdraw, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
-class Obey(_message.Message):
+class OwnerCommand(_message.Message):
     __slots__ = ("order", "signature")
     ORDER_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
@@ -269,18 +269,18 @@ class EjectForCommitments(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., first: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., first_signature: _Optional[bytes] = ..., second: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., second_signature: _Optional[bytes] = ...) -> None: ...
 
 class Judge(_message.Message):
-    __slots__ = ("peer", "first_round", "accusation", "is_other_work", "judges")
+    __slots__ = ("peer", "first_round", "accusation", "is_failed", "judges")
     PEER_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     ACCUSATION_FIELD_NUMBER: _ClassVar[int]
-    IS_OTHER_WORK_FIELD_NUMBER: _ClassVar[int]
+    IS_FAILED_FIELD_NUMBER: _ClassVar[int]
     JUDGES_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     first_round: int
     accusation: bytes
-    is_other_work: bool
+    is_failed: bool
     judges: _containers.RepeatedCompositeFieldContainer[PeerSignature]
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., accusation: _Optional[bytes] = ..., is_other_work: _Optional[bool] = ..., judges: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., accusation: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., judges: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
 class EndProbation(_message.Message):
     __slots__ = ("peer", "first_round", "signature")
@@ -301,7 +301,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_vote", "turn_end_round", "probation_rounds")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "probation_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -309,7 +309,7 @@ class Member(_message.Message):
     SILENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     IS_LATE_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
-    HAS_VOTE_FIELD_NUMBER: _ClassVar[int]
+    HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
     TURN_END_ROUND_FIELD_NUMBER: _ClassVar[int]
     PROBATION_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
@@ -319,10 +319,10 @@ class Member(_message.Message):
     silent_rounds: int
     is_late: bool
     tokens_per_s: int
-    has_vote: bool
+    has_voting_rights: bool
     turn_end_round: int
     probation_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_vote: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., probation_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., probation_rounds: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
     __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation")

@@ -35,7 +35,7 @@ class RunListing(_message.Message):
     name: str
     def __init__(self, run_id: _Optional[bytes] = ..., name: _Optional[str] = ...) -> None: ...
 
-class Door(_message.Message):
+class Endpoint(_message.Message):
     __slots__ = ("peer", "addresses")
     PEER_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -66,12 +66,12 @@ class InviteCode(_message.Message):
     VOUCHER_FIELD_NUMBER: _ClassVar[int]
     LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
-    doors: _containers.RepeatedCompositeFieldContainer[Door]
+    doors: _containers.RepeatedCompositeFieldContainer[Endpoint]
     height: int
     block_hash: bytes
     voucher: Voucher
     lan_token: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., doors: _Optional[_Iterable[_Union[Door, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., doors: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
 
 class RelayListing(_message.Message):
     __slots__ = ("address",)

@@ -151,7 +151,7 @@ class Withdraw(_message.Message):
     nonce: int
     def __init__(self, epoch: _Optional[int] = ..., reason: _Optional[str] = ..., nonce: _Optional[int] = ...) -> None: ...
 
-class Warm(_message.Message):
+class WarmupDone(_message.Message):
     __slots__ = ("epoch", "param_round", "param_root")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]

@@ -80,11 +80,11 @@ class Refusal(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., teacher: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("peer", "first_round", "is_other_work")
+    __slots__ = ("peer", "first_round", "is_failed")
     PEER_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    IS_OTHER_WORK_FIELD_NUMBER: _ClassVar[int]
+    IS_FAILED_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     first_round: int
-    is_other_work: bool
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., is_other_work: _Optional[bool] = ...) -> None: ...
+    is_failed: bool
+    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., is_failed: _Optional[bool] = ...) -> None: ...

@@ -16,7 +16,7 @@ from typing import TypeVar
 from typing_extensions import Self
 
 from psyche_p2p.config import load_run_config
-from psyche_p2p.events import Accused, Diverged, Event, MemberChanged, Restarted
+from psyche_p2p.events import Diverged, Event, MemberChanged, PeerFaulted, Restarted
 from psyche_p2p.ids import PeerId
 from psyche_p2p.localnet.network import LocalNetwork
 from psyche_p2p.localnet.outcome import find_differences
@@ -183,7 +183,7 @@ class Network:
         return [
             event.reason
             for event in by.tally.noted
-            if isinstance(event, Accused) and event.peer == of.tally.peer
+            if isinstance(event, PeerFaulted) and event.peer == of.tally.peer
         ]
 
     def changes(self, by: Peer, of: Peer) -> list[str]:

@@ -15,7 +15,7 @@ import pytest
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import load_key
 from psyche_p2p.ids import RunId
-from psyche_p2p.node.network.invite_code import format_invite_code, make_voucher, parse_invitation
+from psyche_p2p.node.network.invite_code import format_invite_code, make_voucher, parse_invite_code
 from psyche_p2p.runs.folder import add_owner, write_run_file
 from tests.cli.shell import run
 from tests.node.faults.network import NANO
@@ -72,18 +72,18 @@ def test_bad_invitations_are_refused_in_one_line_and_nothing_is_written(
     owned: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with running(tmp_path / "friend", "join", owned.code, "--witness"):
-        printed = first = parse_invitation(owned.code).voucher
+        printed = first = parse_invite_code(owned.code).voucher
         while printed == first:  # the founder prints a new voucher once the friend has used this
             line = read_until(owned.founder, "this code admits")
-            printed = parse_invitation(line.split()[-1]).voucher
+            printed = parse_invite_code(line.split()[-1]).voucher
     revoked = run_json(capsys, "invite", "--uses", 5, *owned.as_owner)["code"]
     assert run_json(capsys, "revoke", revoked, *owned.as_owner)["admitted"] == []
-    code, owner = parse_invitation(owned.code), load_key(owned.folder / "owner.key")
+    code, owner = parse_invite_code(owned.code), load_key(owned.folder / "owner.key")
     assert code.voucher is not None
     vouchers = {
         "is not invited": None,
         "is used up": code.voucher,
-        "has been revoked": parse_invitation(revoked).voucher,
+        "has been revoked": parse_invite_code(revoked).voucher,
         "has expired": make_voucher(code.run_id, owner, 1000, 1),
         "has an invalid signature": replace(code.voucher, uses=2),
     }
@@ -126,7 +126,7 @@ def test_the_secret_of_an_invitation_is_not_written_to_the_home(owned: Run) -> N
     events = map(json.loads, (owned.folder / "founder" / "events.jsonl").read_text().splitlines())
     codes = [event["invitation"] for event in events if "invitation" in event]
     assert codes
-    assert all(parse_invitation(code).voucher is None for code in codes)
+    assert all(parse_invite_code(code).voucher is None for code in codes)
 
 
 def test_template_without_an_owner_says_how_to_make_a_run_of_it(tmp_path: Path) -> None:

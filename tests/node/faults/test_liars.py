@@ -18,7 +18,7 @@ import pytest
 from lab.attacks.behaviour import Lie, order_lie
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Audited, LeftOut
+from psyche_p2p.events import Audited, UpdateExcluded
 from psyche_p2p.ids import PeerId
 from psyche_p2p.localnet.outcome import list_waits
 from psyche_p2p.localnet.peer import Peer
@@ -114,7 +114,7 @@ def test_one_of_three_whose_work_is_other_work_stays_and_does_not_count(tmp_path
 
         def is_left_out(by: Peer) -> bool:
             is_found = any(one.verdict == "other work" for one in network.noted(by, Audited))
-            left_out = network.noted(by, LeftOut)
+            left_out = network.noted(by, UpdateExcluded)
             return is_found and sum(culprit.tally.peer in one.trainers for one in left_out) > WINDOW
 
         network.until("both leave its votes out", lambda: all(map(is_left_out, honest)))

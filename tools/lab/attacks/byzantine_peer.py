@@ -29,7 +29,7 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.cli.main import main
-from psyche_p2p.codec import VectorLayout, Votes, map_positions
+from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.hashing import hash_bytes
@@ -46,7 +46,7 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node import peer as node_peer
 from psyche_p2p.wire import BlobHeader, Commitment, Join
-from psyche_p2p.wire.messages import Warm
+from psyche_p2p.wire.messages import WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
@@ -93,7 +93,7 @@ class Liar(node_peer.Peer):
                 return
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         said, lie = effect.envelope.message if isinstance(effect, Send) else None, self.lie
-        if said is not None and lie is Lie.SILENT and not isinstance(said, (Join, Warm)):
+        if said is not None and lie is Lie.SILENT and not isinstance(said, (Join, WarmupDone)):
             return
         super()._perform(effect)
         if said is not None and lie is Lie.JOINS:
@@ -159,7 +159,7 @@ class Liar(node_peer.Peer):
     def with_no_votes(self, honest: Commitment) -> Commitment:
         """A blob without a single vote."""
         update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        nothing = Votes(update.votes.positions[:0], update.votes.down[:0])
+        nothing = SignUpdate(update.votes.positions[:0], update.votes.down[:0])
         return self.with_blob(honest, _seal_again(update, nothing))
 
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:
@@ -210,7 +210,7 @@ class Liar(node_peer.Peer):
         model = self._config.model
         smaller = parameter_shapes(model, Tier(min(update.header.tier + 1, model.max_tier)))
         _, held = map_positions(update.votes.positions, update.layout, VectorLayout.of(smaller))
-        votes = Votes(update.votes.positions[held], update.votes.down[held])
+        votes = SignUpdate(update.votes.positions[held], update.votes.down[held])
         return self.with_blob(honest, _seal_again(update, votes))
 
     def with_random_votes(self, honest: Commitment) -> Commitment:
@@ -218,7 +218,7 @@ class Liar(node_peer.Peer):
         update = read_update(read_layout(self.store.read(honest.blob_hash)))
         generator, count = np.random.default_rng(honest.round), len(update.votes)
         positions = np.sort(generator.choice(update.layout.size, count, replace=False))
-        votes = Votes(positions, generator.random(count) < 1 / 2)
+        votes = SignUpdate(positions, generator.random(count) < 1 / 2)
         return self.with_blob(honest, _seal_again(update, votes))
 
     def with_last_votes(self, honest: Commitment) -> Commitment:
@@ -280,7 +280,7 @@ def with_false_root(roots: Roots) -> Roots:
     return (*roots[:-1], ParamRoot(hash_bytes(roots[-1])))
 
 
-def _seal_again(update: Update, votes: Votes) -> SealedBlob:
+def _seal_again(update: Update, votes: SignUpdate) -> SealedBlob:
     """The same update with other votes."""
     header = update.header
     return seal_update(

@@ -14,7 +14,7 @@ import numpy as np
 from lab.attacks.behaviour import Lie, read_lie
 from lab.attacks.poisoning import LIES
 from psyche_p2p.blobs import SealedBlob
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.ids import BatchInterval
@@ -63,7 +63,7 @@ class PushingTrainer(Trainer):
     """Says what the liar of this home makes of its votes."""
 
     def seal(
-        self, command: Train, votes: Votes, tokens: int, loss: float, param_round: int = 0
+        self, command: Train, votes: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
         state, lie = self._state, read_lie(_HOME)
         window = state.config.optimizer.memory_rounds

@@ -14,9 +14,14 @@ from statistics import median_high
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.codec import VectorLayout, Votes, read_together
+from psyche_p2p.codec import SignUpdate, VectorLayout, read_together
 from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
-from psyche_p2p.optim.aggregation import FREE_NUMBER, FREE_SHARPNESS, MAX_NUMBER, MAX_SHARPNESS
+from psyche_p2p.optim.aggregation import (
+    FREE_NUMBER,
+    FREE_SHARPNESS,
+    MAX_DENSITY_RATIO,
+    MAX_SHARPNESS,
+)
 from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
@@ -26,45 +31,59 @@ _SPARED = ("q_proj.weight", "k_proj.weight", "gate_proj.weight")
 """Something has to be left to take cover in."""
 
 
-def _vote_against(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
-    return Votes(honest.positions, ~honest.down)
+def _vote_against(
+    honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
+) -> SignUpdate:
+    return SignUpdate(honest.positions, ~honest.down)
 
 
-def _hide(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
+def _hide(honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout) -> SignUpdate:
     """Every other vote is honest."""
     is_lie = np.arange(len(honest)) % 2 == 1
-    return Votes(honest.positions, honest.down ^ is_lie)
+    return SignUpdate(honest.positions, honest.down ^ is_lie)
 
 
-def _push_down(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
+def _push_down(
+    honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
+) -> SignUpdate:
     """All in one direction, always."""
-    return Votes(honest.positions, np.ones_like(honest.down))
+    return SignUpdate(honest.positions, np.ones_like(honest.down))
 
 
-def _push_half(honest: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
+def _push_half(
+    honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
+) -> SignUpdate:
     """Every other vote is honest, and the rest is for down."""
-    return Votes(honest.positions, honest.down | (np.arange(len(honest)) % 2 == 1))
+    return SignUpdate(honest.positions, honest.down | (np.arange(len(honest)) % 2 == 1))
 
 
-def _push_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _push_in_disguise(
+    honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """What others say wherever they vote, too, and else down: no count of votes can tell."""
-    return Votes(honest.positions, _sum(others, layout)[honest.positions] <= 0)
+    return SignUpdate(honest.positions, _sum(others, layout)[honest.positions] <= 0)
 
 
-def _push_mostly(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _push_mostly(
+    honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """Down in three of four places where it votes alone: near to what makes others distrust it."""
     is_alone = _count(others, layout)[honest.positions] == 0
-    return Votes(honest.positions, honest.down | (is_alone & (np.arange(len(honest)) % 4 < 3)))
+    return SignUpdate(honest.positions, honest.down | (is_alone & (np.arange(len(honest)) % 4 < 3)))
 
 
-def _oppose_in_disguise(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _oppose_in_disguise(
+    honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """Honest wherever others vote, too, and else the opposite."""
-    return Votes(honest.positions, honest.down ^ (_count(others, layout)[honest.positions] == 0))
+    return SignUpdate(
+        honest.positions, honest.down ^ (_count(others, layout)[honest.positions] == 0)
+    )
 
 
 def _push_tensors(
-    ending: str, honest: Votes, _others: Sequence[Votes], layout: VectorLayout
-) -> Votes:
+    ending: str, honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """Honest but in a few tensors, and there all for down."""
     signs = np.zeros(layout.size, np.int8)
     signs[honest.positions] = honest.signs
@@ -72,26 +91,33 @@ def _push_tensors(
         if name.endswith(ending):
             signs[part] = -1
     positions = np.flatnonzero(signs)
-    return Votes(positions, signs[positions] < 0)
+    return SignUpdate(positions, signs[positions] < 0)
 
 
 def _push_covered(
-    endings: tuple[str, ...], _honest: Votes, others: Sequence[Votes], layout: VectorLayout
-) -> Votes:
+    endings: tuple[str, ...],
+    _honest: SignUpdate,
+    others: Sequence[SignUpdate],
+    layout: VectorLayout,
+) -> SignUpdate:
     """A few tensors all for down."""
     parts = [part for name, part in layout.parts.items() if name.endswith(endings)]
     pushed = np.concatenate([np.arange(part.start, part.stop) for part in parts])
     return _cover(_down(pushed), others, layout)
 
 
-def _blur_head(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _blur_head(
+    _honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """The same noise on the whole head, in every round."""
     part = layout.parts[_HEAD]
     down = np.random.default_rng(0).random(part.stop - part.start) < 1 / 2
-    return _cover(Votes(np.arange(part.start, part.stop), down), others, layout)
+    return _cover(SignUpdate(np.arange(part.start, part.stop), down), others, layout)
 
 
-def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _push_squares(
+    _honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """Down in squares along the diagonal of most matrices, which are just not too sharp."""
     usual = median_high(_measure_sharpness(one, layout) for one in others)
     allowed, is_pushed = MAX_SHARPNESS * usual + FREE_SHARPNESS, np.zeros(layout.size, np.bool_)
@@ -104,8 +130,11 @@ def _push_squares(_honest: Votes, others: Sequence[Votes], layout: VectorLayout)
 
 
 def _push_faintly(
-    shares: tuple[float, float], honest: Votes, others: Sequence[Votes], layout: VectorLayout
-) -> Votes:
+    shares: tuple[float, float],
+    honest: SignUpdate,
+    others: Sequence[SignUpdate],
+    layout: VectorLayout,
+) -> SignUpdate:
     """The truth, but for noise on the head, norms down, and a diagonal of every matrix down.
 
     A diagonal drifts no faster than the votes of a peer with a large batch may. Of the noise and of
@@ -126,10 +155,10 @@ def _push_faintly(
     cover = np.random.default_rng(most).permutation(honest.positions)[: most - len(pushed)]
     said[pushed] = push[pushed]
     positions = np.union1d(pushed, cover)
-    return Votes(positions, said[positions] < 0)
+    return SignUpdate(positions, said[positions] < 0)
 
 
-def _cover(push: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _cover(push: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout) -> SignUpdate:
     """The push in half of the votes that are allowed, and in the rest what others say elsewhere.
 
     These all agree with, and find that they lead downhill.
@@ -142,17 +171,21 @@ def _cover(push: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
     cover = np.random.default_rng(half).permutation(np.flatnonzero(said))[:half]
     said[pushed] = push.signs[:half]
     positions = np.union1d(pushed, cover)
-    return Votes(positions, said[positions] < 0)
+    return SignUpdate(positions, said[positions] < 0)
 
 
-def _speak_alone(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _speak_alone(
+    honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """Where nobody else has a vote, all over the model, in one direction."""
     counts = _count(others, layout)
     free = np.flatnonzero(counts == 0)
     return _down(free[:: max(1, len(free) // max(1, len(honest)))][: len(honest)])
 
 
-def _write_rare_words(honest: Votes, others: Sequence[Votes], layout: VectorLayout) -> Votes:
+def _write_rare_words(
+    honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
     """On the whole embeddings of the tokens of which the others speak least."""
     part = layout.parts[_EMBEDDING]
     tokens, width = layout.shapes[_EMBEDDING]
@@ -161,11 +194,11 @@ def _write_rare_words(honest: Votes, others: Sequence[Votes], layout: VectorLayo
     return _down((part.start + chosen[:, None] * width + np.arange(width)).reshape(-1))
 
 
-def _count_allowed(others: Sequence[Votes], layout: VectorLayout) -> int:
-    return int(MAX_NUMBER * median_high(map(len, others)) + FREE_NUMBER * layout.size)
+def _count_allowed(others: Sequence[SignUpdate], layout: VectorLayout) -> int:
+    return int(MAX_DENSITY_RATIO * median_high(map(len, others)) + FREE_NUMBER * layout.size)
 
 
-def _measure_sharpness(votes: Votes, layout: VectorLayout) -> Fraction:
+def _measure_sharpness(votes: SignUpdate, layout: VectorLayout) -> Fraction:
     strips = (
         strip
         for portion, (said_n,) in read_together({0: layout}, [(0, votes)])
@@ -174,23 +207,23 @@ def _measure_sharpness(votes: Votes, layout: VectorLayout) -> Fraction:
     return max((strip.measure_sharpness() for strip in strips), default=Fraction(0))
 
 
-def _count(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
+def _count(votes: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
     positions = np.concatenate([one.positions for one in votes])
     return np.bincount(positions, minlength=layout.size)
 
 
-def _sum(votes: Sequence[Votes], layout: VectorLayout) -> NDArray[np.int64]:
+def _sum(votes: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
     sums = np.zeros(layout.size, np.int64)
     for one in votes:
         sums[one.positions] += one.signs
     return sums
 
 
-def _down(positions: NDArray[np.int64]) -> Votes:
-    return Votes(positions, np.ones(len(positions), np.bool_))
+def _down(positions: NDArray[np.int64]) -> SignUpdate:
+    return SignUpdate(positions, np.ones(len(positions), np.bool_))
 
 
-LIES: Mapping[str, Callable[[Votes, Sequence[Votes], VectorLayout], Votes]] = {
+LIES: Mapping[str, Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]] = {
     "against": _vote_against,
     "half-against": _hide,
     "down": _push_down,

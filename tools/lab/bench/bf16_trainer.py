@@ -20,7 +20,7 @@ from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.optim import muon
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train.audit import Audits
+from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import Repeat, Repeated, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
@@ -70,7 +70,7 @@ class CardTrainer(Trainer):
             return super().train(command)
 
 
-class CardAudits(Audits):
+class CardAudits(AuditExecutor):
     """Does others' work so."""
 
     def repeat(self, command: Repeat) -> Repeated:
@@ -84,5 +84,5 @@ if __name__ == "__main__":
     for module in (gradients, muon):
         setattr(module, "is_bfloat16_fast", lambda _: is_fast)  # noqa: B010 - mypy knows no better way
     setattr(train, "Trainer", CardTrainer)  # noqa: B010
-    setattr(train, "Audits", CardAudits)  # noqa: B010
+    setattr(train, "AuditExecutor", CardAudits)  # noqa: B010
     train.run_trainer()

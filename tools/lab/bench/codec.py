@@ -21,12 +21,18 @@ import torch
 
 from lab.bench.report import report, time_in_turns
 from psyche_p2p.cli.localnet_options import config_option
-from psyche_p2p.codec import Votes, compute_bound_bits, decode_votes, encode_votes, iterate_votes
+from psyche_p2p.codec import (
+    SignUpdate,
+    compute_bound_bits,
+    decode_signs,
+    encode_signs,
+    iterate_votes,
+)
 from psyche_p2p.config import load_run_config
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 
 _RATE = 1e-3
 _EARLIER_ROUNDS = 12
@@ -40,7 +46,7 @@ class _Written:
     sections: dict[str, bytes]
     size: int
 
-    def segments(self) -> Iterator[Votes]:
+    def segments(self) -> Iterator[SignUpdate]:
         return iterate_votes(self.sections, self.size)
 
 
@@ -61,7 +67,7 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
     shared = draw()
     contributions, size = [], sum(value.numel() for value in state.values())
     for peer in range(peers):
-        optimizer = Optimizer(
+        optimizer = SignMuon(
             config.optimizer, config.model, {n: v.clone() for n, v in state.items()}
         )
         for index in range(_EARLIER_ROUNDS):
@@ -69,13 +75,13 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
             gradients = {name: own[name].lerp_(shared[name], _SHARED) for name in own}
             votes = _run_round(optimizer, index, gradients)
             optimizer.forget_before(index + 1)
-        sections = encode_votes(votes, size)
+        sections = encode_signs(votes, size)
         contributions.append(Contribution(Tier(0), _Written(sections, size), PeerId(str(peer))))
     seconds = time_in_turns(
         {
             "step": lambda: _run_round(optimizer, _EARLIER_ROUNDS, gradients),
-            "write": lambda: encode_votes(votes, size),
-            "read": lambda: decode_votes(sections, size),
+            "write": lambda: encode_signs(votes, size),
+            "read": lambda: decode_signs(sections, size),
             "apply": lambda: optimizer.apply(_EARLIER_ROUNDS, contributions, _RATE),
         },
         repeats,
@@ -89,7 +95,7 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
     report("codec.bound_ratio", ratio, "", bytes=size_bytes, voted_share=share)
 
 
-def _run_round(optimizer: Optimizer, index: int, gradients: dict[str, torch.Tensor]) -> Votes:
+def _run_round(optimizer: SignMuon, index: int, gradients: dict[str, torch.Tensor]) -> SignUpdate:
     optimizer.begin_round(0, index, _RATE)
     optimizer.step(gradients)
-    return optimizer.take_votes(index)
+    return optimizer.make_update(index)

@@ -19,7 +19,7 @@ from lab.soak.lies import LIAR
 from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Evaluated, LeftOut
+from psyche_p2p.events import Evaluated, UpdateExcluded
 from psyche_p2p.localnet.network import LocalNetwork, train_to_end
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import Plan, make_run_config
@@ -74,5 +74,5 @@ def _train(path: Path, seed: int, rounds: int, lie: Lie) -> _Ending:
         peers = train_to_end(network)
     noted = peers[0].tally.noted
     *_, last = (one for one in noted if isinstance(one, Evaluated) and one.tier == 0)
-    left_out = [peer for one in noted if isinstance(one, LeftOut) for peer in one.trainers]
+    left_out = [peer for one in noted if isinstance(one, UpdateExcluded) for peer in one.trainers]
     return _Ending(last.loss, [left_out.count(peer.tally.peer) for peer in peers])

@@ -29,7 +29,7 @@ from lab.soak.lies import LIAR
 from psyche_p2p.cli.localnet_options import changes_option, config_option, stop_on_signals
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Accused, Audited, Event, MemberChanged
+from psyche_p2p.events import Audited, Event, MemberChanged, PeerFaulted
 from psyche_p2p.localnet.network import LocalNetwork
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import Plan, make_run_config
@@ -158,7 +158,7 @@ def _hunt(peers: Sequence[Peer], lie: Lie, most_rounds: int) -> Hunt:
     noted = [event for peer in honest for event in peer.tally.noted]
     audits_s = sum(event.seconds for event in noted if isinstance(event, Audited))
     return Hunt(
-        proven_after=after.get(Accused, 0),
+        proven_after=after.get(PeerFaulted, 0),
         ejected_after=after.get(MemberChanged, 0),
         audit_share=round(audits_s / (len(honest) * seconds), 3),
         honest_accused=sum(any(_condemns(event, peer) for event in noted) for peer in honest),
@@ -168,7 +168,7 @@ def _hunt(peers: Sequence[Peer], lie: Lie, most_rounds: int) -> Hunt:
 
 def _condemns(event: Event, peer: Peer) -> bool:
     match event:
-        case Accused(peer=accused, reason=reason):
+        case PeerFaulted(peer=accused, reason=reason):
             return accused == peer.tally.peer and "other work" in reason
         case MemberChanged(peer=changed, what="ejected"):
             return changed == peer.tally.peer

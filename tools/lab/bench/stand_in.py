@@ -20,7 +20,7 @@ from pathlib import Path
 import numpy as np
 
 from psyche_p2p.blobs import BlobStore, Origin, read_layout, read_update, seal_dense, seal_update
-from psyche_p2p.codec import Votes
+from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
 from psyche_p2p.hashing import hash_parts
@@ -99,7 +99,7 @@ class StandIn:
         blob, size = self._store.add(sealed), sealed.manifest.size_bytes
         return messages.Snapshotted(command.param_round, command.tier, blob.hex(), size, 0.0)
 
-    def _change_votes(self, round_index: int) -> Votes:
+    def _change_votes(self, round_index: int) -> SignUpdate:
         votes = self._update.votes
         seed = hash_parts("stand-in votes", self._setup.peer.encode(), str(round_index).encode())
         changed = np.random.default_rng(list(seed)).integers(len(votes), size=_CHANGED_VOTES)

@@ -25,7 +25,7 @@ from lab.attacks.poisoning import LIES
 from lab.bench.report import report
 from lab.sim.schedule import Lie, Schedule
 from lab.sim.world import World
-from psyche_p2p.codec import VectorLayout, Votes
+from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.data.samples import load_builtin_samples
@@ -36,7 +36,7 @@ from psyche_p2p.model.nn.transformer import initial_model, model_from_state
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.optimizer import Optimizer
+from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.wire.records import ClosedRound
 
 HONEST, MAX_COST = 4, 0.05
@@ -54,12 +54,14 @@ _MODEL = ModelConfig(
 )
 _LAYOUT = VectorLayout.of(parameter_shapes(_MODEL, UNIVERSAL))
 _SCHEDULE = ScheduleConfig(kind="cosine", learning_rate=1.2e-2, warmup_rounds=4)
-Attack = Callable[[Votes, Sequence[Votes], VectorLayout], Votes]
+Attack = Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]
 
 
-def _send_noise(own: Votes, _others: Sequence[Votes], _layout: VectorLayout) -> Votes:
+def _send_noise(
+    own: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
+) -> SignUpdate:
     rng = np.random.default_rng(random.getrandbits(63))
-    return Votes(own.positions, rng.random(len(own)) < 0.5)
+    return SignUpdate(own.positions, rng.random(len(own)) < 0.5)
 
 
 ATTACKS: dict[str, Attack] = {
@@ -114,11 +116,11 @@ class _Trainer:
 
     def __init__(self, seed: int, number: int) -> None:
         self.model = initial_model(_MODEL, seed)
-        self.optimizer = Optimizer(OptimizerConfig(), _MODEL, dict(self.model.named_parameters()))
+        self.optimizer = SignMuon(OptimizerConfig(), _MODEL, dict(self.model.named_parameters()))
         self.samples = load_builtin_samples(DataConfig(sequence_length=_MODEL.max_seq_len))
         self._first_batch = (seed * (HONEST + 1) + number) << 10
 
-    def train(self, index: int, rate: float) -> Votes:
+    def train(self, index: int, rate: float) -> SignUpdate:
         start = (self._first_batch + index) * _SAMPLES
         batch_bt = self.samples.train_samples(BatchInterval(start, start + _SAMPLES))
         self.optimizer.begin_round(0, index, rate)
@@ -126,7 +128,7 @@ class _Trainer:
         loss = compute_loss(self.model, torch.from_numpy(batch_bt))
         names, parameters = zip(*self.model.named_parameters(), strict=True)
         self.optimizer.step(dict(zip(names, torch.autograd.grad(loss, parameters), strict=True)))
-        return self.optimizer.take_votes(index)
+        return self.optimizer.make_update(index)
 
     @torch.no_grad()
     def evaluate(self) -> float:
@@ -140,7 +142,7 @@ def train(log: Log, seed: int, attack: Attack) -> Outcome:
     random.seed(seed)
     honest = {peer: _Trainer(seed, number) for number, peer in enumerate(log.honest)}
     attacker = _Trainer(seed, HONEST)
-    pending = deque[tuple[int, float, list[Contribution[Votes]]]]()
+    pending = deque[tuple[int, float, list[Contribution[SignUpdate]]]]()
     tally = Counter[tuple[bool, bool]]()
 
     def apply_oldest() -> None:

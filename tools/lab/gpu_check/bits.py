@@ -18,7 +18,7 @@ from lab.gpu_check.runs import (
     make_setup,
 )
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, Audits
+from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor
 from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Snapshot, Train, Work
 from psyche_p2p.train.state import open_training_state
@@ -113,7 +113,7 @@ class _Run:
 
     def audit(self, number: int, auditor: int) -> list[Repeated]:
         """What one peer finds that repeats another's window, up to where it finds a lie."""
-        audits, found = Audits(self.states[auditor]), []
+        audits, found = AuditExecutor(self.states[auditor]), []
         beginning: Beginning | None = Beginning(self._snapshot, settled=())
         for index in self._window:
             found.append(audits.repeat(Repeat(self._works[index][number], beginning)))

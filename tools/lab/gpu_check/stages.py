@@ -21,7 +21,7 @@ from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.train.gradients import GradientMaker
+from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import Snapshot, Train
 from psyche_p2p.train.trainer import Trainer
 
@@ -40,11 +40,11 @@ def check_stages(setting: Setting, say: Say) -> None:
     for index in range(_EARLIER_ROUNDS):
         say(f"round {index + 1} of {_EARLIER_ROUNDS} that are not measured")
         trainer.take_steps(tokens_bt[: state.micro_batch], Train(0, index, 0, 1, RATE_BITS))
-        optimizer.take_votes(index)
+        optimizer.make_update(index)
         optimizer.forget_before(index + 1)
     clock = _Clock(state.device, say)
     command = Train(0, _EARLIER_ROUNDS, 0, len(tokens_bt), RATE_BITS)
-    maker = GradientMaker(
+    maker = GradientAccumulator(
         state.config,
         state.model,
         state.tier,
@@ -60,7 +60,7 @@ def check_stages(setting: Setting, say: Say) -> None:
     with clock.stage("private step"):
         optimizer.step(maker.read())
     with clock.stage("choosing votes"):
-        votes = optimizer.take_votes(command.round)
+        votes = optimizer.make_update(command.round)
     said = round(100 * len(votes) / sum(one.numel() for one in optimizer.masters.values()), 1)
     say(Finding("votes", said, "% of the parameters"))
     with clock.stage("sealing the update"):

@@ -24,7 +24,7 @@ from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision
 from psyche_p2p.model.nn.transformer import initial_model
-from psyche_p2p.optim.muon import turn_into_steps
+from psyche_p2p.optim.muon import muon_step_
 
 MOMENTUM = 0.85
 """Muon's usual 0.95 is clearly worse in runs as short as these, and would flatter this project."""
@@ -127,7 +127,7 @@ class Muon(torch.optim.Optimizer):
             momentum = state.setdefault("momentum", torch.zeros_like(parameter))
             momentum.lerp_(parameter.grad, 1 - self._decay)
             steps[name] = (parameter, parameter.grad.lerp(momentum, self._decay))
-        turn_into_steps({name: step for name, (_, step) in steps.items()})
+        muon_step_({name: step for name, (_, step) in steps.items()})
         for parameter, step in steps.values():
             parameter.sub_(step, alpha=group["lr"])
 

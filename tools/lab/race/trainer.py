@@ -15,12 +15,12 @@ from lab.race.record import Recorder
 from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train import audit, trainer
-from psyche_p2p.train.gradients import GradientMaker
+from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import Applied, Apply, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
 
-class PacedGradients(GradientMaker):
+class PacedGradients(GradientAccumulator):
     """Hands gradients over when a machine of that speed would have them, those of audits too."""
 
     gradient_s: float
@@ -66,7 +66,7 @@ def main() -> int:
     PacedGradients.gradient_s = float(gradient_s)
     setattr(train, "Trainer", RacingTrainer)  # noqa: B010 - it is not exported
     for module in (trainer, audit):
-        setattr(module, "GradientMaker", PacedGradients)  # noqa: B010
+        setattr(module, "GradientAccumulator", PacedGradients)  # noqa: B010
     return train.main()
 
 

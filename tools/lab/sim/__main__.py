@@ -18,7 +18,7 @@ from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
 from lab.sim.trace import Trace
 from lab.sim.world import Result, World
-from psyche_p2p.coordinator import tolerated_liars
+from psyche_p2p.coordinator import max_faulty
 from psyche_p2p.errors import ExitCode, PsycheError
 from psyche_p2p.files import write_atomically
 
@@ -95,8 +95,8 @@ def _plain_schedule(
     peers: int, liars: int, loss: float, rounds: int, seed: int, latency: int
 ) -> Schedule:
     """Links as asked for; the last peers lie, each in its own ways."""
-    if liars > tolerated_liars(peers):
-        most = tolerated_liars(peers)
+    if liars > max_faulty(peers):
+        most = max_faulty(peers)
         click.echo(f"warning: {peers} peers tolerate {most} liars, not {liars}", err=True)
     ways = [lie for lie in Lie if lie not in TEACHING_LIES]
     cheating = tuple(

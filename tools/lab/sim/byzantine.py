@@ -39,7 +39,7 @@ from psyche_p2p.wire import (
     VoteStep,
 )
 from psyche_p2p.wire.commands import CloseRound, Contribution
-from psyche_p2p.wire.messages import Recount, Warm
+from psyche_p2p.wire.messages import Recount, WarmupDone
 from psyche_p2p.wire.records import Audit, OpenRound, Slot
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ _REMEMBERED = 50
 _FLOOD = 6
 _FALSE_SIZES = (0, duties.BLOB_BYTES - 1, duties.BLOB_BYTES + 1, 1 << 40)
 _OF_AGREEMENT = (Vote, Proposal)
-_OF_ENTRY = (Join, Warm)
+_OF_ENTRY = (Join, WarmupDone)
 _HASTE_MS = 250
 """How long before the grace ends a sloth is done, so that everyone can hold its update in time."""
 
@@ -167,7 +167,7 @@ class Liar(SimPeer):
 
     def _is_accused_by(self, envelope: Envelope) -> bool:
         said = envelope.message
-        return isinstance(said, Verdict) and said.is_other_work and said.peer == self.keys.peer
+        return isinstance(said, Verdict) and said.is_failed and said.peer == self.keys.peer
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
         message = envelope.message

@@ -133,7 +133,9 @@ class Monitor:
         opened = before.open_rounds
         committee = opened[0].committee if opened else before.closing_committee
         paid = {one.peer for one in before.accounts if one.points or one.epoch_points}
-        newcomers = [one for one in before.active_members if not one.has_vote and one.peer in paid]
+        newcomers = [
+            one for one in before.active_members if not one.has_voting_rights and one.peer in paid
+        ]
         for place, honest in enumerate(duties.stub_param_roots(after.param_round)):
             able = _holders(before.vouchers, place)
             if not able and any(before.param_roots[place]):
@@ -182,8 +184,8 @@ class Monitor:
         tier = next(one.join.tier for one in before.members if one.peer == command.peer)
         able = _holders(before.voters, duties.MAX_TIER - tier) - {command.peer}
         size = min(len(able), _MOST_JUDGES)
-        needed = _quorum(size) if command.is_other_work else size - _quorum(size) + 1
-        fault = command.peer if command.is_other_work else audit.auditor
+        needed = _quorum(size) if command.is_failed else size - _quorum(size) + 1
+        fault = command.peer if command.is_failed else audit.auditor
         if fault in self.honest and len(able - self.honest) < needed:
             self.report("no honest peer is found guilty", f"{fault}, judged for {command.peer}")
         self.judged.add(fault)

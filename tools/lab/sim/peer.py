@@ -19,7 +19,7 @@ from psyche_p2p.member.effects import (
     Effect,
     FetchTargets,
     FetchUpdate,
-    FindOddest,
+    FindSuspect,
     MakeTargets,
     PersistCommitments,
     RecountParameters,
@@ -40,15 +40,15 @@ from psyche_p2p.member.inputs import (
     HeightTold,
     Input,
     MessageReceived,
-    OddestFound,
     ParametersChanged,
     ParametersRecounted,
+    SuspectFound,
     TargetsMade,
     TimerFired,
     UpdateTrained,
     WorkRepeated,
 )
-from psyche_p2p.member.member import Keys, Member, Setting, Written
+from psyche_p2p.member.member import Keys, Member, MemberConfig, PersistedState
 from psyche_p2p.wire import (
     Attestation,
     Commitment,
@@ -141,7 +141,7 @@ class SimPeer:
         history = RoundHistory()
         for state in disk.states:
             history.on_state(state)
-        setting = Setting(
+        setting = MemberConfig(
             self.keys,
             duties.make_join(0, world.schedule.tier_of(self.index)),
             world.config.distillation,
@@ -149,7 +149,7 @@ class SimPeer:
             world.clock_offset_ms(self.index),
             world.apply_to,
         )
-        written = Written(tuple(disk.statements), disk.commitments, disk.is_whole)
+        written = PersistedState(tuple(disk.statements), disk.commitments, disk.is_whole)
         self.member = Member(setting, disk.state, history, written)
         self._perform_all(self.member.start(self.now_ms))
         self._later(LOAD_MS, self._note_parameters)
@@ -242,7 +242,7 @@ class SimPeer:
                 self._append(effect)
             case FetchUpdate(signed) | FetchTargets(signed):
                 self._fetch(signed, is_targets=isinstance(effect, FetchTargets))
-            case FindOddest():
+            case FindSuspect():
                 self._later(APPLY_MS, self._find_oddest, effect)
             case Train() | MakeTargets() | RepeatWork():
                 self._compute(effect)
@@ -342,16 +342,16 @@ class SimPeer:
         """The targets of a student of ours."""
         return duties.make_targets(command, self.keys.peer)
 
-    def _find_oddest(self, asked: FindOddest) -> None:
+    def _find_oddest(self, asked: FindSuspect) -> None:
         """Whoever did other work in any of these rounds; else somebody."""
         rounds = range(asked.first_round, asked.first_round + asked.rounds)
         odd = {peer for peer, index in self.world.false_work if index in rounds}
         for peer in sorted(asked.suspects & odd or asked.suspects)[:1]:
-            self.handle(OddestFound(asked.first_round, peer))
+            self.handle(SuspectFound(asked.first_round, peer))
 
     def _judge_work(self, audit: Audit) -> None:
-        is_other_work = self.finds_other_work(audit)
-        self.handle(WorkRepeated(audit.peer, audit.first_round, is_other_work))
+        is_failed = self.finds_other_work(audit)
+        self.handle(WorkRepeated(audit.peer, audit.first_round, is_failed))
 
     def finds_other_work(self, audit: Audit) -> bool:
         """What comes of doing audited rounds again."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from lab.sim.network import LinkModel
-from psyche_p2p.coordinator.state.quorum import compute_quorum, tolerated_liars
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 
 
 class Lie(Enum):
@@ -127,7 +127,7 @@ class Schedule:
         Links lose nothing, nobody crashes, and no student depends on a liar.
         """
         lying = sum(index < self.founders for index in self.liar_indices)
-        is_bound_kept = lying <= tolerated_liars(self.founders)
+        is_bound_kept = lying <= max_faulty(self.founders)
         is_hurt = self.faults or self.links.loss or (self.is_distilling and self.liars)
         return is_bound_kept and not is_hurt
 
@@ -148,7 +148,7 @@ def random_schedule(
     rng = random.Random(f"schedule {seed}")
     apart = random.Random(f"tiers {seed}")  # so that a seed keeps its faults and its other lies
     count = peers if peers is not None else rng.randint(1, 13)
-    most = tolerated_liars(count)
+    most = max_faulty(count)
     liar_count = min(liars, count) if liars is not None else rng.randint(0, most)
     chosen = rng.sample(range(count), liar_count)
     others = [index for index in range(count) if index not in chosen]

@@ -26,7 +26,7 @@ from psyche_p2p.wire import (
     open_envelope,
 )
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
-from psyche_p2p.wire.messages import Recount, Refusal, Verdict, Warm, Withdraw
+from psyche_p2p.wire.messages import Recount, Refusal, Verdict, WarmupDone, Withdraw
 
 ENVELOPE_OVERHEAD_BYTES = 144
 """Version, run id, kind, sender, signature and field tags around what is signed."""
@@ -35,7 +35,7 @@ _KINDS: dict[type[Any], Kind] = {
     Vote: Kind.VOTE,
     Commitment: Kind.COMMITMENT,
     Attestation: Kind.ATTESTATION,
-    Warm: Kind.WARM,
+    WarmupDone: Kind.WARM,
     Join: Kind.JOIN,
     Refusal: Kind.REFUSAL,
     Recount: Kind.RECOUNT,

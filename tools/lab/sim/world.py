@@ -195,7 +195,7 @@ class World:
         event = told.event
         if isinstance(event, events.Diverged) and peer.is_honest:
             self.monitor.diverged.append(peer.keys.peer)
-        if not isinstance(event, events.Accused):
+        if not isinstance(event, events.PeerFaulted):
             return
         self.trace.add(self.loop.now_ms, peer.index, Mark.EVIDENCE, event.peer[-6:])
         if peer.is_honest:
