@@ -72,7 +72,7 @@ class MembersListed(Event):
     One entry a member in each of the others' tuples, in the order of `peers`.
     """
 
-    NAME: ClassVar[str] = "standing"
+    NAME: ClassVar[str] = "members"
     peers: tuple[PeerId, ...]
     names: tuple[str, ...]
     """What each calls itself: anybody may take any name."""
@@ -129,7 +129,7 @@ class ExpertLoadMeasured(Event):
     Those of all layers in order: the idlest, then the one after each tenth, up to the busiest.
     """
 
-    NAME: ClassVar[str] = "experts_used"
+    NAME: ClassVar[str] = "expert_load"
     round: int
     loads: tuple[float, ...]
 
@@ -138,7 +138,7 @@ class ExpertLoadMeasured(Event):
 class DeviceMemoryMeasured(Event):
     """What nobody had taken of the trainer's device when its last portion was done."""
 
-    NAME: ClassVar[str] = "memory_left"
+    NAME: ClassVar[str] = "device_memory"
     round: int
     free_bytes: int
 
@@ -147,7 +147,7 @@ class DeviceMemoryMeasured(Event):
 class DistillStatsMeasured(Event):
     """This peer learned its last portion from a teacher: `distill.stats.DistillationStats`."""
 
-    NAME: ClassVar[str] = "taught"
+    NAME: ClassVar[str] = "distill_stats"
     round: int
     ce: float
     kd_raw: float
@@ -166,7 +166,7 @@ class RolloutStatsMeasured(Event):
     Told by a run's teacher, and by `psyche-peer distill`, where `round` counts such batches.
     """
 
-    NAME: ClassVar[str] = "answered"
+    NAME: ClassVar[str] = "rollout_stats"
     round: int
     modes: tuple[str, ...]
     replies: tuple[int, ...]
@@ -258,7 +258,7 @@ class JoinRefused(Event):
 class PeerFaulted(Event):
     """This peer found another doing something wrong."""
 
-    NAME: ClassVar[str] = "accused"
+    NAME: ClassVar[str] = "peer_fault"
     peer: PeerId
     reason: str
 
@@ -267,13 +267,13 @@ class PeerFaulted(Event):
 class Audited(Event):
     """This peer did rounds of another's work again, as the run's log had drawn."""
 
-    NAME: ClassVar[str] = "audited"
+    NAME: ClassVar[str] = "audit_result"
     peer: PeerId
     first_round: int
     rounds: int
     differing: float
     """The largest share of a round's votes that were others."""
-    verdict: Literal["its work", "other work"]
+    verdict: Literal["pass", "fail"]
     seconds: float
 
 
@@ -281,7 +281,7 @@ class Audited(Event):
 class UpdateExcluded(Event):
     """A round was applied without the votes of these trainers, as it is by every peer."""
 
-    NAME: ClassVar[str] = "left_out"
+    NAME: ClassVar[str] = "update_excluded"
     round: int
     trainers: tuple[PeerId, ...]
 
@@ -313,7 +313,7 @@ class WeightsDownloadProgressed(Event):
     Those that were here before the download began, or went on, nobody is said to have given.
     """
 
-    NAME: ClassVar[str] = "parameters_arriving"
+    NAME: ClassVar[str] = "weights_download_progress"
     param_round: int
     chunks_here: int
     chunks_total: int
@@ -371,7 +371,7 @@ class Finished(Event):
 class DistillProgressed(Event):
     """How `psyche-peer distill` is doing: told every so many steps, and when a stage is over."""
 
-    NAME: ClassVar[str] = "learned"
+    NAME: ClassVar[str] = "distill_progress"
     stage: str
     step: int
     tokens: int
@@ -403,7 +403,7 @@ class TeacherStatsMeasured(Event):
     The gaps say how much larger its log-probability of a word is than the student's, on average.
     """
 
-    NAME: ClassVar[str] = "judged"
+    NAME: ClassVar[str] = "teacher_stats"
     round: int
     reasoning_gap: float
     answer_gap: float

@@ -177,4 +177,4 @@ def test_the_whole_module_is_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_feed_forward_names_are_not_cut_into_tiers() -> None:
     """Other people's decoders have the same names as ours."""
     block = nn.ModuleDict({"mlp": nn.ModuleDict({"gate_proj": nn.Linear(4, 12)})})
-    assert "custom.layers.mlp.gate_proj.weight 12 4" in describe_module(block).imported.tensors
+    assert "custom.layers.mlp.gate_proj.weight 12 4" in describe_module(block).pretrained.tensors

@@ -179,7 +179,7 @@ def test_log_of_another_version_is_refused_and_left_as_it_is(
     log.write_bytes(content)
     bootstrap = f"/ip4/127.0.0.1/tcp/9/p2p/{identity(1).peer_id}"
     place = ("--run", NEWER_RUN.hex(), "--bootstrap", bootstrap, "--listen", "127.0.0.1")
-    assert_refused(capsys, "witness", "--home", tmp_path, "--page", "off", *place)
+    assert_refused(capsys, "witness", "--home", tmp_path, "--dashboard-port", "off", *place)
     assert_refused(capsys, "log", "verify", log)
     assert log.read_bytes() == content
 

@@ -65,7 +65,7 @@ _MODEL = "localnet-model"
 @click.option(
     "--base",
     default="",
-    help="The model of a run made with `run create --adapter`, as for `start`.",
+    help="The model of a run made with `run create --lora-rank`, as for `start`.",
 )
 @click.option(
     "--base-precision",

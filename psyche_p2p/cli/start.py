@@ -69,7 +69,7 @@ _PLACE = (
     bootstrap_option,
     run_option,
     click.option(
-        "--known-block",
+        "--trusted-block",
         metavar="HEIGHT:HASH",
         help="A block of the run, from somebody in it whom you trust: another log is refused.",
     ),
@@ -134,7 +134,7 @@ _SHARED = (
         "the free disk]",
     ),
     click.option(
-        "--newcomers-mbit",
+        "--max-sync-upload-mbit",
         type=click.FloatRange(min=8),
         metavar="MBIT",
         help="How fast newcomers may take the parameters from here.  [default: no limit]",
@@ -146,7 +146,7 @@ _SHARED = (
         help="Write what happens as JSON lines.  [default: HOME/events.jsonl]",
     ),
     click.option(
-        "--page",
+        "--dashboard-port",
         type=_PagePort(0, 65535),
         default=0,
         metavar="PORT|off",
@@ -200,7 +200,7 @@ _TRAINER = (
         "--share-data",
         is_flag=True,
         help="Serve the run's files in --data-dir to machines that may join, if the run has "
-        "data.from_peers.",
+        "data.serve_to_peers.",
     ),
     allow_host_option,
     click.option(
@@ -292,7 +292,7 @@ def start(**given: Any) -> int:
     options = _options(given, _parse_place(given))
     if options.run_file is not None:
         options = _add_files_beside(options, options.run_file)
-    return _run(options, given["page"], given["track"])
+    return _run(options, given["dashboard_port"], given["track"])
 
 
 @click.command(epilog="Example: psyche-peer join psyche:... --tier 1")
@@ -323,7 +323,7 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
         "invite_code": invited,
     }
     role = {"tier": None} if witness else {}
-    return _run(_options(given | role, place), given["page"], given["track"])
+    return _run(_options(given | role, place), given["dashboard_port"], given["track"])
 
 
 @click.command(
@@ -333,12 +333,12 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
 def witness(**given: Any) -> int:
     """Check what others contribute to a run without training: no model, no GPU.
 
-    It votes if the owner invited it, or members.allow or committee.authorities name it.
+    It votes if the owner invited it, or members.allowlist or committee.authorities name it.
 
     Exit codes as for `psyche-peer start`.
     """
     options = _options(given | {"tier": None, "data_dir": None}, _parse_place(given))
-    return _run(options, given["page"], given["track"])
+    return _run(options, given["dashboard_port"], given["track"])
 
 
 def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
@@ -350,11 +350,11 @@ def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
     checkpoint, tokens, base = map(
         run_file.with_name, (CHECKPOINT_FOLDER, TOKENS_FOLDER, BASE_FOLDER)
     )
-    if config.beginning.param_root and options.checkpoint is None and checkpoint.is_dir():
+    if config.resume.param_root and options.checkpoint is None and checkpoint.is_dir():
         options = replace(options, checkpoint=checkpoint)
     if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():
         options = replace(options, data_dir=tokens, share_data=True)
-    if config.model.adapter.rank and not options.base and base.is_dir():
+    if config.model.lora.rank and not options.base and base.is_dir():
         options = replace(options, base=str(base), share_base=True)
     return options
 
@@ -402,7 +402,7 @@ def _options(given: dict[str, Any], place: dict[str, Any]) -> PeerOptions:
         store_bytes=int((given["store_gb"] or 0) * 1e9),
         relay=given["relay"],
         tells_neighbours=given["lan"] and not listen.is_loopback,
-        parameters_bytes_per_s=(given["newcomers_mbit"] or math.inf) * 1e6 / 8,
+        parameters_bytes_per_s=(given["max_sync_upload_mbit"] or math.inf) * 1e6 / 8,
         reach=reach,
         **_find_hosts(given.get("allowed_hosts", ())),
         **place,

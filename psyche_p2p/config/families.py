@@ -1,6 +1,6 @@
 """The allowlist of pretrained models: each tested family, its config.json keys and its tensors.
 
-`model.imported.config` is written by a run's founder and ends up in `transformers` and in every
+`model.pretrained.config` is written by a run's founder and ends up in `transformers` and in every
 checkpoint. There a key can name code, a hub repository or an allocation of any size, so only the
 keys below pass, each with a type and bounds. The tensors follow from these keys, which ties the
 memory that `transformers` allocates to the parameter count that a joining peer is shown.
@@ -378,7 +378,7 @@ def is_inert(key: str, value: Any) -> bool:
 
 
 def import_pretrained(published: Values) -> str:
-    """Return `model.imported.config` for a published config.json, without its inert keys.
+    """Return `model.pretrained.config` for a published config.json, without its inert keys.
 
     Raises:
         UnsupportedModel: The family or a remaining key is not on the allowlist.
@@ -394,7 +394,7 @@ def import_pretrained(published: Values) -> str:
 
 
 def parse_pretrained(text: str) -> dict[str, Any]:
-    """Return the validated content of `model.imported.config`.
+    """Return the validated content of `model.pretrained.config`.
 
     Raises:
         UnsupportedModel: The family, a key or a value is not on the allowlist.
@@ -420,7 +420,7 @@ def parse_pretrained(text: str) -> dict[str, Any]:
 
 
 def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return the keys of a run's `[model]` and its `imported.tensors` for a validated config.json.
+    """Return the keys of a run's `[model]` and its `pretrained.tensors` for a validated config.json.
 
     A plain Llama runs in this project's own decoder, which is faster, and lists no tensors.
 
@@ -462,7 +462,7 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
 
 
 def keep_first_layers(text: str, layers: int) -> str:
-    """Return `model.imported.config` of the same model cut off after `layers` decoder layers."""
+    """Return `model.pretrained.config` of the same model cut off after `layers` decoder layers."""
     values = parse_pretrained(text)
     values |= {key: values[key][:layers] for key in _PER_LAYER if values.get(key)}
     depth = _find_family(values).aliases.get("num_hidden_layers", "num_hidden_layers")

@@ -86,18 +86,18 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
 
 def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
     """The rules inside the model's section, which a checkpoint has to keep too."""
-    if model.adapter.rank and model.max_tier:
+    if model.lora.rank and model.max_tier:
         allowed = "must be 0 where adapters are trained: smaller machines use --base-precision"
         yield Problem("model.max_tier", model.max_tier, allowed)
-    if model.adapter.rank and not model.adapter.files:
-        allowed = "needs model.adapter.files, which psyche-peer run create --adapter writes"
-        yield Problem("model.adapter.rank", model.adapter.rank, allowed)
+    if model.lora.rank and not model.lora.files:
+        allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
+        yield Problem("model.lora.rank", model.lora.rank, allowed)
     yield from _experts(model)
     yield from _custom(model) if model.architecture == "custom" else _pretrained(model)
-    yield from _tokenizer_files(model.imported.files)
+    yield from _tokenizer_files(model.pretrained.files)
     if model.architecture in ("transformers", "custom"):
-        if not model.imported.tensors:
-            allowed = "needs model.imported, which psyche-peer run create --from writes"
+        if not model.pretrained.tensors:
+            allowed = "needs model.pretrained, which psyche-peer run create --from writes"
             yield Problem("model.architecture", model.architecture, allowed)
         if model.max_tier and not has_tiers(model):
             allowed = "must be 0 for this model, whose feed-forward layers cannot be cut"
@@ -114,48 +114,48 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
 
 def _pretrained(model: ModelConfig) -> Iterator[Problem]:
     """Check a pretrained model against the allowlist, and the declared sizes against its own."""
-    imported = model.imported
-    if not imported.config and model.architecture != "transformers":
-        if imported.tensors:
-            yield Problem("model.imported.tensors", None, "must be empty for this architecture")
+    pretrained = model.pretrained
+    if not pretrained.config and model.architecture != "transformers":
+        if pretrained.tensors:
+            yield Problem("model.pretrained.tensors", None, "must be empty for this architecture")
         return
-    if not (imported.config or imported.tensors):
-        return  # reported as a missing model.imported
+    if not (pretrained.config or pretrained.tensors):
+        return  # reported as a missing model.pretrained
     try:
-        values = parse_pretrained(imported.config)
+        values = parse_pretrained(pretrained.config)
     except UnsupportedModel as error:
-        key = f"model.imported.config.{error.key}".rstrip(".")
+        key = f"model.pretrained.config.{error.key}".rstrip(".")
         yield Problem(key, error.value, f"{error.reason}; {_RECREATE}")
         return
     implied, tensors = describe_pretrained(values, model.intermediate_size)
     for key, value in implied.items():
         if key != "init_std" and getattr(model, key) != value:
-            allowed = f"must be {show_value(value)}, as in model.imported.config"
+            allowed = f"must be {show_value(value)}, as in model.pretrained.config"
             yield Problem(f"model.{key}", getattr(model, key), allowed)
-    if imported.tensors != tensors:
-        allowed = f"must be the tensors of model.imported.config; {_RECREATE}"
-        yield Problem("model.imported.tensors", None, allowed)
+    if pretrained.tensors != tensors:
+        allowed = f"must be the tensors of model.pretrained.config; {_RECREATE}"
+        yield Problem("model.pretrained.tensors", None, allowed)
 
 
 def _custom(model: ModelConfig) -> Iterator[Problem]:
     """Check that a user-defined model is a plain list of tensors."""
-    if model.imported.config or model.adapter.rank:
-        allowed = "must not be custom with model.imported.config or model.adapter"
+    if model.pretrained.config or model.lora.rank:
+        allowed = "must not be custom with model.pretrained.config or model.lora"
         yield Problem("model.architecture", model.architecture, allowed)
-    for line in model.imported.tensors:
+    for line in model.pretrained.tensors:
         if not line.startswith(CUSTOM_PREFIX) or "*" in line:
             allowed = f"must begin with {CUSTOM_PREFIX} and name one tensor"
-            yield Problem("model.imported.tensors", line, allowed)
+            yield Problem("model.pretrained.tensors", line, allowed)
 
 
 def _tokenizer_files(lines: tuple[str, ...]) -> Iterator[Problem]:
     """Bound the tokenizer's files, which every peer holds in memory."""
     names = [line.split()[0] for line in lines]
     if names != sorted(set(names)):
-        yield Problem("model.imported.files", names, "must be sorted, and name each file once")
+        yield Problem("model.pretrained.files", names, "must be sorted, and name each file once")
     if sum(int(line.split()[1]) for line in lines) > _MAX_TOKENIZER_BYTES:
         allowed = f"must have at most {_MAX_TOKENIZER_BYTES} bytes together"
-        yield Problem("model.imported.files", None, allowed)
+        yield Problem("model.pretrained.files", None, allowed)
 
 
 def _heads(model: ModelConfig) -> Iterator[Problem]:
@@ -183,7 +183,7 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
     count, used = model.num_experts, model.experts_per_token
     if count and model.architecture != "llama":
         yield Problem("model.num_experts", count, "must be 0 unless model.architecture is llama")
-    if count and model.adapter.rank:
+    if count and model.lora.rank:
         yield Problem("model.num_experts", count, "must be 0 where adapters are trained")
     if count * model.num_layers > _MAX_EXPERTS:
         allowed = f"must be at most {_MAX_EXPERTS // model.num_layers} with so many layers"
@@ -195,25 +195,25 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
 
 def has_tiers(model: ModelConfig) -> bool:
     """Whether a part of every feed-forward layer is a model, too: of those that Llama has."""
-    if not model.imported.tensors:
+    if not model.pretrained.tensors:
         return not model.bias
-    names = {line.partition(" ")[0] for line in model.imported.tensors}
+    names = {line.partition(" ")[0] for line in model.pretrained.tensors}
     return {name for name in names if _FEED_FORWARD in name} == _WITH_UNITS
 
 
 def _beginning(config: RunConfig) -> Iterator[Problem]:
-    beginning, total = config.beginning, config.run.total_rounds
-    if beginning.round >= total:
+    resume, total = config.resume, config.run.total_rounds
+    if resume.round >= total:
         allowed = f"must be below run.total_rounds ({total})"
-        yield Problem("beginning.round", beginning.round, allowed)
+        yield Problem("resume.round", resume.round, allowed)
     for key in ("round", "sample"):
-        value = getattr(beginning, key)
-        if value and not beginning.param_root:
-            yield Problem(f"beginning.{key}", value, "must be 0 unless beginning.param_root is set")
-    roots, tiers = beginning.smaller_roots, config.model.max_tier if beginning.param_root else 0
+        value = getattr(resume, key)
+        if value and not resume.param_root:
+            yield Problem(f"resume.{key}", value, "must be 0 unless resume.param_root is set")
+    roots, tiers = resume.tier_roots, config.model.max_tier if resume.param_root else 0
     if roots and len(roots) != tiers:
         allowed = f"must have {tiers} entries, one for each smaller tier, or none"
-        yield Problem("beginning.smaller_roots", list(roots), allowed)
+        yield Problem("resume.tier_roots", list(roots), allowed)
 
 
 def _members(config: RunConfig) -> Iterator[Problem]:
@@ -230,10 +230,10 @@ def _members(config: RunConfig) -> Iterator[Problem]:
             members.max_members,
             f"must be at least members.init_min_members ({members.init_min_members})",
         )
-    both = sorted(set(members.allow) & set(members.block))
+    both = sorted(set(members.allowlist) & set(members.denylist))
     if both:
-        yield Problem("members.block", both[0], "must not also be in members.allow")
-    for key, peers in (("allow", members.allow), ("block", members.block)):
+        yield Problem("members.denylist", both[0], "must not also be in members.allowlist")
+    for key, peers in (("allowlist", members.allowlist), ("denylist", members.denylist)):
         yield from _repeated(f"members.{key}", peers)
 
 
@@ -261,9 +261,9 @@ def _committee(config: RunConfig) -> Iterator[Problem]:
             f"must be at most members.min_members ({members.min_members}), or 0 for all",
         )
     yield from _repeated("committee.authorities", committee.authorities)
-    blocked = sorted(set(committee.authorities) & set(members.block))
+    blocked = sorted(set(committee.authorities) & set(members.denylist))
     if blocked:
-        yield Problem("committee.authorities", blocked[0], "must not be in members.block")
+        yield Problem("committee.authorities", blocked[0], "must not be in members.denylist")
 
 
 def _tiers(config: RunConfig) -> Iterator[Problem]:
@@ -288,11 +288,11 @@ def _data(config: RunConfig) -> Iterator[Problem]:
         )
     if (data.provider == "custom") != (model.architecture == "custom"):
         yield Problem("data.provider", data.provider, "must be custom if model.architecture is")
-    if data.first_token >= model.vocab_size:
+    if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
-        yield Problem("data.first_token", data.first_token, allowed)
-    if data.from_peers and data.provider != "tokens":
-        yield Problem("data.from_peers", True, "must be false unless data.provider is tokens")
+        yield Problem("data.bos_token_id", data.bos_token_id, allowed)
+    if data.serve_to_peers and data.provider != "tokens":
+        yield Problem("data.serve_to_peers", True, "must be false unless data.provider is tokens")
     yield from _list_keys("data", data, ("files", "mirrors", "parts"))
     yield from _builtin("data", data, model)
     for number, part in enumerate(data.parts):
@@ -329,7 +329,7 @@ def _builtin(
     if model.vocab_size < 256:
         allowed = "must be at least 256: one token a byte"
         yield Problem("model.vocab_size", model.vocab_size, allowed)
-    if any("token" in line for line in model.imported.files):
+    if any("token" in line for line in model.pretrained.files):
         allowed = "must not be builtin, whose tokens are bytes, for a model with a tokenizer: make "
         yield Problem(
             f"{prefix}.provider", "builtin", f"{allowed}yours with psyche-peer data prepare"

@@ -115,7 +115,7 @@ class ResumeConfig(Section):
 
     param_root: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     """The root of the full model's first parameters; empty: they are drawn from run.seed."""
-    smaller_roots: Annotated[tuple[RootText, ...], Field(strict=False, max_length=MAX_TIER)] = ()
+    tier_roots: Annotated[tuple[RootText, ...], Field(strict=False, max_length=MAX_TIER)] = ()
     """Those of the smaller tiers, the smallest first: so the run can begin among peers of which one
     has the parameters."""
     round: Count = 0
@@ -139,9 +139,9 @@ class MembersConfig(Section):
     """A member that misses this many of its rounds in a row is dropped."""
     open: bool = False
     """Admit any key, on probation. Otherwise a key needs an invitation or a place in `allow`."""
-    allow: PeerIds = ()
+    allowlist: PeerIds = ()
     """These peers are members without an invitation; they vote from their first epoch on."""
-    block: PeerIds = ()
+    denylist: PeerIds = ()
     """These peers may not join."""
 
 
@@ -175,7 +175,7 @@ class CommitteeConfig(Section):
     """The size of the committee; 0 means every member, up to 32."""
     authorities: PeerIds = ()
     """If not empty, these peers are the committee, always."""
-    audit_share: Annotated[float, Field(ge=0.0, le=1.0)] = 0.06
+    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.06
     """How much of trainers' time goes into doing others' work again, to find out who lies."""
 
 
@@ -207,7 +207,7 @@ class ModelConfig(Section):
     """The transformer at tier 0, and how far it may be sliced."""
 
     architecture: Literal["llama", "nanogpt", "transformers", "custom"] = "llama"
-    """Which decoder; `transformers`: the class of that library that model.imported names; `custom`:
+    """Which decoder; `transformers`: the class of that library that model.pretrained names; `custom`:
     a module of somebody's own program, with which all its trainers are started."""
     vocab_size: Annotated[int, Field(ge=2, le=1 << 24)]
     """How many token ids the embedding has."""
@@ -241,10 +241,10 @@ class ModelConfig(Section):
     """The epsilon inside the norms."""
     init_std: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.02
     """The standard deviation of the first weights."""
-    imported: PretrainedConfig = PretrainedConfig()
+    pretrained: PretrainedConfig = PretrainedConfig()
     """Where the model comes from, if this run does not begin with a new one."""
-    adapter: LoRAConfig = LoRAConfig()
-    """What is trained in place of the model, as `run create --adapter` writes it."""
+    lora: LoRAConfig = LoRAConfig()
+    """What is trained in place of the model, as `run create --lora-rank` writes it."""
 
 
 class DataPlace(Section):
@@ -284,12 +284,12 @@ class DataConfig(DataPlace):
     """For `mixture`: the corpora and how much of each."""
     sequence_length: Annotated[int, Field(ge=1, le=1 << 20)]
     """Tokens in one sample."""
-    first_token: Count = 0
+    bos_token_id: Count = 0
     """What a sample of tokens begins with, in place of its own first one, for models that expect
     it (`<bos>`); 0: nothing."""
     shuffle_seed: Count = 0
     """The seed of the permutation of samples."""
-    from_peers: bool = False
+    serve_to_peers: bool = False
     """For `tokens`: a peer without the files, or without the LoRA base model, downloads them
     from peers that share them, and serves them in turn to every machine that may join."""
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
@@ -299,13 +299,13 @@ class DataConfig(DataPlace):
 class OptimizerConfig(Section):
     """How gradients become a round's votes on the parameters."""
 
-    vote_size: PositiveFloat = 2.0
+    sign_step_scale: PositiveFloat = 2.0
     """What a parameter moves by if all vote alike, in learning rates; larger is fewer bytes."""
-    memory_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
+    reset_interval_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
     """Every so many rounds all peers forget their momentum and what they have not said."""
     local_steps: Annotated[int, Field(ge=1, le=10000)] = 1
     """Gradient steps of a peer in a round; up to 16 times as many, and samples, on slow lines."""
-    momentum_decay: Decay = 0.85
+    momentum: Decay = 0.85
     """How much of the momentum stays from step to step; what is not said yet is remembered, too."""
     clip_grad_norm: NonNegativeFloat = 1.0
     """The global gradient norm is clipped to this; 0 turns clipping off."""
@@ -449,7 +449,7 @@ class NetworkConfig(Section):
 
     max_blob_bytes: Annotated[int, Field(ge=1 << 16, le=MAX_BLOB_BYTES)] = 1 << 30
     """A contribution larger than this is refused."""
-    record_life_s: Seconds = 300.0
+    dht_ttl_s: Seconds = 300.0
     """How long a peer's DHT record lives; it is refreshed at a third of that."""
     anti_entropy_s: Seconds = 1.0
     """How often two peers compare what they hold."""
@@ -459,7 +459,7 @@ class RunConfig(Section):
     """Everything the peers of a run agree on."""
 
     run: RunSection
-    beginning: ResumeConfig = ResumeConfig()
+    resume: ResumeConfig = ResumeConfig()
     members: MembersConfig = MembersConfig()
     rounds: RoundsConfig = RoundsConfig()
     committee: CommitteeConfig = CommitteeConfig()

@@ -73,7 +73,7 @@ def choose_stretch(state: State, transfer_percent: int | None) -> int:
     stretch, less = state.stretch, max(1, state.stretch // 2)
     if state.time_ms - state.head_since_ms >= state.rules.max_round_ms:
         return less
-    if transfer_percent is None or state.next_round % state.rules.memory_rounds:
+    if transfer_percent is None or state.next_round % state.rules.reset_interval_rounds:
         return stretch
     if transfer_percent > 150 * stretch:
         return 2 * stretch if _may_grow(state) else stretch
@@ -148,7 +148,7 @@ def _take_turns(state: State, seed: bytes, trusted_slots: int) -> list[Member]:
         key=lambda member: (member.turn_end_round <= round_index, member.turn_end_round),
     )
     earliest_end = round_index + state.rules.min_probation_rounds
-    turn_end = earliest_end + -earliest_end % state.rules.memory_rounds
+    turn_end = earliest_end + -earliest_end % state.rules.reset_interval_rounds
     return [
         member if member.turn_end_round > round_index else replace(member, turn_end_round=turn_end)
         for member in queue[: max(1, (trusted_slots - 1) // 2) if trusted_slots else 0]

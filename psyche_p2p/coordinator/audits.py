@@ -44,7 +44,7 @@ def draw_audits(state: State) -> State:
 
     Nobody knew this block's seed before the window's last round was settled.
     """
-    window, last = state.rules.memory_rounds, state.closed_count - 1
+    window, last = state.rules.reset_interval_rounds, state.closed_count - 1
     if last % window or last <= state.epoch_since_round:
         return state
     first = RoundIndex(max(last - window, state.epoch_since_round))
@@ -97,7 +97,7 @@ def draw_probation_audits(state: State) -> State:
 
     A window also ends with its epoch. One with too few updates proves too little and is dropped.
     """
-    window, end = state.rules.memory_rounds, state.closed_count
+    window, end = state.rules.reset_interval_rounds, state.closed_count
     worked = [member for member in state.members if member.probation_rounds]
     if not worked or (end % window and state.open_rounds):
         return state
@@ -146,7 +146,7 @@ def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
     Newcomers are drawn twice as often. Whoever was found out is drawn always, but for work that it
     had begun by then: what failed once may have gone on failing.
     """
-    share, window = state.rules.audit_permille, state.rules.memory_rounds
+    share, window = state.rules.audit_permille, state.rules.reset_interval_rounds
     account = state.find_account(state.principal_of(member.peer))
     if share and account is not None and account.failed_round is not None:
         return _ALWAYS if first >= account.failed_round else 0
@@ -188,7 +188,7 @@ def _select_others(state: State, trainers: Iterable[Member], member: Member) -> 
 
 def count_past_rounds(rules: Rules) -> int:
     """How far back a trainer may have to go to repeat others' work."""
-    return (AUDIT_WINDOWS + 1) * rules.memory_rounds if rules.audit_permille > 0 else 0
+    return (AUDIT_WINDOWS + 1) * rules.reset_interval_rounds if rules.audit_permille > 0 else 0
 
 
 # What they find

@@ -149,7 +149,7 @@ class TokenSamples(SlotSamples):
         super().__init__(manifest, (len(tokens) - 1) // length, config, too_few)
         self._tokens = tokens
         self._fetch = fetch
-        self._first_token = config.first_token
+        self._bos_token_id = config.bos_token_id
 
     def _gather(self, slots: Sequence[int]) -> Samples:
         length = self.sequence_length
@@ -158,8 +158,8 @@ class TokenSamples(SlotSamples):
             return np.empty((0, length + 1), dtype=np.int64)
         self._fetch(spans)
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
-        if self._first_token:
-            tokens[:, 0] = self._first_token  # only read: nothing is there to predict it from
+        if self._bos_token_id:
+            tokens[:, 0] = self._bos_token_id  # only read: nothing is there to predict it from
         return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
 
 

@@ -36,7 +36,7 @@ class BaseModelServer:
     """Serves the pinned files of a base model; safe to use from threads."""
 
     def __init__(self, folder: Path, file_lines: Sequence[str]) -> None:
-        """`file_lines` holds name, size and BLAKE3 of each file, as in `model.adapter.files`."""
+        """`file_lines` holds name, size and BLAKE3 of each file, as in `model.lora.files`."""
         self._folder = folder
         self._pinned = {
             name: (int(size), bytes.fromhex(digest))

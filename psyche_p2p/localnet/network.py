@@ -89,7 +89,7 @@ class LocalNetwork:
     def _command(self, peer: Peer) -> list[str]:
         host = self._wan.addresses[peer.number] if self._wan is not None else _LOOPBACK
         words = ["--home", str(peer.home), "--listen", f"{host}:0"]
-        words += ["--events", str(peer.events_path), "--page", "off", "--yes"]
+        words += ["--events", str(peer.events_path), "--dashboard-port", "off", "--yes"]
         others = [other for other in self.peers if other is not peer and other.is_up]
         known = [address for other in others for address in other.tally.addresses]
         if peer.number > 0:

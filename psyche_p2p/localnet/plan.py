@@ -84,8 +84,10 @@ def make_run_config(
         values["committee"]["authorities"] = (identity_of(plan.seed, 0).peer_id,)
     if plan.has_authority or plan.witnesses or plan.latecomers:  # not every peer is a founder
         numbers = range(plan.peers + plan.latecomers)
-        values["members"]["allow"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
-    values["members"]["open"] = not values["members"]["allow"]  # it listens on this machine only
+        values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
+    values["members"]["open"] = not values["members"][
+        "allowlist"
+    ]  # it listens on this machine only
     for change in changes:
         apply_change(values, change)
     config = check_run_config(values, "this network's configuration")

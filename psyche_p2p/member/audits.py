@@ -67,7 +67,7 @@ class AuditDuties:
             first = search.first_round
             if search.auditor == self._me and first not in self._odd:
                 self._odd[first] = None
-                rounds = state.rules.memory_rounds
+                rounds = state.rules.reset_interval_rounds
                 self._actions.do(FindSuspect(first, rounds, list_suspects(state, search)))
             peer = self._odd.get(first) or self._mempool.find_accused(search)
             audit = None if peer is None else find_audit(state, peer, first)

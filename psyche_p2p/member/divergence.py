@@ -27,7 +27,7 @@ class DivergenceStreak:
     def __init__(self, history: RoundHistory) -> None:
         self._history = history
         self._count = 0
-        self._reloaded_round = history.beginning
+        self._reloaded_round = history.start_round
 
     def on_diverged(self, own: Mapping[RoundIndex, Roots]) -> None:
         """Count the parameters that are about to be discarded; call once before each reload.

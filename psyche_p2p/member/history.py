@@ -38,11 +38,11 @@ class RoundHistory:
         self._agreed: dict[RoundIndex, AgreedRoots] = {}
         self._first_samples: dict[RoundIndex, int] = {}
         self._epochs: dict[RoundIndex, EpochIndex] = {}
-        self._memory_rounds = 1
+        self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
         """How many rounds are settled."""
-        self.beginning = RoundIndex(0)
+        self.start_round = RoundIndex(0)
         """How many rounds the run's first parameters have had."""
 
     @property
@@ -52,13 +52,16 @@ class RoundHistory:
 
     def on_state(self, state: State) -> None:
         """Note what a block settled; call for the first state and then after every block."""
-        self.closed_count, self._memory_rounds = state.closed_count, state.rules.memory_rounds
+        self.closed_count, self._reset_interval_rounds = (
+            state.closed_count,
+            state.rules.reset_interval_rounds,
+        )
         if state.closed_rounds:
             closed = state.closed_rounds[-1]
             self._rounds[closed.round] = closed
         self._note_samples(state)
         if not self._agreed:
-            self.beginning = state.param_round
+            self.start_round = state.param_round
         if state.param_round not in self._agreed:
             self._agreed[state.param_round] = AgreedRoots(
                 state.height,
@@ -118,7 +121,7 @@ class RoundHistory:
 
     def is_new_window(self, index: RoundIndex) -> bool:
         """Whether all trainers' private memory begins anew with this round."""
-        return index % self._memory_rounds == 0 or self.is_new_epoch(index)
+        return index % self._reset_interval_rounds == 0 or self.is_new_epoch(index)
 
     def forget_before(self, first: RoundIndex) -> None:
         """Nobody here will apply the rounds before this one again."""

@@ -18,7 +18,7 @@ class OwnParameters:
     def __init__(self, history: RoundHistory, *, is_trainer: bool) -> None:
         self._history = history
         self._is_trainer = is_trainer
-        self._applied = history.beginning
+        self._applied = history.start_round
         self._roots: Mapping[RoundIndex, Roots] = {}
 
     @property

@@ -143,8 +143,10 @@ def _count_missing(size_bytes: int, directory: Path) -> int:
 def _describe_model(config: RunConfig) -> str:
     model = config.model
     millions = count_parameters(without_adapter(model)) / 1e6
-    text = f"{model.imported.name or model.architecture}, {round_off(millions)} million parameters"
-    return f"{text}, LoRA of rank {model.adapter.rank}" if model.adapter.rank else text
+    text = (
+        f"{model.pretrained.name or model.architecture}, {round_off(millions)} million parameters"
+    )
+    return f"{text}, LoRA of rank {model.lora.rank}" if model.lora.rank else text
 
 
 def _describe_hosts(footprint: Footprint) -> str:

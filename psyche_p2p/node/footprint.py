@@ -73,13 +73,13 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         return Footprint(store_bytes, HostPolicy((), ()))
     _require_pinned(config)
     places = list_places(data)
-    data_from_peers = data.from_peers and options.data_dir is None
+    data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
     local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
-    needs_base = bool(model.adapter.rank) and not options.base
-    name = model.imported.name.rstrip("/")
+    needs_base = bool(model.lora.rank) and not options.base
+    name = model.pretrained.name.rstrip("/")
     base_url = f"{options.hub}/{name}/resolve/main/" if needs_base and name and options.hub else ""
-    if needs_base and not (base_url or data.from_peers):
+    if needs_base and not (base_url or data.serve_to_peers):
         raise ModelError(
             "this run trains LoRA adapters, and neither its peers nor a hub provide the base model",
             "give the model's directory with --base",
@@ -92,15 +92,15 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         local_patterns=tuple(pattern for place in local for pattern in place.files),
         data_bytes=sum(place.size_bytes for place in downloaded),
         data_from_peers=data_from_peers,
-        base_bytes=_sum_sizes(model.adapter.files + model.imported.files) if needs_base else 0,
+        base_bytes=_sum_sizes(model.lora.files + model.pretrained.files) if needs_base else 0,
         base_url=base_url,
-        base_from_peers=needs_base and data.from_peers,
+        base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=weights_bytes,
         checkpoint_bytes=config.checkpoint.keep * weights_bytes,
         memory_bytes=_estimate_memory(config, options, weights_bytes // _FLOAT_BYTES),
-        serves_data=data.from_peers and (data_from_peers or options.share_data),
-        serves_base=data.from_peers
-        and bool(model.adapter.rank)
+        serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
+        serves_base=data.serve_to_peers
+        and bool(model.lora.rank)
         and (needs_base or options.share_base),
     )
 
@@ -108,7 +108,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
 def _require_pinned(config: RunConfig) -> None:
     """Refuse a run that could match any of the operator's files, or download without a bound."""
     for place in list_places(config.data):
-        is_downloadable = place.provider == "http" or config.data.from_peers
+        is_downloadable = place.provider == "http" or config.data.serve_to_peers
         if (is_downloadable or place.provider in _LOCAL_PROVIDERS) and not place.manifest:
             missing = "manifest"
         elif is_downloadable and not place.size_bytes:
@@ -127,7 +127,7 @@ def _sum_sizes(file_lines: Iterable[str]) -> int:
 
 def _estimate_memory(config: RunConfig, options: PeerOptions, parameter_count: int) -> int:
     memory_bytes = _RUNTIME_BYTES + _TRAINING_BYTES * parameter_count
-    if not config.model.adapter.rank:
+    if not config.model.lora.rank:
         return memory_bytes
     is_auto = options.base_precision == "auto"
     precision = BasePrecision.NF4 if is_auto else BasePrecision(options.base_precision)

@@ -200,7 +200,7 @@ def parse_trusted_block(text: str) -> TrustedBlock:
         known = TrustedBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
     if known is None or known.height < 1 or len(known.block_hash) != DIGEST_BYTES:
         raise ConfigError(
-            f"--known-block {text!r} is not a block",
+            f"--trusted-block {text!r} is not a block",
             "copy it from a peer of the run, which prints it when it begins to take part",
         )
     return known

@@ -205,7 +205,7 @@ class Peer:
             await self._seek_admission()
         run = self._config.run
         if self._goes_on():
-            self._emit(events.Continued(self._config.beginning.round))
+            self._emit(events.Continued(self._config.resume.round))
         self._emit(events.RunFound(self._run_id.hex(), run.name, run.total_rounds))
         await self._open_run(stack)
 
@@ -241,7 +241,7 @@ class Peer:
         if last is None or last.run_id == ours:
             return False
         runs = (one for one in self._home.known_runs() if last.run_id.startswith(one.root.name))
-        return any(is_beginning(one.checkpoints, self._config.beginning) for one in runs)
+        return any(is_beginning(one.checkpoints, self._config.resume) for one in runs)
 
     async def _begin(self, stack: AsyncExitStack, config: RunConfig) -> None:
         """The run is known: the trainer loads its model while the network is entered."""

@@ -159,7 +159,7 @@ def _probation_terms(state: State, member: Member) -> str:
         rounds = state.rules.min_probation_rounds
         return f"its updates count once a voter has audited {rounds} or more rounds of its turn"
     if state.rules.owner is None:
-        return "no voter can audit it, so its work will not count; it must be in members.allow"
+        return "no voter can audit it, so its work will not count; it must be in members.allowlist"
     invite = f"psyche-peer run invite {member.peer}"
     return f"no voter can audit it, so its work counts only after the owner runs: {invite}"
 

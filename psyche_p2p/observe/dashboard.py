@@ -148,7 +148,7 @@ class Dashboard:
         except OSError as error:
             raise ResourceError(
                 f"cannot serve the page on port {self._port}: {error.strerror}",
-                "give another one with --page, or --page off",
+                "give another one with --dashboard-port, or --dashboard-port off",
             ) from error
         if self._note is not None:
             write_atomically(self._note, f"{server.server_address[1]}\n".encode())

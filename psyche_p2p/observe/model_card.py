@@ -38,10 +38,10 @@ def _metadata(config: RunConfig) -> Iterator[str]:
     yield "---"
     model = config.model
     if model.architecture != "custom":
-        yield f"library_name: {'peft' if model.adapter.rank else 'transformers'}"
+        yield f"library_name: {'peft' if model.lora.rank else 'transformers'}"
         yield "pipeline_tag: text-generation"
-    if model.imported.name:
-        yield f"base_model: {json.dumps(model.imported.name)}"
+    if model.pretrained.name:
+        yield f"base_model: {json.dumps(model.pretrained.name)}"
     yield from ("tags:", "- psyche-p2p", "---", "")
 
 

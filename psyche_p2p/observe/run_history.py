@@ -318,7 +318,7 @@ def _as_happening(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             return Notice(time_ms, event.what, event.peer, event.reason, False)
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, False)
-        case Audited(verdict="other work"):
+        case Audited(verdict="fail"):
             reason = f"{event.rounds} rounds from {event.first_round} on, done again by {peer}"
             return Notice(time_ms, "did other work than it said", event.peer, reason, True)
         case JoinRefused():

@@ -98,7 +98,7 @@ class SignMuon:
             parameters[name].data = part
         self._sent: dict[int, _Sent] = {}
         self._slope: GradientSignSample | None = None
-        self.distrust = Reputation(layout, config.vote_size)
+        self.distrust = Reputation(layout, config.sign_step_scale)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
@@ -119,13 +119,13 @@ class SignMuon:
 
         `stretch` is how many times the configured local steps the round has.
         """
-        window = (epoch, round_index // self._config.memory_rounds)
+        window = (epoch, round_index // self._config.reset_interval_rounds)
         if window != self._window:
             self._window = window
             self._momentum.zero_()
             self._residual.zero_()
         self._learning_rate, self._stretch, self._slope = learning_rate, stretch, None
-        rounds = self._config.memory_rounds
+        rounds = self._config.reset_interval_rounds
         self._steps_left = (rounds - round_index % rounds) * self.local_steps
         if self._ahead is None:
             self._send_working()
@@ -140,7 +140,7 @@ class SignMuon:
         """Take in the mean gradient of one local step, which is overwritten by the step itself."""
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
-        layout, decay = self._counter.layout, self._config.momentum_decay
+        layout, decay = self._counter.layout, self._config.momentum
         self._slope = self._slope or GradientSignSample.of(gradients, layout)
         momentum, unsaid = layout.split(self._momentum), layout.split(self._residual)
         for name, gradient in gradients.items():
@@ -278,7 +278,7 @@ class SignMuon:
 
     def _compute_unit(self, learning_rate: float, stretch: int) -> float:
         """What a parameter moves by if everybody holds it and says the same."""
-        return learning_rate * self._config.vote_size * self._config.local_steps * stretch
+        return learning_rate * self._config.sign_step_scale * self._config.local_steps * stretch
 
     def _send_working(self) -> None:
         """The same for parameters that are elsewhere, in portions, each rounded once."""

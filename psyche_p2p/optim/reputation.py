@@ -216,8 +216,8 @@ class _Record:
 class Reputation:
     """Remembers what others' votes did; one thread may tell it of rounds, another of audits."""
 
-    def __init__(self, layout: VectorLayout, vote_size: float) -> None:
-        self._vote_size = vote_size
+    def __init__(self, layout: VectorLayout, sign_step_scale: float) -> None:
+        self._sign_step_scale = sign_step_scale
         self._watchlist = BiasSketch(layout)
         self._records: dict[PeerId, _Record] = {}
         self._traces = defaultdict[PeerId, _Trace](_Trace)
@@ -247,7 +247,7 @@ class Reputation:
         for peer in (*ways, *drifts):
             self._note_seen(peer, index)
         drifting = _find_outliers(
-            drifts, FREE_DRIFT * MATRIX_SIZE / self._vote_size, MAX_DRIFT, untrusted
+            drifts, FREE_DRIFT * MATRIX_SIZE / self._sign_step_scale, MAX_DRIFT, untrusted
         )
         for peer in drifting | self._find_habitual(ways, untrusted):
             self._note_seen(peer, index).distrust(index)
@@ -266,7 +266,7 @@ class Reputation:
         habits = defaultdict[str, dict[PeerId, float]](dict)
         for peer in judged:
             for kind, size in self._watchlist.measure(self._traces[peer].means).items():
-                step = (MATRIX_SIZE if kind == _MATRICES else ROW_SIZE) / self._vote_size
+                step = (MATRIX_SIZE if kind == _MATRICES else ROW_SIZE) / self._sign_step_scale
                 habits[kind][peer] = size / step
         return set().union(
             *(_find_outliers(one, FREE_HABIT, MAX_HABIT, untrusted) for one in habits.values())

@@ -53,7 +53,7 @@ class RunSpec:
     description: str
     owner: Identity
     trainers: int
-    from_peers: bool
+    serve_to_peers: bool
     is_open: bool = False
 
 
@@ -71,7 +71,7 @@ def propose_run(
     offer: RunSpec,
     *,
     chat_length: int = 0,
-    first_token: int = 0,
+    bos_token_id: int = 0,
 ) -> RunConfig:
     """A run that reads the text three times, and goes on as long as that takes.
 
@@ -107,8 +107,8 @@ def propose_run(
             "files": ("shard-*.bin",),
             "token_bytes": about.token_bytes,
             "sequence_length": length,
-            "first_token": first_token,
-            "from_peers": offer.from_peers,
+            "bos_token_id": bos_token_id,
+            "serve_to_peers": offer.serve_to_peers,
             "heldout_fraction": _choose_heldout(about.tokens // length),
         },
         "checkpoint": {
@@ -174,11 +174,11 @@ def describe_proposal(config: RunConfig, about: DatasetInfo, round_s: float) -> 
     """For whoever decides whether to begin, and on which machines."""
     data, rounds, batch = config.data, config.run.total_rounds, config.rounds.global_batch_size_end
     passes = rounds * batch * data.sequence_length / about.tokens
-    shared = "the data and the model" if config.model.adapter.rank else "the data"
+    shared = "the data and the model" if config.model.lora.rank else "the data"
     sharing = (
         f"newcomers get {shared} from this run's peers: every machine that may join can read it "
         "(--private-data prevents that)"
-        if data.from_peers
+        if data.serve_to_peers
         else "peers do not give the data away: each machine needs a copy of tokens/, as --data-dir"
     )
     return "\n".join(
@@ -197,7 +197,7 @@ def describe_proposal(config: RunConfig, about: DatasetInfo, round_s: float) -> 
 
 def _describe_needs(config: RunConfig) -> Iterator[str]:
     """The memory of a trainer; also that of adapters, for whoever has too little for the model."""
-    if config.model.adapter.rank:
+    if config.model.lora.rank:
         yield f"a trainer needs {describe_memory(config)}"
         return
     tiers = ", ".join(
@@ -206,10 +206,10 @@ def _describe_needs(config: RunConfig) -> Iterator[str]:
     )
     yield f"a trainer needs {tiers}"
     if not has_other_names(read_library_values(config.model)):
-        adapter = {"adapter": LoRAConfig(rank=USUAL_RANK)}
-        adapted = config.model_copy(update={"model": config.model.model_copy(update=adapter)})
+        lora = {"lora": LoRAConfig(rank=USUAL_RANK)}
+        adapted = config.model_copy(update={"model": config.model.model_copy(update=lora)})
         yield (
-            f"with --adapter {USUAL_RANK}, which trains only small matrices beside the model, it "
+            f"with --lora-rank {USUAL_RANK}, which trains only small matrices beside the model, it "
             f"needs {describe_memory(adapted)}"
         )
 

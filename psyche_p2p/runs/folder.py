@@ -68,5 +68,5 @@ def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> R
 def pin_beginning(config: RunConfig, first: Checkpoint) -> RunConfig:
     """The run that begins with these parameters, and no others."""
     *smaller, root = (one.hex() for one in first.compute_roots(config.model))
-    roots = {"param_root": root, "smaller_roots": tuple(smaller)}
-    return config.model_copy(update={"beginning": config.beginning.model_copy(update=roots)})
+    roots = {"param_root": root, "tier_roots": tuple(smaller)}
+    return config.model_copy(update={"resume": config.resume.model_copy(update=roots)})

@@ -1,4 +1,4 @@
-"""`psyche-peer run create --adapter`: a run that trains adapters of a model, not the model."""
+"""`psyche-peer run create --lora-rank`: a run that trains adapters of a model, not the model."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ def is_adaptable(base: Checkpoint) -> bool:
 def add_adapters(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
     """The run of a model as one of its adapters of this rank; there are no tiers."""
     if not is_adaptable(base):
-        name = base.config.imported.name or base.folder.name
+        name = base.config.pretrained.name or base.folder.name
         raise ModelError(
             f"adapters of {name!r} would not open elsewhere",
-            "train the model itself, without --adapter, or adapters of a newer one",
+            "train the model itself, without --lora-rank, or adapters of a newer one",
         )
-    adapter = LoRAConfig(
+    lora = LoRAConfig(
         rank=rank,
         alpha=choose_alpha(config.model, rank),
         files=describe_base(base),
     )
-    model = config.model.model_copy(update={"adapter": adapter, "max_tier": 0})
-    suited = {"vote_size": _VOTE_SIZE, "momentum_decay": _MOMENTUM_DECAY}
+    model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
+    suited = {"sign_step_scale": _VOTE_SIZE, "momentum": _MOMENTUM_DECAY}
     optimizer = config.optimizer.model_copy(update=suited)
     values = config.model_copy(update={"model": model, "optimizer": optimizer}).model_dump()
     return check_run_config(values, "a run of adapters")
@@ -69,7 +69,7 @@ def estimate_least_bytes(model: ModelConfig) -> int:
     """What a trainer of adapters of this model needs at the least, before there is a run."""
     config = RunConfig(
         run=RunSection(name="run", total_rounds=1),
-        model=model.model_copy(update={"adapter": LoRAConfig(rank=USUAL_RANK)}),
+        model=model.model_copy(update={"lora": LoRAConfig(rank=USUAL_RANK)}),
         data=DataConfig(sequence_length=min(_USUAL_LENGTH, model.max_seq_len)),
     )
     return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))

@@ -61,12 +61,12 @@ class AuditExecutor:
 
     def repeat(self, command: Repeat) -> Repeated:
         """Do a round again, from its beginning or after the last one."""
-        began, beginning, store = time.monotonic(), command.beginning, self._state.store
-        if beginning is not None:
+        began, replay_start, store = time.monotonic(), command.replay_start, self._state.store
+        if replay_start is not None:
             self._auditor = None  # it takes more memory than our own model
             open_state = partial(self._open, find_tier(store, command.work))
             self._auditor = Auditor(open_state, store, command.work)
-            self._auditor.begin(beginning)
+            self._auditor.begin(replay_start)
         if self._auditor is None:
             raise ModelError(f"round {command.work.round} cannot be repeated without a beginning")
         found = self._auditor.repeat(command.work)
@@ -112,27 +112,27 @@ class Auditor:
         self._trainers = {one: _open_trainer(state, one) for one in Precision}
         self._may_be_half = may_use_bfloat16((*model.parameters(), *model.buffers()))
 
-    def begin(self, beginning: Beginning) -> None:
+    def begin(self, replay_start: Beginning) -> None:
         """Stand where the trainer stood; it may not have had the round before yet."""
-        optimizer, before = self._state.optimizer, beginning.before
+        optimizer, before = self._state.optimizer, replay_start.before
         optimizer.forget()
         self._half = None
         self._unapplied.clear()
-        arrays = read_dense(read_layout(self._state.store.read(_hash(beginning.parameters))))
+        arrays = read_dense(read_layout(self._state.store.read(_hash(replay_start.parameters))))
         tensors = {name: torch.from_numpy(array.copy()) for name, array in arrays.items()}
         cut = slice_state(tensors, tier_width(self._state.config.model, self._state.tier))
         for name, master in optimizer.masters.items():
             master.copy_(cut[name])
-        for settled in beginning.settled:
+        for settled in replay_start.settled:
             self._apply(settled)
         if before is not None:
             rate = learning_rate_from_bits(before.learning_rate_bits)
             contributions = open_contributions(self._state.store, before)
             optimizer.undo(contributions, rate, before.stretch, before.fault_bound)
             self._unapplied.append(before)
-            if beginning.said and self._is_of_our_tier(beginning.said):
+            if replay_start.said and self._is_of_our_tier(replay_start.said):
                 optimizer.begin_round(_EARLIER_EPOCH, before.round, rate, before.stretch)
-                optimizer.say(before.round, self._read(beginning.said).votes)
+                optimizer.say(before.round, self._read(replay_start.said).votes)
 
     def repeat(self, work: Work) -> Repeated:
         """Train a round's batch again, and go on from what was said; after a lie that is no use."""

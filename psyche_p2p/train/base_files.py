@@ -45,15 +45,15 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
     policy = HostPolicy.for_urls([url], allowed_hosts)
     with closing(Mirrors([url], policy, _HUB_TIMEOUT_S)) as hub:
         try:
-            for line in model.adapter.files:
+            for line in model.lora.files:
                 _download_file(folder, line, hub, _HUB_PIECE_BYTES)
         except (DataError, Unavailable) as error:
             raise ModelError(
                 f"cannot download the base model: {error.cause}",
-                f"get it with `hf download {model.imported.name}`, and name it with --base",
+                f"get it with `hf download {model.pretrained.name}`, and name it with --base",
             ) from error
         _write_shard_index(folder, model)
-        for line in model.imported.files:
+        for line in model.pretrained.files:
             with suppress(DataError, Unavailable):  # training works without the tokenizer
                 _download_file(folder, line, hub, _HUB_PIECE_BYTES)
 
@@ -66,14 +66,14 @@ def fetch_base(
     Each number below the address `peers` is a peer.
     """
     files, pause_s = _Files(folder, peers), _FIRST_PAUSE_S
-    for line in model.adapter.files:
+    for line in model.lora.files:
         while not files.fetch(line):
             if pause_s in (_FIRST_PAUSE_S, _LONGEST_PAUSE_S):
                 _log.warning("no peer gives the run's model yet: if it is here, name it as --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
     _write_shard_index(folder, model)
-    for line in model.imported.files:  # its tokenizer's: one can train without them
+    for line in model.pretrained.files:  # its tokenizer's: one can train without them
         files.fetch(line)
 
 
@@ -147,7 +147,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
 
 def _write_shard_index(folder: Path, model: ModelConfig) -> None:
     """Write the index of a sharded model, which the run does not pin."""
-    names = (line.split()[0] for line in model.adapter.files)
+    names = (line.split()[0] for line in model.lora.files)
     shards = [name for name in names if name != CONFIG_FILE]
     if shards != [SINGLE_FILE]:
         write_index(folder, shards)

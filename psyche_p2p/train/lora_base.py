@@ -117,8 +117,8 @@ def save_adapters(
 ) -> None:
     """Write the agreed adapters, with the tokenizer of the model that they are for."""
     if base is None:
-        write_adapter(folder, model, masters, model.imported.name, {})
+        write_adapter(folder, model, masters, model.pretrained.name, {})
         return
     place = base.checkpoint.folder
-    name = model.imported.name or str(place.resolve())
+    name = model.pretrained.name or str(place.resolve())
     write_adapter(folder, model, masters, name, read_companions(place))

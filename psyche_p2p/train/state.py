@@ -119,13 +119,13 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     set_threads(setup.threads, count_on_cpu(devices))
     refuse_tf32(count_parameters(config.model, tier))
     base, is_apart = None, False
-    if config.model.adapter.rank and not setup.only_applies:
+    if config.model.lora.rank and not setup.only_applies:
         base = open_frozen_base(config, setup, devices)
     elif not setup.only_applies:
         is_apart = choose_offload(config, tier, devices, setup.offload)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
-    if config.model.adapter.rank:
+    if config.model.lora.rank:
         model = load_adapted(config, checkpoint, base, device)
     elif config.model.architecture == "custom":
         if trainable is None and setup.only_applies:
@@ -165,7 +165,7 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
 def settle_offload(setup: Setup) -> Setup:
     """Decide whether the optimizer stays in main memory, for everybody who reads the setup."""
     config, is_apart = decode_run_config(setup.config.encode(), "the run's configuration"), False
-    if not (config.model.adapter.rank or setup.only_applies):
+    if not (config.model.lora.rank or setup.only_applies):
         devices = choose_devices(setup.device)
         is_apart = choose_offload(config, Tier(setup.tier), devices, setup.offload)
     return replace(setup, offload="on" if is_apart else "off")
@@ -278,7 +278,7 @@ def _open_checkpoint(config: RunConfig, folder: str) -> Checkpoint | None:
                 f"{folder!r} has schema {stored}, the run has {wanted}",
                 "psyche-peer schema-diff shows which field differs",
             )
-    if checkpoint.config.imported.files != config.model.imported.files:
+    if checkpoint.config.pretrained.files != config.model.pretrained.files:
         raise ModelError(
             f"the tokenizer's files in {folder!r} are not those that the run was made with",
             "give the checkpoint that the run was made of",

@@ -268,7 +268,7 @@ class Trainer:
 
     def save(self, command: Save) -> Saved:
         model, masters = self._state.config.model, self._state.optimizer.masters
-        if model.adapter.rank:
+        if model.lora.rank:
             save_adapters(Path(command.folder), model, masters, self._state.base)
             return Saved(command.folder, self._roots()[-1])
         options = WriteOptions(

@@ -222,7 +222,7 @@ def test_a_new_model_keeps_the_tokenizer_of_its_data_and_talks(
     shell("run", "create", run_file, "--data-dir", tokens, "--out", tmp_path / "run")
     checkpoint = tmp_path / "run" / "checkpoint"
     made = load_run_config(tmp_path / "run" / "run.toml")
-    assert made.beginning.param_root, "whoever joins gets the tokenizer from the first peer"
+    assert made.resume.param_root, "whoever joins gets the tokenizer from the first peer"
     said = shell("generate", "--checkpoint", checkpoint, "--prompt", "Würde", "--tokens", 5)
     assert said.startswith("Würde")
     shell("generate", "--checkpoint", checkpoint, "--chat", "--prompt", "Würde", code=9)

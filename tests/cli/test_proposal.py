@@ -47,6 +47,6 @@ def test_it_says_what_memory_and_time_a_run_takes() -> None:
 
 
 def test_whoever_has_too_little_memory_learns_of_adapters_where_there_are_any() -> None:
-    assert "with --adapter 8, " in describe()
+    assert "with --lora-rank 8, " in describe()
     assert "it needs 1.1 GB with --base-precision float32, " in describe()
-    assert "--adapter" not in describe(imported=make_run("distilgpt2").model.imported)
+    assert "--lora-rank" not in describe(pretrained=make_run("distilgpt2").model.pretrained)

@@ -67,14 +67,14 @@ def test_a_run_goes_on_where_the_checkpoint_was_taken(
     config = load_run_config(tmp_path / "again" / "run.toml")
     assert said["run_id"] == run_id(config).hex() != run_id(CONFIG).hex() == said["continues"]
     *smaller, root = (one.hex() for one in initial_roots(CONFIG.model, 0))
-    assert config.beginning.model_dump() == {
+    assert config.resume.model_dump() == {
         "param_root": root,
-        "smaller_roots": tuple(smaller),
+        "tier_roots": tuple(smaller),
         "round": ROUND,
         "sample": SAMPLE,
     }
-    assert is_beginning(tmp_path, config.beginning)
-    assert not is_beginning(tmp_path, config.beginning.model_copy(update={"param_root": "0" * 64}))
+    assert is_beginning(tmp_path, config.resume)
+    assert not is_beginning(tmp_path, config.resume.model_copy(update={"param_root": "0" * 64}))
     assert config.data.manifest == DATA.hex()
     assert (config.run, config.model, config.schedule) == (
         CONFIG.run,
@@ -83,12 +83,12 @@ def test_a_run_goes_on_where_the_checkpoint_was_taken(
     )
 
 
-@pytest.mark.parametrize("key", ["allow", "block"])
+@pytest.mark.parametrize("key", ["allowlist", "denylist"])
 def test_whom_the_old_run_banned_or_invited_is_so_in_the_new_one(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str
 ) -> None:
     founders = [identity(index).peer_id for index in range(1, 5)]
-    listed = founders if key == "allow" else [GUEST.peer_id]
+    listed = founders if key == "allowlist" else [GUEST.peer_id]
     config = make_config(run={"owner": OWNER.peer_id}, members={key: listed})
     world, decided = World.start(config, JOINS), []
     for action, peer in ((OwnerAction.BAN, MEMBER), (OwnerAction.INVITE, GUEST)):
@@ -102,8 +102,8 @@ def test_whom_the_old_run_banned_or_invited_is_so_in_the_new_one(
     assert "from the old run's log: 1 banned, 1 invited" in capsys.readouterr().out
     members = load_run_config(tmp_path / "again" / "run.toml").members
     allowed = {*founders, GUEST.peer_id} - {MEMBER.peer_id}
-    assert members.block == (MEMBER.peer_id,)
-    assert set(members.allow) == (allowed if key == "allow" else {GUEST.peer_id})
+    assert members.denylist == (MEMBER.peer_id,)
+    assert set(members.allowlist) == (allowed if key == "allowlist" else {GUEST.peer_id})
 
 
 def test_a_finished_run_needs_more_rounds(
@@ -117,7 +117,7 @@ def test_a_finished_run_needs_more_rounds(
     assert not (tmp_path / "again").exists()
     assert run(taken, "--out", tmp_path / "again", "--rounds", "30", "--name", "more") == 0
     config = load_run_config(tmp_path / "again" / "run.toml")
-    assert (config.run.total_rounds, config.run.name, config.beginning.round) == (30, "more", 20)
+    assert (config.run.total_rounds, config.run.name, config.resume.round) == (30, "more", 20)
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_a_report_of_a_run_names_members_by_status_vote_tier_and_points() -> Non
     report["members"][1]["false_accusations"] = 2
     _, members = run_sheets(report)
     found = [row[-1] for row in members.rows]
-    assert found == ["other work", "2 false accusations", ""]
+    assert found == ["fail", "2 false accusations", ""]
     slow, _ = run_sheets(report | {"stretch": 4})
     added = ("round size", "4 times the usual, for lines are slow")
     assert set(slow.rows) - set(facts.rows) == {added}

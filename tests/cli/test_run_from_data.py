@@ -55,11 +55,11 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
-    assert config.data.from_peers
+    assert config.data.serve_to_peers
     assert "every machine that may join can read it" in result.stdout
     assert load_key(out / "owner.key").peer_id == config.run.owner
     assert open_checkpoint(out / "checkpoint").compute_roots(config.model)[-1].hex() == (
-        config.beginning.param_root
+        config.resume.param_root
     )
     assert (out / "checkpoint" / "chat_template.jinja").exists() is False
     beside = _add_files_beside(options_of(tmp_path, tier=0), out / "run.toml")
@@ -127,7 +127,7 @@ def test_a_run_of_chats_learns_answers(tmp_path: Path, model: Path) -> None:
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert run_id(config).hex() == json.loads(result.stdout)["run_id"]
-    assert not config.data.from_peers
+    assert not config.data.serve_to_peers
     rows = load_samples(config, tmp_path / "run" / "tokens").heldout_samples(0, 1)
     assert (rows < 0).any()
     assert (rows >= 0).any()
@@ -192,9 +192,9 @@ def test_adapters_of_a_model_that_is_too_large_need_only_its_first_layers(
     monkeypatch.setattr(checkpoint, "read_tensor", read_noted)
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole")
-    assert "train adapters of it: --adapter 8 takes 0.0001" in str(whole.exception)
+    assert "train adapters of it: --lora-rank 8 takes 0.0001" in str(whole.exception)
     assert not read
-    result = create(deep, tmp_path / "a.txt", tmp_path / "run", "--adapter", "8")
+    result = create(deep, tmp_path / "a.txt", tmp_path / "run", "--lora-rank", "8")
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert {name.split(".")[2] for name in read if ".layers." in name} == {"0", "1"}
     assert load_run_config(tmp_path / "run" / "run.toml").model.num_layers == 12

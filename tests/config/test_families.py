@@ -31,9 +31,9 @@ KERNEL, CODE = "founder/kernel", {"AutoConfig": "founder/code--module.Config"}
 def make_run(name: str = "Qwen3-0.6B", **keys: Any) -> RunConfig:
     """Return an unvalidated run of a published model whose config.json has further keys."""
     model = check_config(PUBLISHED[name], NO_FILES).model
-    text = json.dumps(json.loads(model.imported.config) | keys)
+    text = json.dumps(json.loads(model.pretrained.config) | keys)
     model = model.model_copy(
-        update={"imported": model.imported.model_copy(update={"config": text})}
+        update={"pretrained": model.pretrained.model_copy(update={"config": text})}
     )
     return make_config().model_copy(update={"model": model})
 
@@ -116,7 +116,7 @@ def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) ->
     config = make_run(**keys)
     with pytest.raises(ConfigError, match="create the run again") as caught:
         join(config)
-    assert f"model.imported.config.{named}" in str(caught.value)
+    assert f"model.pretrained.config.{named}" in str(caught.value)
     assert str(caught.value).isprintable()
     assert len(str(caught.value)) < 400
     with pytest.raises(ModelError, match=r"model\.imported\.config"):
@@ -137,7 +137,7 @@ def test_allowlist_also_covers_models_that_run_in_our_own_decoder() -> None:
     [
         ("Qwen3-0.6B", {"vocab_size": 1 << 24}, "model.vocab_size"),
         ("Qwen3-0.6B", {"num_hidden_layers": 1024}, "model.num_layers"),
-        ("Qwen3-0.6B", {"head_dim": 1024}, "model.imported.tensors"),
+        ("Qwen3-0.6B", {"head_dim": 1024}, "model.pretrained.tensors"),
         ("Qwen3-0.6B", {"tie_word_embeddings": False}, "model.tie_word_embeddings"),
         ("SmolLM2-135M", {"head_dim": 1024}, "model.architecture"),
         ("distilgpt2", {"n_inner": 1 << 22}, "model.intermediate_size"),
@@ -151,7 +151,7 @@ def test_model_larger_than_declared_is_refused(name: str, keys: dict[str, Any], 
 
 def test_import_drops_inert_keys_and_refuses_others() -> None:
     published = PUBLISHED["Phi-3-mini-4k"]
-    assert "auto_map" not in check_config(published, NO_FILES).model.imported.config
+    assert "auto_map" not in check_config(published, NO_FILES).model.pretrained.config
     for key, value in (("attention_bias", True), ("attn_implementation", KERNEL), ("new", 1)):
         with pytest.raises(ModelError, match=f"{key} = .* not a supported key of phi3 .* correct"):
             check_config(published | {key: value}, NO_FILES)

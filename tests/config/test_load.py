@@ -49,8 +49,8 @@ def changed(old: str, new: str) -> str:
         ('kind = "cosine"', 'kind = "sine"', "schedule.kind = \"sine\": must be 'constant', 'linear', 'cosine' or 'warmup_stable_decay'"),
         ('name = "nano"', 'name = "a b"', 'run.name = "a b": must match ^[a-z0-9][a-z0-9._-]{0,63}$'),
         ('description = "', 'description = "nul\\u0000', "run.description = \"nul\\u00001.1M parameters on the text of Python's standard l...: must be one line of printable text"),
-        ("[members]", '[members]\nallow = ["nobody"]', 'members.allow.0 = "nobody": must be a peer id (12D3KooW...)'),
-        ("[members]", "[members]\nallow = 3", "members.allow = 3: must be a list"),
+        ("[members]", '[members]\nallowlist = ["nobody"]', 'members.allowlist.0 = "nobody": must be a peer id (12D3KooW...)'),
+        ("[members]", "[members]\nallowlist = 3", "members.allowlist = 3: must be a list"),
         ("[members]", "[run.zzzzzz]\n[members]", "run.zzzzzz: is not a known key"),
     ],
 )  # fmt: skip

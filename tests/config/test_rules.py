@@ -40,19 +40,19 @@ def broken_by(**changes: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"beginning__round": 300, "beginning__param_root": "00" * 32}, "beginning.round"),
-        ({"beginning__round": 1}, "beginning.round"),
-        ({"beginning__sample": 1}, "beginning.sample"),
+        ({"resume__round": 300, "resume__param_root": "00" * 32}, "resume.round"),
+        ({"resume__round": 1}, "resume.round"),
+        ({"resume__sample": 1}, "resume.sample"),
         ({"members__min_members": 3}, "members.init_min_members"),
         ({"members__init_min_members": 5, "members__max_members": 4}, "members.max_members"),
-        ({"members__allow": (ALICE,), "members__block": (ALICE,)}, "members.block"),
-        ({"members__allow": (ALICE, ALICE)}, "members.allow"),
+        ({"members__allowlist": (ALICE,), "members__denylist": (ALICE,)}, "members.denylist"),
+        ({"members__allowlist": (ALICE, ALICE)}, "members.allowlist"),
         ({"rounds__global_batch_size_end": 11}, "rounds.global_batch_size_end"),
         ({"rounds__warmup_s": 600.0}, "rounds.warmup_s"),
         ({"rounds__max_round_train_s": 601.0}, "rounds.max_round_train_s"),
         ({"committee__witness_nodes": 2}, "committee.witness_nodes"),
         ({"committee__authorities": (ALICE, ALICE)}, "committee.authorities"),
-        ({"committee__authorities": (ALICE,), "members__block": (ALICE,)}, "committee.authorities"),
+        ({"committee__authorities": (ALICE,), "members__denylist": (ALICE,)}, "committee.authorities"),
         ({"model__hidden_size": 130}, "model.hidden_size"),
         ({"model__hidden_size": 132}, "model.num_attention_heads"),
         ({"model__num_key_value_heads": 3}, "model.num_key_value_heads"),
@@ -65,9 +65,9 @@ def broken_by(**changes: Any) -> list[str]:
         ({"data__provider": "tokens"}, "data.files"),
         ({"data__files": ("a.bin",)}, "data.files"),
         ({"model__vocab_size": 255}, "model.vocab_size"),
-        ({"model__imported__files": (f"config.json 3 {'ab' * 32}",)}, "model.imported.files.0"),
+        ({"model__pretrained__files": (f"config.json 3 {'ab' * 32}",)}, "model.pretrained.files.0"),
         ({"model__architecture": "transformers"}, "model.architecture"),
-        ({"model__imported__files": (f"tokenizer.json 3 {'ab' * 32}",)}, "data.provider"),
+        ({"model__pretrained__files": (f"tokenizer.json 3 {'ab' * 32}",)}, "data.provider"),
         ({"data__provider": "parquet"}, "data.files"),
         ({"data__provider": "http"}, "data.mirrors"),
         ({"data__provider": "mixture"}, "data.parts"),
@@ -128,7 +128,7 @@ def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> 
     [
         {},
         {"members__init_min_members": 3, "members__min_members": 3, "committee__witness_nodes": 3},
-        {"beginning__round": 299, "beginning__param_root": "00" * 32, "beginning__sample": 7},
+        {"resume__round": 299, "resume__param_root": "00" * 32, "resume__sample": 7},
         {"model__max_tier": 7},
         {"model__max_tier": 0, "model__intermediate_size": 500},
         {"model__architecture": "nanogpt", "model__max_tier": 0, "model__bias": True},
@@ -150,10 +150,10 @@ def test_one_peer_named_twice_among_thousands_is_found_at_once() -> None:
     """Comparing each with each took seconds, in which whoever was asked to join stood still."""
     peers = tuple(f"{ALICE[:-5]}{number:05}" for number in range(15_000))
     config = load_run_config(CONFIGS / "nano.toml")
-    members = config.members.model_copy(update={"block": (*peers, peers[-1])})
+    members = config.members.model_copy(update={"denylist": (*peers, peers[-1])})
     began = time.process_time()
     problems = find_contradictions(config.model_copy(update={"members": members}))
-    assert [one.key for one in problems] == ["members.block"]
+    assert [one.key for one in problems] == ["members.denylist"]
     assert time.process_time() - began < 1
 
 

@@ -37,8 +37,8 @@ def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW) -> World:
     """A run in which, unless less is wanted, everybody's work is repeated in every window."""
     config = make_config(
         run={"total_rounds": 100},
-        committee={"audit_share": share},
-        optimizer={"memory_rounds": window},
+        committee={"audit_fraction": share},
+        optimizer={"reset_interval_rounds": window},
         rounds={"epoch_s": 100_000.0},
     )
     world = World.start(config, peers)
@@ -335,8 +335,8 @@ def test_a_trainer_is_judged_by_those_who_hold_its_tier() -> None:
     tiers = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1, 6: 2, 7: 2}
     config = make_config(
         run={"total_rounds": 100},
-        committee={"audit_share": 1.0},
-        optimizer={"memory_rounds": 1},
+        committee={"audit_fraction": 1.0},
+        optimizer={"reset_interval_rounds": 1},
     )
     world = World.start(config, {index: make_join(tier=tier) for index, tier in tiers.items()})
     world.run_until(Phase.TRAIN, rounds=2)

@@ -139,7 +139,7 @@ def test_one_honest_voter_left_out_gives_the_liars_no_veto(peers: int) -> None:
 
 
 def test_a_trainer_that_comes_late_has_work_at_once_and_a_vote_in_the_next_epoch() -> None:
-    world = World.start(make_config(optimizer={"memory_rounds": 2}), 4)
+    world = World.start(make_config(optimizer={"reset_interval_rounds": 2}), 4)
     world.run_until(Phase.TRAIN, rounds=2)
     late = identity(5)
     world.decide(admit(late, make_join(), world.run_id))
@@ -381,7 +381,7 @@ def test_parameters_need_a_quorum_even_if_the_closing_committee_is_gone() -> Non
 
 def test_a_run_of_an_authority_alone_begins_when_trainers_come() -> None:
     """One of them must be trusted: no voter could audit the others."""
-    members = {"open": True, "allow": [identity(3).peer_id]}
+    members = {"open": True, "allowlist": [identity(3).peer_id]}
     config = make_config(committee={"authorities": [identity(50).peer_id]}, members=members)
     world = World.start(config, {})
     for index in (1, 2, 3):

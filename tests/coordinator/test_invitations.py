@@ -182,7 +182,7 @@ def test_ban_revokes_the_invitation_that_admitted_the_peer() -> None:
 
 
 def test_invitation_does_not_override_the_denylist() -> None:
-    world = start_invited(members={"block": [GUEST.peer_id]})
+    world = start_invited(members={"denylist": [GUEST.peer_id]})
     with pytest.raises(Rejected, match="is blocked"):
         join_with(world, GUEST, make_code(world.run_id))
 
@@ -201,7 +201,7 @@ def test_invitation_makes_a_key_of_an_open_run_trusted() -> None:
 def test_founders_need_the_owners_invitations(
     inviter: Identity | None, uses: int, reason: str
 ) -> None:
-    config = make_config(run={"owner": OWNER.peer_id}, members={"allow": [MEMBER.peer_id]})
+    config = make_config(run={"owner": OWNER.peer_id}, members={"allowlist": [MEMBER.peer_id]})
     code = make_code(run_id(config), inviter, uses) if inviter else None
     joins = {
         n: replace(make_join(), ticket=code.ticket(identity(n)) if code else None)

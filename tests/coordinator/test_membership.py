@@ -78,10 +78,10 @@ def test_joins_that_mean_nothing(changes: dict[str, Any], reason: str) -> None:
 
 def test_lists_of_invited_and_blocked_peers() -> None:
     peers = [identity(index).peer_id for index in range(1, 5)]
-    invited = World.start(make_config(members={"allow": peers}))
+    invited = World.start(make_config(members={"allowlist": peers}))
     with pytest.raises(Rejected, match="not invited"):
         invited.decide(admit(NEWCOMER, make_join(), invited.run_id))
-    blocking = World.start(make_config(members={"block": [NEWCOMER.peer_id]}))
+    blocking = World.start(make_config(members={"denylist": [NEWCOMER.peer_id]}))
     with pytest.raises(Rejected, match="blocked"):
         blocking.decide(admit(NEWCOMER, make_join(), blocking.run_id))
 
@@ -324,12 +324,12 @@ def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
 
 
 def test_who_can_never_be_admitted_is_told_why() -> None:
-    invited = World.start(make_config(members={"allow": [identity(1).peer_id]}), 1)
+    invited = World.start(make_config(members={"allowlist": [identity(1).peer_id]}), 1)
     require_welcome(invited.state, identity(1).peer_id)
     with pytest.raises(Rejected, match=r"not invited to this run; only a run"):
         require_welcome(invited.state, NEWCOMER.peer_id)
-    blocking = World.start(make_config(members={"block": [NEWCOMER.peer_id]}), 2)
-    with pytest.raises(Rejected, match=r"blocked \(members.block\); only a run"):
+    blocking = World.start(make_config(members={"denylist": [NEWCOMER.peer_id]}), 2)
+    with pytest.raises(Rejected, match=r"blocked \(members.denylist\); only a run"):
         require_welcome(blocking.state, NEWCOMER.peer_id)
     state = World.start(make_config(), 2).state
     require_welcome(state, NEWCOMER.peer_id)

@@ -181,7 +181,7 @@ def test_what_is_said_of_settled_rounds_is_not_kept() -> None:
 def test_joins_that_no_block_could_admit_take_no_room() -> None:
     """They stayed for ever, and after 512 of them nobody could join any more."""
     invited = [identity(number).peer_id for number in range(1, 8)]
-    world = in_training(members={"allow": invited})
+    world = in_training(members={"allowlist": invited})
     heard = Mempool(world.state)
     newcomer, join = invited[6], make_join(nonce=world.clock_ms)
     for number in range(8, 40):

@@ -68,9 +68,9 @@ def test_who_was_never_there_can_be_kept_out_and_let_in_again() -> None:
 
 def test_an_invitation_counts_more_than_the_configuration() -> None:
     named = [identity(index).peer_id for index in range(1, 5)]
-    for members in ({"allow": named}, {"block": [GUEST.peer_id]}):
+    for members in ({"allowlist": named}, {"denylist": [GUEST.peer_id]}):
         world = start(**members)
-        with pytest.raises(Rejected, match=r"is not invited|\(members\.block\)"):
+        with pytest.raises(Rejected, match=r"is not invited|\(members\.denylist\)"):
             join(world, START_MS + 1)
         order(world, OwnerAction.INVITE, GUEST.peer_id)
         state = join(world, START_MS + 1)

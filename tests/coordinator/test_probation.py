@@ -35,7 +35,10 @@ def join(world: World, indices: Iterable[int], **wishes: Any) -> set[PeerId]:
 
 def start(founders: int = 4, keys: int = 1, speed: int = 1000, **sections: Any) -> World:
     """Begin training with founders and with uninvited keys, the first of which is NEWCOMER."""
-    sections = {"run": {"total_rounds": 4000}, "optimizer": {"memory_rounds": WINDOW}} | sections
+    sections = {
+        "run": {"total_rounds": 4000},
+        "optimizer": {"reset_interval_rounds": WINDOW},
+    } | sections
     world = World.start(make_config(**sections), founders)
     join(world, range(100, 100 + keys), tokens_per_s=speed)
     world.run_until(Phase.TRAIN)
@@ -79,7 +82,7 @@ def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
 
 
 def test_a_passing_audit_of_a_whole_window_ends_probation() -> None:
-    world = start(committee={"audit_share": 0.001})
+    world = start(committee={"audit_fraction": 0.001})
     assert all(len(closed.accepted) == 4 for closed in train(world, WINDOW))
     (audit,) = list_probation_audits(world)
     assert (audit.peer, audit.first_round, audit.rounds) == (NEWCOMER, 0, WINDOW)
@@ -92,7 +95,7 @@ def test_a_passing_audit_of_a_whole_window_ends_probation() -> None:
 
 
 def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
-    world = start(committee={"audit_share": 1.0})
+    world = start(committee={"audit_fraction": 1.0})
     world.cheats = {NEWCOMER}
     train(world, WINDOW + 1)
     (audit,) = list_probation_audits(world)
@@ -122,7 +125,7 @@ def test_less_than_half_a_window_of_work_is_not_audited() -> None:
 
 
 def test_a_probation_audit_outlives_the_epoch_that_cut_its_window_short() -> None:
-    world = start(optimizer={"memory_rounds": 6})
+    world = start(optimizer={"reset_interval_rounds": 6})
     world.cheats = {NEWCOMER}
     train(world, 1)
     world.wait(1000)
@@ -179,25 +182,25 @@ def test_untrusted_updates_do_not_make_a_round_closable() -> None:
 
 def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
     world = start(
-        keys=100, members={"open": True, "allow": [identity(n).peer_id for n in range(1, 6)]}
+        keys=100, members={"open": True, "allowlist": [identity(n).peer_id for n in range(1, 6)]}
     )
     (invited,) = join(world, [5])
     assert invited in {update.trainer for update in train(world, 4)[-1].accepted}
 
 
 @pytest.mark.parametrize(
-    ("audit_share", "told"),
+    ("audit_fraction", "told"),
     [
         (0.06, [("on probation", "audited 2 or more rounds"), ("left probation", "passed")]),
         (0.0, [("on probation", f"psyche-peer run invite {NEWCOMER}")]),
     ],
 )
 def test_a_newcomer_is_told_when_probation_begins_and_ends(
-    audit_share: float, told: list[tuple[str, str]]
+    audit_fraction: float, told: list[tuple[str, str]]
 ) -> None:
     """Without audits it cannot end, and the line names the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
-    optimizer, committee = {"memory_rounds": WINDOW}, {"audit_share": audit_share}
+    optimizer, committee = {"reset_interval_rounds": WINDOW}, {"audit_fraction": audit_fraction}
     world = World.start(make_config(run=run, optimizer=optimizer, committee=committee), 4)
     world.run_until(Phase.TRAIN)
     join(world, [100])

@@ -18,9 +18,11 @@ from tests.coordinator.world import World, make_config
 WINDOW = 4
 
 
-def playing(percent: int, peers: int = 4, memory_rounds: int = WINDOW, **sections: Any) -> World:
+def playing(
+    percent: int, peers: int = 4, reset_interval_rounds: int = WINDOW, **sections: Any
+) -> World:
     """A run in its first round, in which updates take so long to come to everybody."""
-    optimizer = {"memory_rounds": memory_rounds}
+    optimizer = {"reset_interval_rounds": reset_interval_rounds}
     config = make_config(run={"total_rounds": 60}, optimizer=optimizer, **sections)
     world = World.start(config, peers)
     world.run_until(Phase.TRAIN)
@@ -74,7 +76,7 @@ def test_rounds_stay_as_they_are_where_updates_come_in_time(percent: int) -> Non
 
 
 def test_no_round_has_more_than_sixteen_times_the_usual_samples() -> None:
-    world = playing(MAX_TRANSFER_PERCENT, memory_rounds=1)
+    world = playing(MAX_TRANSFER_PERCENT, reset_interval_rounds=1)
     assert play(world, 7) == [2, 4, 8, 16, 16, 16, 16]
     assert newest(world).stretch == MAX_STRETCH
 

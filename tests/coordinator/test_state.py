@@ -116,8 +116,8 @@ def test_junk_is_not_a_state(junk: bytes) -> None:
 
 def test_a_run_that_goes_on_counts_on_from_where_the_other_stopped() -> None:
     first = param_roots(7)
-    beginning = {"param_root": first[-1].hex(), "round": 7, "sample": 168}
-    config = make_config(beginning=beginning, schedule={"cold_start_warmup_rounds": 3})
+    resume = {"param_root": first[-1].hex(), "round": 7, "sample": 168}
+    config = make_config(resume=resume, schedule={"cold_start_warmup_rounds": 3})
     with pytest.raises(Rejected, match="the run begins with param root"):
         genesis_state(config, make_genesis(config, {1: make_join()}))
     genesis = replace(make_genesis(config, {1: make_join()}), param_roots=first)

@@ -24,7 +24,7 @@ from tests.coordinator.world import (
     param_roots,
 )
 
-SHORT_WINDOWS = {"memory_rounds": 2}
+SHORT_WINDOWS = {"reset_interval_rounds": 2}
 LONG = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS)
 WITNESS = (Role.WITNESS,)
 
@@ -161,11 +161,11 @@ def test_who_only_witnesses_does_nothing_that_earns_a_vote() -> None:
 
 
 def test_whom_the_configuration_names_votes_from_its_first_epoch() -> None:
-    allow = sorted(peers(range(1, 11)))
-    world = World.start(make_config(members={"allow": allow}), 1)
+    allowlist = sorted(peers(range(1, 11)))
+    world = World.start(make_config(members={"allowlist": allowlist}), 1)
     join(world, range(2, 10))
     join_as(world, [10], make_join(WITNESS))
-    assert begin_next_epoch(world) == set(allow)
+    assert begin_next_epoch(world) == set(allowlist)
 
 
 def test_who_had_left_and_is_back_votes_at_once() -> None:
@@ -228,7 +228,7 @@ def test_keys_without_machines_hold_up_one_round_each_and_are_dropped() -> None:
 
 
 def founded_without_the_full_model(*allowed: int) -> World:
-    members = {"open": True, "allow": sorted(peers((1, 2, 3, 4, *allowed)))}
+    members = {"open": True, "allowlist": sorted(peers((1, 2, 3, 4, *allowed)))}
     config = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS, members=members)
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 

@@ -105,7 +105,7 @@ def make_config(**sections: dict[str, Any]) -> RunConfig:
     }
     for name, section in sections.items():
         values[name] = values.get(name, {}) | section
-    values["members"].setdefault("open", not values["members"].get("allow"))
+    values["members"].setdefault("open", not values["members"].get("allowlist"))
     return check_run_config(values, "test")
 
 

@@ -42,7 +42,9 @@ def test_a_sample_is_a_window_and_the_token_after_it() -> None:
 
 def test_a_sample_may_begin_with_what_the_model_expects_first() -> None:
     plain, begun = (
-        TokenSamples(Manifest("test", ()), TOKENS, config().model_copy(update={"first_token": one}))
+        TokenSamples(
+            Manifest("test", ()), TOKENS, config().model_copy(update={"bos_token_id": one})
+        )
         for one in (0, 7)
     )
     before, after = (one.train_samples(BatchInterval(0, 5)) for one in (plain, begun))

@@ -28,7 +28,7 @@ def test_this_project_races_with_its_usual_audits_and_without(tmp_path: Path) ->
     race = Race(NANO, 600.0, 1.0, tmp_path)
     _, usual = race.make_config(0, CONTESTANTS["psyche-p2p"])
     _, trusting = race.make_config(0, CONTESTANTS["without audits"])
-    assert usual.committee.audit_share > trusting.committee.audit_share == 0
+    assert usual.committee.audit_fraction > trusting.committee.audit_fraction == 0
     assert usual.run.total_rounds < trusting.run.total_rounds < 600
 
 

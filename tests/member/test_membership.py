@@ -55,9 +55,9 @@ def test_whoever_is_no_member_asks_until_a_block_has_its_join() -> None:
 
 
 def test_everyone_who_hears_a_join_that_is_refused_tells_why_and_so_does_its_author() -> None:
-    config = make_config(members={"block": [NEWCOMER.peer_id]})
+    config = make_config(members={"denylist": [NEWCOMER.peer_id]})
     world = in_training(config, TIERS)
-    reason = f"{short_id(NEWCOMER.peer_id)} is blocked (members.block)"
+    reason = f"{short_id(NEWCOMER.peer_id)} is blocked (members.denylist)"
     refused = [Report(JoinRefused(NEWCOMER.peer_id, reason))]
     asker = Follower(world, config, NEWCOMER.peer_id)
     assert of_kind(Report, asker.start()) == refused

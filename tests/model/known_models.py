@@ -78,7 +78,7 @@ def store_known_model(folder: Path, family: str, **changes: Any) -> Any:
     return model
 
 
-def make_known_run(folder: Path, family: str, *, adapter: int = 0) -> RunConfig:
+def make_known_run(folder: Path, family: str, *, lora: int = 0) -> RunConfig:
     """The guide's run of a model, in a folder that then has tokens/, known/ and run/.
 
     With a rank it trains adapters instead.
@@ -89,14 +89,14 @@ def make_known_run(folder: Path, family: str, *, adapter: int = 0) -> RunConfig:
     text = _GUIDE.read_text().split("```toml\n")[1].split("```")[0]
     if family in WHOLE_FAMILIES:
         text = text.replace("max_tier = 1", "max_tier = 0")
-    if adapter:
+    if lora:
         text = re.sub("warmup_rounds = .*", "", text).replace("1e-4", "1e-2")
     (folder / "run.toml").write_text(text)
     store_known_model(folder / "known", family)
     words = ["--from", folder / "known", "--data-dir", folder / "tokens", "--out", folder / "run"]
-    words += ["--adapter", adapter] if adapter else []
+    words += ["--lora-rank", lora] if lora else []
     result = CliRunner().invoke(run, ["create", str(folder / "run.toml"), *map(str, words)])
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert f"run.toml --data-dir {folder / 'tokens'}\n" in result.output
-    assert not adapter or (folder / "run" / "base").samefile(folder / "known")
+    assert not lora or (folder / "run" / "base").samefile(folder / "known")
     return load_run_config(folder / "run" / "run.toml")

@@ -65,7 +65,7 @@ def test_a_model_stored_in_half_precision_is_as_good_as_in_float32(
 ) -> None:
     config = tiny_config(max_tier=0)
     stored = {name: one.bfloat16() for name, one in initial_state(config, 0).items()}
-    adapted = config.model_copy(update={"adapter": LoRAConfig(rank=1)})
+    adapted = config.model_copy(update={"lora": LoRAConfig(rank=1)})
 
     def hold(dtype: torch.dtype) -> dict[str, Tensor]:
         model = adapted_model(
@@ -112,8 +112,8 @@ def test_whole_models_learn_as_well_as_one_machine_with_adamw(
 def test_unlike_copies_learn_as_well_as_one_machine_with_adamw(known: Transformer) -> None:
     """The same, by adapters."""
     base = known.config.model_copy(update={"max_tier": 0})
-    adapter = LoRAConfig(rank=4, alpha=choose_alpha(base, 4))
-    config = base.model_copy(update={"adapter": adapter})
+    lora = LoRAConfig(rank=4, alpha=choose_alpha(base, 4))
+    config = base.model_copy(update={"lora": lora})
     heldout_bt, tokens_bt = read_help()
 
     def copy(precision: BasePrecision) -> Transformer:

@@ -154,10 +154,10 @@ def test_configuration_that_transformers_rejects_is_one_line(tmp_path: Path) -> 
     store_known_model(tmp_path / "c", "qwen3")
     config = open_checkpoint(tmp_path / "c").config
     incomplete = {"rope_parameters": {"rope_type": "llama3"}}
-    values = json.dumps(json.loads(config.imported.config) | incomplete)
-    imported = config.imported.model_copy(update={"config": values})
+    values = json.dumps(json.loads(config.pretrained.config) | incomplete)
+    pretrained = config.pretrained.model_copy(update={"config": values})
     with pytest.raises(ModelError, match="transformers cannot build this run's qwen3 model"):
-        empty_model(config.model_copy(update={"imported": imported}))
+        empty_model(config.model_copy(update={"pretrained": pretrained}))
 
 
 def test_a_tied_output_layer_that_is_stored_twice_is_read_once(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def test_hostile_setting_is_never_written(tmp_path: Path, name: str, key: str, v
     model = tiny_config()
     options = WriteOptions(companions=files)
     write_checkpoint(tmp_path / "full", model, initial_state(model, 0), options=options)
-    lora = model.model_copy(update={"adapter": LoRAConfig(rank=2), "max_tier": 0})
+    lora = model.model_copy(update={"lora": LoRAConfig(rank=2), "max_tier": 0})
     write_adapter(tmp_path / "lora", lora, initial_state(lora, 0), "owner/base", files)
     for directory in ("full", "lora"):
         written = (tmp_path / directory / name).read_bytes()

@@ -174,7 +174,7 @@ async def test_what_does_not_found_the_run_is_refused(
     ("members", "reason"),
     [
         ({"min_members": 4, "init_min_members": 5}, "4 founders, it takes 5"),
-        ({"allow": [ALICE.peer]}, "is not invited"),
+        ({"allowlist": [ALICE.peer]}, "is not invited"),
     ],
 )
 async def test_too_few_or_strangers_found_nothing(

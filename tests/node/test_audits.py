@@ -108,7 +108,7 @@ def test_a_round_at_a_time_and_accusations_first() -> None:
     assert [one.work.round for one in bench.asked] == [2, 3, 2, 2, 3]
     assert [one.peer for one in found] == [bench.peers[index] for index in (1, 3, 2)]
     assert not any(one.is_failed for one in found)
-    begun = [one.beginning for one in bench.asked]
+    begun = [one.replay_start for one in bench.asked]
     assert [one is None for one in begun] == [False, True, False, False, True]
     assert begun[0] is not None
     assert [one.round for one in begun[0].settled] == [1]
@@ -140,7 +140,7 @@ def test_one_round_of_other_work_is_enough() -> None:
     (found,) = bench.play(bench.about(1), jobs=1)
     assert found.is_failed
     (told,) = [one for one in bench.told if isinstance(one, events.Audited)]
-    assert (told.peer, told.rounds, told.verdict) == (bench.peers[1], 1, "other work")
+    assert (told.peer, told.rounds, told.verdict) == (bench.peers[1], 1, "fail")
 
 
 def test_who_cannot_tell_says_nothing() -> None:

@@ -15,10 +15,10 @@ from tests.node.living import living, write_run_file
 
 @pytest.mark.slow
 async def test_who_finds_no_model_gets_it_from_the_runs_peers(tmp_path: Path) -> None:
-    values = make_known_run(tmp_path, "llama", adapter=4).model_dump()
-    values["model"]["imported"]["name"] = "nobody/nothing"
+    values = make_known_run(tmp_path, "llama", lora=4).model_dump()
+    values["model"]["pretrained"]["name"] = "nobody/nothing"
     values["members"] |= {"init_min_members": 2, "open": True}
-    values["data"]["from_peers"] = True
+    values["data"]["serve_to_peers"] = True
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
     known, data = tmp_path / "known", tmp_path / "tokens"
     run_file, whole = tmp_path / "run.toml", Tier(0)

@@ -28,8 +28,8 @@ TOKENS = {"provider": "tokens", "files": ("**/*.bin",)}
 PARQUET = {"provider": "parquet", "files": ("*.parquet",)}
 LORA = {
     "max_tier": 0,
-    "imported": {"name": "stranger/huge"},
-    "adapter": {"rank": 4, "files": (f"model.safetensors 70000000 {HASH}",)},
+    "pretrained": {"name": "stranger/huge"},
+    "lora": {"rank": 4, "files": (f"model.safetensors 70000000 {HASH}",)},
 }
 
 
@@ -119,9 +119,9 @@ async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions)
     "sections",
     [
         {"data": HTTP | PIN | {"size_bytes": 1 << 52}},
-        {"data": TOKENS | PIN | {"size_bytes": 1 << 52, "from_peers": True}},
+        {"data": TOKENS | PIN | {"size_bytes": 1 << 52, "serve_to_peers": True}},
         {"data": mixture(HTTP | PIN, HTTP | PIN | {"size_bytes": 1 << 52})},
-        {"model": LORA | {"adapter": {"rank": 1, "files": (f"config.json {1 << 52} {HASH}",)}}},
+        {"model": LORA | {"lora": {"rank": 1, "files": (f"config.json {1 << 52} {HASH}",)}}},
         {"model": {"hidden_size": 1 << 20, "num_layers": 1024}},
     ],
 )
@@ -152,7 +152,7 @@ async def test_restart_needs_space_only_for_the_rest(
 @pytest.mark.parametrize(
     ("data", "missing"),
     [
-        (TOKENS | {"from_peers": True}, "manifest"),
+        (TOKENS | {"serve_to_peers": True}, "manifest"),
         (TOKENS, "manifest"),  # updates would leak the files, without any being served
         (PARQUET, "manifest"),
         (HTTP, "manifest"),
@@ -160,7 +160,7 @@ async def test_restart_needs_space_only_for_the_rest(
         (mixture(HTTP | PIN, PARQUET), "manifest"),
         (HTTP | {"manifest": HASH}, "size_bytes"),
         (mixture(HTTP | {"manifest": HASH}), "size_bytes"),
-        (TOKENS | {"from_peers": True, "manifest": HASH}, "size_bytes"),
+        (TOKENS | {"serve_to_peers": True, "manifest": HASH}, "size_bytes"),
     ],
 )
 async def test_unpinned_data_is_refused_whatever_the_operator_allows(

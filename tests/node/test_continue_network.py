@@ -26,7 +26,9 @@ JOINER = Identity.from_seed(b"j" * 32)
 def test_a_run_goes_on_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) -> None:
     short = {"epoch_s": 12.0, "warmup_s": 11.0, "max_round_train_s": 11.0, "cooldown_s": 0.5}
     config = make_config(
-        run={"total_rounds": 100_000, "seed": 5}, rounds=short, members={"allow": (JOINER.peer_id,)}
+        run={"total_rounds": 100_000, "seed": 5},
+        rounds=short,
+        members={"allowlist": (JOINER.peer_id,)},
     )
     old = Home(tmp_path / "a").run_folder(run_id(config))
     old.checkpoints.mkdir()
@@ -41,7 +43,7 @@ def test_a_run_goes_on_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) 
 
 async def _go_on(folder: Path, taken: Path) -> None:
     run_file = folder / "again" / "run.toml"
-    first_root = load_run_config(run_file).beginning.param_root
+    first_root = load_run_config(run_file).resume.param_root
     async with living(folder / "a", run_file=run_file, checkpoint=taken, tier=Tier(0)) as founder:
         begun = await founder.until(RoundClosed)
         assert begun.round == ROUND

@@ -22,7 +22,7 @@ async def test_who_has_no_data_gets_it_from_the_runs_peers(tmp_path: Path) -> No
     corpus.mkdir()
     tokens = np.random.default_rng(0).integers(0, 250, SAMPLES * LENGTH, dtype="<u2")
     (corpus / "a.bin").write_bytes(tokens.tobytes())
-    data = {"provider": "tokens", "files": ("*.bin",), "token_bytes": 2, "from_peers": True}
+    data = {"provider": "tokens", "files": ("*.bin",), "token_bytes": 2, "serve_to_peers": True}
     manifest, _ = open_token_files(corpus, ["*.bin"], 2, 256)
     config = make_config(
         run={"total_rounds": 100_000},

@@ -43,7 +43,7 @@ from tests.node.doors import Doors, served_run
 
 FIRST = tuple(root.hex() for root in param_roots(7))
 NEW = make_config()
-GOES_ON = make_config(beginning={"param_root": FIRST[-1], "round": 7})
+GOES_ON = make_config(resume={"param_root": FIRST[-1], "round": 7})
 OURS = model_schema(NEW.model)
 OUR_HASH = schema_hash(OURS)
 
@@ -82,7 +82,7 @@ def test_a_run_that_goes_on_begins_with_the_checkpoint_and_is_founded_by_who_has
 
 
 def test_who_lacks_the_checkpoint_begins_with_it_too_if_the_run_names_all_roots() -> None:
-    named = make_config(beginning={"param_root": FIRST[-1], "smaller_roots": FIRST[:-1]})
+    named = make_config(resume={"param_root": FIRST[-1], "tier_roots": FIRST[:-1]})
     found = [
         asyncio.run(find_beginnings(named, ready(first_roots=roots), OUR_HASH))
         for roots in (FIRST, ())
@@ -277,7 +277,9 @@ def test_founders_who_differ_found_nothing_and_each_is_told_why(
 STRANGER = identity(9)
 THREE = {"init_min_members": 3, "waiting_for_members_extra_s": 0.5}
 OPEN = make_config(members=THREE)
-CLOSED = make_config(members=THREE | {"allow": [identity(number).peer_id for number in (1, 2, 3)]})
+CLOSED = make_config(
+    members=THREE | {"allowlist": [identity(number).peer_id for number in (1, 2, 3)]}
+)
 
 
 OWNER = identity(8)
@@ -287,7 +289,7 @@ OWNED = make_config(
         "init_min_members": 2,
         "waiting_for_members_extra_s": 0.5,
         "open": True,
-        "allow": [identity(number).peer_id for number in (1, 2)],
+        "allowlist": [identity(number).peer_id for number in (1, 2)],
     },
 )
 
@@ -484,8 +486,8 @@ async def found_by_the_owner_itself(config: RunConfig, folder: Path) -> list[Log
 
 def test_an_owner_that_trains_signs_once_as_founder_and_owner(tmp_path: Path) -> None:
     members = {"init_min_members": 2, "waiting_for_members_extra_s": 0.001}
-    allow = {"allow": [identity(2).peer_id]}
-    config = make_config(run={"owner": identity(1).peer_id}, members=members | allow)
+    allowlist = {"allowlist": [identity(2).peer_id]}
+    config = make_config(run={"owner": identity(1).peer_id}, members=members | allowlist)
     heads = asyncio.run(found_by_the_owner_itself(config, tmp_path))
     for head in heads:
         assert find_unfounded(head, SignatureChecker(run_id(config))) is None

@@ -39,8 +39,8 @@ async def test_the_owner_pauses_a_run_and_has_it_go_on(tmp_path: Path) -> None:
         run={"owner": OWNER.peer_id, "total_rounds": 100_000},
         members={
             "init_min_members": 2,
-            "allow": [FIRST.peer_id, SECOND.peer_id],
-            "block": [BLOCKED.peer_id],
+            "allowlist": [FIRST.peer_id, SECOND.peer_id],
+            "denylist": [BLOCKED.peer_id],
         },
         checkpoint={"every_rounds": 3, "keep": 2},
     )
@@ -92,7 +92,7 @@ async def _let_it_begin(address: Multiaddr) -> None:
 
 async def _refuse_the_blocked(home: Path, address: Multiaddr) -> None:
     async with living(home, BLOCKED, bootstrap=(address,)) as peer:
-        with pytest.raises(Rejected, match=r"blocked \(members.block\)") as refused:
+        with pytest.raises(Rejected, match=r"blocked \(members.denylist\)") as refused:
             await peer.task  # type: ignore[misc]
     assert refused.value.exit_code == ExitCode.REJECTED
 

@@ -63,7 +63,7 @@ def test_before_a_closed_run_begins_only_the_invited_count_as_members(tmp_path: 
     peer: Any = Peer(options_of(tmp_path), SystemClock(), ignore)
     peer._rules = rules_of(make_config())
     assert peer._is_member(stranger)
-    members = {"allow": [invited], "open": False}
+    members = {"allowlist": [invited], "open": False}
     peer._rules = rules_of(make_config(members=members, committee={"authorities": [server]}))
     assert [peer._is_member(one) for one in (invited, server, stranger)] == [True, True, False]
 

@@ -26,7 +26,7 @@ BASE = {"model.safetensors"}
 OTHERS = {"tokenizer.json", "secret.bin", "../data/secret.bin", "./a.bin", "/etc/passwd"}
 
 
-def serve(root: Path, *, from_peers: bool, **changes: Any) -> ServedRun:
+def serve(root: Path, *, serve_to_peers: bool, **changes: Any) -> ServedRun:
     """Return what a peer serves once its trainer has opened the files in `root/data`."""
     files = root / "data"
     files.mkdir()
@@ -35,11 +35,11 @@ def serve(root: Path, *, from_peers: bool, **changes: Any) -> ServedRun:
     manifest, _ = open_token_files(files, ["a.bin"], 2, 256)
     pin = {"manifest": manifest.digest.hex(), "size_bytes": manifest.size_bytes}
     config = make_config(
-        data={"provider": "tokens", "files": ("a.bin",), "from_peers": from_peers} | pin,
+        data={"provider": "tokens", "files": ("a.bin",), "serve_to_peers": serve_to_peers} | pin,
         model={
             "max_tier": 0,
-            "imported": {"files": (f"tokenizer.json 200 {'0' * 64}",)},
-            "adapter": {
+            "pretrained": {"files": (f"tokenizer.json 200 {'0' * 64}",)},
+            "lora": {
                 "rank": 1,
                 "files": (f"model.safetensors 200 {hash_bytes(CONTENT).hex()}",),
             },
@@ -62,7 +62,7 @@ def is_served(served: ServedRun, name: str) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("from_peers", "changes", "expected"),
+    ("serve_to_peers", "changes", "expected"),
     [
         (True, {}, set()),
         (True, {"share_data": True}, DATA),
@@ -73,14 +73,14 @@ def is_served(served: ServedRun, name: str) -> bool:
     ],
 )
 def test_only_shared_or_downloaded_files_are_served(
-    tmp_path: Path, changes: dict[str, Any], expected: set[str], *, from_peers: bool
+    tmp_path: Path, changes: dict[str, Any], expected: set[str], *, serve_to_peers: bool
 ) -> None:
-    served = serve(tmp_path, from_peers=from_peers, **changes)
+    served = serve(tmp_path, serve_to_peers=serve_to_peers, **changes)
     assert {name for name in DATA | BASE | OTHERS if is_served(served, name)} == expected
 
 
 def test_refusal_names_no_local_path(tmp_path: Path) -> None:
-    served = serve(tmp_path, from_peers=True, share_data=True, share_base=True)
+    served = serve(tmp_path, serve_to_peers=True, share_data=True, share_base=True)
     for name in ("a.bin", "model.safetensors"):
         (tmp_path / "data" / name).unlink()
         with pytest.raises(NotHeld) as caught:

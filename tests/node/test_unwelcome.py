@@ -45,8 +45,8 @@ def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
 @pytest.mark.parametrize(
     ("members", "reason"),
     [
-        ({"block": [ME.peer_id]}, r"is blocked \(members.block\); only a run with another"),
-        ({"allow": [ANOTHER.peer_id]}, r"is not invited to this run; only a run with"),
+        ({"denylist": [ME.peer_id]}, r"is blocked \(members.denylist\); only a run with another"),
+        ({"allowlist": [ANOTHER.peer_id]}, r"is not invited to this run; only a run with"),
     ],
 )
 def test_who_is_kept_out_by_the_configuration(

@@ -26,7 +26,7 @@ ROUND_MS = 1000
 BATCH, LENGTH = 4, 128
 
 
-def beginning(peer: PeerId = ME) -> list[Event]:
+def resume(peer: PeerId = ME) -> list[Event]:
     """What a peer says before the first round."""
     trainers = (ME, OTHER, THIRD)
     return [
@@ -60,7 +60,7 @@ def round_events(number: int) -> list[Event]:
 
 def run_events(rounds: int) -> Iterator[Recorded]:
     """A whole run, a round a second."""
-    yield from (Recorded(0, event) for event in beginning())
+    yield from (Recorded(0, event) for event in resume())
     for number in range(rounds):
         for event in round_events(number):
             yield Recorded((number + 1) * ROUND_MS, event)

@@ -37,7 +37,7 @@ from tests.observe.run_events import (
     OTHER,
     ROUND_MS,
     THIRD,
-    beginning,
+    resume,
     round_events,
     run_events,
 )
@@ -93,7 +93,7 @@ def test_memory_does_not_grow_with_the_run_and_no_part_of_the_curve_is_lost() ->
 
 
 def test_a_round_shows_who_was_late_missing_or_refused() -> None:
-    chronicle = told(*beginning())
+    chronicle = told(*resume())
     first, *others, closed, _ = round_events(0)
     told(first, chronicle=chronicle)
     told(others[0], time_ms=700, chronicle=chronicle)
@@ -110,8 +110,8 @@ def test_a_round_shows_who_was_late_missing_or_refused() -> None:
 
 
 def test_an_audit_is_worth_a_line_only_if_it_found_something() -> None:
-    audits = [Audited(OTHER, 16, 4, 0.5, verdict, 1.0) for verdict in ("its work", "other work")]
-    (told_of,) = told(*beginning(), *audits).course.happenings
+    audits = [Audited(OTHER, 16, 4, 0.5, verdict, 1.0) for verdict in ("pass", "fail")]
+    (told_of,) = told(*resume(), *audits).course.happenings
     assert (told_of.peer, told_of.what) == (OTHER, "did other work than it said")
 
 
@@ -119,14 +119,14 @@ def test_an_audit_is_worth_a_line_only_if_it_found_something() -> None:
 def test_one_that_lies_of_its_loss_does_not_bend_the_curve(lie: float) -> None:
     trained, received, _, closed, _ = round_events(0)
     lying = Received(0, THIRD, 8, 12, lie, 512)
-    chronicle = told(*beginning(), trained, received, lying, closed)
+    chronicle = told(*resume(), trained, received, lying, closed)
     assert [point.loss for point in chronicle.course.loss.points()] == [5.0]
 
 
 def test_a_log_that_is_read_again_after_a_restart_changes_nothing() -> None:
     chronicle = after(10)
     before = chronicle.course.loss.points()
-    again = [Restarted("node", "started again in its home"), *beginning(), *round_events(9)]
+    again = [Restarted("node", "started again in its home"), *resume(), *round_events(9)]
     told(*again, chronicle=chronicle)
     assert chronicle.course.loss.points() == before
     assert chronicle.course.rounds_closed == 10
@@ -140,7 +140,7 @@ def test_another_run_in_the_same_home_begins_anew() -> None:
 
 def test_a_run_that_goes_on_from_another_has_its_curve_and_its_contributors() -> None:
     chronicle = told(Continued(6), RunFound("cd" * 32, "next", 50), chronicle=after(10))
-    standing = beginning()[-1]
+    standing = resume()[-1]
     assert isinstance(standing, MembersListed)
     told(replace(standing, peers=(ME,), points=(2,)), chronicle=chronicle)
     told(*round_events(6), time_ms=20_000, chronicle=chronicle)
@@ -155,7 +155,7 @@ def test_traffic_is_counted_over_all_processes_that_a_peer_was() -> None:
 
 
 def test_whoever_is_killed_falls_silent_and_whoever_leaves_has_stopped() -> None:
-    chronicle = told(*beginning(), time_ms=1000)
+    chronicle = told(*resume(), time_ms=1000)
     (running,) = look(chronicle, now_ms=6000).peers
     (silent,) = look(chronicle, now_ms=60_000).peers
     (stopped,) = look(told(Stopped("in order", 0), chronicle=chronicle), now_ms=1000).peers
@@ -165,14 +165,14 @@ def test_whoever_is_killed_falls_silent_and_whoever_leaves_has_stopped() -> None
 
 
 def test_whoever_is_not_in_waits_for_the_next_epoch() -> None:
-    newcomer = told(*beginning(peer=PeerId("12D3KooWNewcomer")))
+    newcomer = told(*resume(peer=PeerId("12D3KooWNewcomer")))
     assert [one.state for one in look(newcomer).peers] == ["waiting"]
 
 
 def test_several_peers_are_one_run_and_what_all_tell_stands_there_once() -> None:
     dropped = MemberChanged(THIRD, "dropped", "missed too many rounds")
     ahead = told(dropped, Evaluated(40, 0, 2.5), chronicle=after(40))
-    behind = told(*beginning(peer=OTHER), dropped, Restarted("trainer", "exit 9"))
+    behind = told(*resume(peer=OTHER), dropped, Restarted("trainer", "exit 9"))
     summary = look(behind, ahead)
     assert summary.run is not None
     assert summary.run.rounds == 40
@@ -183,6 +183,6 @@ def test_several_peers_are_one_run_and_what_all_tell_stands_there_once() -> None
 
 def test_a_witness_that_heard_no_loss_has_no_curve() -> None:
     _, _, _, closed, _ = round_events(0)
-    chronicle = told(*beginning(), closed)
+    chronicle = told(*resume(), closed)
     assert look(chronicle).loss == []
     assert Trained not in map(type, chronicle.course.happenings)

@@ -38,8 +38,8 @@ def test_it_shows_the_curves_until_its_round_and_who_did_how_much() -> None:
 
 def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
     config = make_config(run={"description": "[us](http://evil)"})
-    imported = config.model.imported.model_copy(update={"name": "me/no"})
-    model = config.model.model_copy(update={"imported": imported})
+    pretrained = config.model.pretrained.model_copy(update={"name": "me/no"})
+    model = config.model.model_copy(update={"pretrained": pretrained})
     card = describe(after(3), config.model_copy(update={"model": model}))
     assert r"\<b\>" in card
     assert r"\[us\]\(http\://evil\)" in card

@@ -27,7 +27,7 @@ from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.observe import browser
 from tests.observe.browser import Browser
-from tests.observe.run_events import ALONE, ME, OTHER, beginning, round_events, run_events, to_lines
+from tests.observe.run_events import ALONE, ME, OTHER, resume, round_events, run_events, to_lines
 
 EVIL = "<img src=x onerror=alert(1)>"
 
@@ -170,7 +170,7 @@ def test_its_address_stays_good_after_a_restart(tmp_path: Path) -> None:
 
 def test_a_port_that_is_taken_is_said_with_the_cure(page: Dashboard, events: Path) -> None:
     port = urlsplit(page.address).port
-    with pytest.raises(ResourceError, match=rf"port {port}: .*in use.*--page off"):
+    with pytest.raises(ResourceError, match=rf"port {port}: .*in use.*--dashboard-port off"):
         Dashboard([events], port or 0).__enter__()
 
 
@@ -213,7 +213,7 @@ def test_a_browser_shows_it_without_complaint(tmp_path: Path, events: Path) -> N
     note, shown = tmp_path / "page-port", "document.body?.textContent"
     states = "[...document.querySelectorAll('#peers td:nth-child(2)')].map((one) => one.innerText)"
     other = tmp_path / "other.jsonl"
-    other.write_bytes(to_lines(Recorded(0, event) for event in beginning(OTHER)))
+    other.write_bytes(to_lines(Recorded(0, event) for event in resume(OTHER)))
     with Browser(tmp_path / "profile") as chromium:
         phone = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
         chromium.ask("Emulation.setDeviceMetricsOverride", **phone)

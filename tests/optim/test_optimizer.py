@@ -64,7 +64,7 @@ def test_training_never_changes_the_masters_by_a_bit() -> None:
 
 def test_what_is_not_said_is_kept_until_it_is() -> None:
     """Votes times their unit, and what is still unsaid, are the sum of all steps."""
-    optimizer, parameters = make(vote_size=3.0)
+    optimizer, parameters = make(sign_step_scale=3.0)
     steps, said = (torch.zeros_like(optimizer._residual) for _ in range(2))
     for index in range(6):
         before = optimizer._residual.clone()
@@ -168,7 +168,7 @@ def test_gradients_are_clipped_by_their_global_norm() -> None:
         optimizer.begin_round(0, 0, RATE)
         optimizer.step(make_gradients(parameters, 1, scale))
     assert torch.allclose(small._momentum, large._momentum, atol=1e-6)
-    new_share = 1 - OptimizerConfig().momentum_decay
+    new_share = 1 - OptimizerConfig().momentum
     assert float(large._momentum.norm()) == pytest.approx(new_share, rel=1e-3)
 
 
@@ -264,7 +264,7 @@ def test_the_last_steps_of_a_window_are_longer(index: int, gain: float) -> None:
 
 
 def test_who_has_little_to_say_still_has_a_vote() -> None:
-    optimizer, parameters = make(vote_size=1000.0)
+    optimizer, parameters = make(sign_step_scale=1000.0)
     optimizer.begin_round(0, 0, RATE)
     optimizer.step(make_gradients(parameters, 1))
     assert optimizer.choose_votes().positions.tolist() == [int(optimizer._residual.abs().argmax())]

@@ -55,7 +55,7 @@ _RUN = {
         "max_tier": 1,
     },
     "data": {"provider": "builtin", "sequence_length": 16},
-    "optimizer": {"local_steps": 2, "memory_rounds": 3, "weight_decay": 0.1},
+    "optimizer": {"local_steps": 2, "reset_interval_rounds": 3, "weight_decay": 0.1},
 }
 _TIERS = (Tier(0), Tier(0), Tier(1))
 _STRETCHES = (1, 1, 2, 1)

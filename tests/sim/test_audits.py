@@ -15,7 +15,7 @@ LIARS = (1, 4)
 def play(*lies: Lie, peers: int = 7) -> tuple[World, list[Account]]:
     """A whole run of which every round is audited, and what its log says of the liars."""
     liars = tuple((index, lies) for index in LIARS)
-    world = World(Schedule(seed=3, peers=peers, rounds=20, liars=liars, memory_rounds=1))
+    world = World(Schedule(seed=3, peers=peers, rounds=20, liars=liars, reset_interval_rounds=1))
     result = world.run(200_000)
     assert result.violations == ()
     assert result.is_finished
@@ -49,7 +49,9 @@ def test_false_accusers_hurt_nobody_and_soon_accuse_nobody() -> None:
 def test_four_peers_eject_nobody() -> None:
     """Three of them cannot tell who of them lies."""
     world = World(
-        Schedule(seed=3, peers=4, rounds=8, liars=((1, (Lie.FALSE_WORK,)),), memory_rounds=1)
+        Schedule(
+            seed=3, peers=4, rounds=8, liars=((1, (Lie.FALSE_WORK,)),), reset_interval_rounds=1
+        )
     )
     assert world.run(100_000).is_finished
     assert world.monitor.judged == set()

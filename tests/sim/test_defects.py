@@ -184,7 +184,7 @@ DEFECTS = (
         "an accusation taken for a proof",
         ((audits, "compute_quorum", lambda _size: 1),),
         lambda: _simulate(
-            seeds=2, peers=5, rounds=6, memory_rounds=1, liars=((1, (Lie.FALSE_ACCUSER,)),)
+            seeds=2, peers=5, rounds=6, reset_interval_rounds=1, liars=((1, (Lie.FALSE_ACCUSER,)),)
         ),
     ),
     Defect(

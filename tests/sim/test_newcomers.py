@@ -35,7 +35,7 @@ def play(
         liars=tuple((index, lies) for index in range(founders, peers) if lies),
         tiers=tiers,
         newcomers=newcomers,
-        memory_rounds=4,
+        reset_interval_rounds=4,
         epoch_s=10.0 if epochs > 1 else 1000.0,
     )
     world = World(schedule)

@@ -169,8 +169,8 @@ def _read_operations() -> dict[str, str]:
 def make_models() -> dict[str, Transformer]:
     """Each kind of model whose layers are ours."""
     experts = TINY.model_copy(update={"num_experts": 4, "experts_per_token": 2})
-    adapter = TINY.adapter.model_copy(update={"rank": 2})
-    adapted = TINY.model_copy(update={"adapter": adapter})
+    lora = TINY.lora.model_copy(update={"rank": 2})
+    adapted = TINY.model_copy(update={"lora": lora})
     base = initial_state(without_adapter(adapted), 0)
     first = initial_state(adapted, 0)
     return {

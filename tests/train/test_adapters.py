@@ -61,7 +61,7 @@ def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[tuple[
 
 @pytest.mark.parametrize("family", ["llama", "gemma3_text"])
 def test_unlike_copies_of_a_model_train_the_same_adapters(tmp_path: Path, family: str) -> None:
-    config = make_known_run(tmp_path, family, adapter=4)
+    config = make_known_run(tmp_path, family, lora=4)
     trainers = [make_trainer(tmp_path, config, one.value) for one in BasePrecision]
     first = initial_roots(config.model, config.run.seed)[-1].hex()
     assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
@@ -72,7 +72,7 @@ def test_unlike_copies_of_a_model_train_the_same_adapters(tmp_path: Path, family
 def test_results_open_in_peft_and_fold_into_their_model(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    config = make_known_run(tmp_path, "qwen3", adapter=4)
+    config = make_known_run(tmp_path, "qwen3", lora=4)
     trainer = make_trainer(tmp_path, config, "float32")
     train([trainer], config, rounds=2)
     taken, merged = tmp_path / "taken", tmp_path / "merged"
@@ -99,7 +99,7 @@ def test_results_open_in_peft_and_fold_into_their_model(tmp_path: Path) -> None:
 
 
 def test_another_model_is_refused_before_it_trains(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "qwen3", adapter=4)
+    config = make_known_run(tmp_path, "qwen3", lora=4)
     path = tmp_path / "known" / "model.safetensors"
     tensors = load_file(path)
     tensors["model.norm.weight"][0] += 1
@@ -109,6 +109,6 @@ def test_another_model_is_refused_before_it_trains(tmp_path: Path) -> None:
 
 
 def test_what_a_run_of_adapters_cannot_do_is_one_line(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "qwen3", adapter=4)
+    config = make_known_run(tmp_path, "qwen3", lora=4)
     with pytest.raises(ResourceError, match="trains adapters on one device"):
         make_trainer(tmp_path, config, "float32", device="cpu,cpu")

@@ -48,7 +48,8 @@ LIE_SHOWS = 0.1
 @pytest.fixture
 def config() -> RunConfig:
     return config_with(
-        distillation={"enabled": False}, optimizer={"memory_rounds": WINDOW, "weight_decay": 0.01}
+        distillation={"enabled": False},
+        optimizer={"reset_interval_rounds": WINDOW, "weight_decay": 0.01},
     )
 
 
@@ -56,7 +57,7 @@ def setup_of(
     folder: Path, config: RunConfig, tier: int, peer: int, portions: int = 8, base: str = "float32"
 ) -> Setup:
     """A trainer's, who holds the model beside adapters in the precision `base`."""
-    has_base = bool(config.model.adapter.rank)
+    has_base = bool(config.model.lora.rank)
     return make_setup(
         folder,
         config,
@@ -193,7 +194,7 @@ class Run:
         )
         settled = tuple(self.settled(index) for index in range(snapshot, WINDOW))
         before = self.works[WINDOW - 1][peer]
-        beginning: Beginning | None = Beginning(
+        replay_start: Beginning | None = Beginning(
             self.snapshots[snapshot],
             settled,
             self.settled(WINDOW - 1),
@@ -206,10 +207,10 @@ class Run:
                 missed.append(self.settled(work.round))
                 continue
             missed.clear()
-            found.append(audits.repeat(Repeat(work, beginning)))
+            found.append(audits.repeat(Repeat(work, replay_start)))
             if not found[-1].is_same:
                 break  # nobody goes on from there
-            beginning = None
+            replay_start = None
         return found
 
 
@@ -245,9 +246,9 @@ def test_work_that_takes_more_of_the_model_than_we_hold_is_not_judged(
     run = Run(tmp_path, config)
     run.play(WINDOW + 1)
     smaller = AuditExecutor(open_training_state(setup_of(tmp_path, config, 1, 9)))
-    beginning = Beginning(run.snapshots[WINDOW], (), None)
+    replay_start = Beginning(run.snapshots[WINDOW], (), None)
     with pytest.raises(ModelError, match="more of the model than we hold"):
-        smaller.repeat(Repeat(run.works[WINDOW][0], beginning))
+        smaller.repeat(Repeat(run.works[WINDOW][0], replay_start))
 
 
 def test_who_had_applied_every_round_did_its_work_as_well(
@@ -270,7 +271,7 @@ def test_half_the_precision_explains_what_differs_and_no_lie(
     """
     monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
     deeper = config.model.model_copy(update={"num_layers": 3})
-    lasting = config.optimizer.model_copy(update={"momentum_decay": 0.95})
+    lasting = config.optimizer.model_copy(update={"momentum": 0.95})
     config = config.model_copy(update={"optimizer": lasting, "model": deeper})
     run = Run(tmp_path, config, Precision.BFLOAT16, offload)
     run.play(2 * WINDOW, liar=1, restarted=2)
@@ -292,8 +293,8 @@ def test_adapters_are_repeated_beside_the_model_as_their_trainer_has_it(
 ) -> None:
     if precision is Precision.BFLOAT16:
         monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
-    known = make_known_run(tmp_path, "qwen3", adapter=4)
-    optimizer = known.optimizer.model_copy(update={"memory_rounds": WINDOW})
+    known = make_known_run(tmp_path, "qwen3", lora=4)
+    optimizer = known.optimizer.model_copy(update={"reset_interval_rounds": WINDOW})
     data = known.data.model_copy(update={"sequence_length": 128})
     short = known.model_copy(update={"optimizer": optimizer, "data": data})
     run = Run(tmp_path, short, precision)
@@ -309,7 +310,7 @@ def test_adapters_are_repeated_beside_the_model_as_their_trainer_has_it(
 def test_peers_of_a_mixture_agree_and_their_routing_is_repeated(tmp_path: Path) -> None:
     config = config_with(
         distillation={"enabled": False},
-        optimizer={"memory_rounds": WINDOW},
+        optimizer={"reset_interval_rounds": WINDOW},
         model={"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64},
     )
     run = Run(tmp_path, config)
@@ -324,7 +325,8 @@ def test_peers_of_a_mixture_agree_and_their_routing_is_repeated(tmp_path: Path) 
 def test_a_student_is_repeated_with_its_own_lesson(tmp_path: Path) -> None:
     """Who trained another batch, with a lesson for that one, is found out as others are."""
     config = config_with(
-        distillation={"start_round": 0, "warmup_rounds": 1}, optimizer={"memory_rounds": WINDOW}
+        distillation={"start_round": 0, "warmup_rounds": 1},
+        optimizer={"reset_interval_rounds": WINDOW},
     )
     run = Run(tmp_path, config)
     run.play(2 * WINDOW, liar=2)

@@ -34,7 +34,7 @@ LINE = f"{NAME} {len(DATA)} {hash_bytes(DATA).hex()}"
 
 @pytest.fixture
 def model() -> ModelConfig:
-    return tiny_config().model_copy(update={"adapter": LoRAConfig(rank=1, files=(LINE,))})
+    return tiny_config().model_copy(update={"lora": LoRAConfig(rank=1, files=(LINE,))})
 
 
 class Peers:
@@ -106,14 +106,14 @@ def test_a_model_in_several_files_opens_where_it_arrives(tmp_path: Path) -> None
     options = WriteOptions(max_shard_bytes=16 << 10, plain=True)
     write_checkpoint(tmp_path / "1", config, initial_state(config, seed=0), options=options)
     given = open_checkpoint(tmp_path / "1")
-    adapter = LoRAConfig(rank=1, files=describe_base(given))
-    model = config.model_copy(update={"adapter": adapter})
+    lora = LoRAConfig(rank=1, files=describe_base(given))
+    model = config.model_copy(update={"lora": lora})
     web = WebServer(tmp_path)
     try:
         fetch_base(tmp_path / "base", model, web.address)
     finally:
         web.close()
-    assert len(adapter.files) > 2
+    assert len(lora.files) > 2
     assert open_base(model, tmp_path / "base").tensors.keys() == given.tensors.keys()
 
 
@@ -153,12 +153,12 @@ def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     tmp_path: Path, hub: WebServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the operator's --base and an accepted URL are sources of the base model."""
-    values = make_known_run(tmp_path, "llama", adapter=4).model_dump()
+    values = make_known_run(tmp_path, "llama", lora=4).model_dump()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.address)
     cpu = [torch.device("cpu")]
     for name in ("known", "stranger/huge"):
-        values["model"]["imported"]["name"] = name
+        values["model"]["pretrained"]["name"] = name
         config = check_run_config(values, "a hostile run")
         setup = replace(make_setup(tmp_path, config, tier=0), base_dir=str(tmp_path / "base"))
         with pytest.raises(ModelError, match="its base model is not here"):

@@ -37,7 +37,7 @@ def with_base(config: RunConfig, base: Path) -> RunConfig:
     """Pin the files that `base` holds now."""
     digests = {name: digest_file(base / name) for name in ("config.json", "model.safetensors")}
     files = [f"{name} {file.size_bytes} {file.digest.hex()}" for name, file in digests.items()]
-    return with_model(config, "adapter", files=tuple(files))
+    return with_model(config, "lora", files=tuple(files))
 
 
 def test_model_type_that_loads_remote_code_is_refused(tmp_path: Path) -> None:
@@ -90,10 +90,10 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     config = make_known_run(tmp_path, "qwen3")
     written = read_companions(tmp_path / "run" / "checkpoint")
     assert json.loads(written["tokenizer_config.json"]) == {"eos_token": "a"}
-    assert config.model.imported.files == describe_companions(written)
+    assert config.model.pretrained.files == describe_companions(written)
 
     hostile = read_companions(tmp_path / "known")
-    config = with_model(config, "imported", files=describe_companions(hostile))
+    config = with_model(config, "pretrained", files=describe_companions(hostile))
     founder, joiner = (
         open_training_state(make_setup(tmp_path, config, 0, only_applies=True)) for _ in range(2)
     )
@@ -105,7 +105,7 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
 
 
 def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> None:
-    config, base = make_known_run(tmp_path, "qwen3", adapter=4), tmp_path / "known"
+    config, base = make_known_run(tmp_path, "qwen3", lora=4), tmp_path / "known"
 
     def start(base: Path) -> None:
         places = {"base": str(base), "data_dir": str(tmp_path / "tokens")}
@@ -158,10 +158,10 @@ def test_custom_model_with_impossible_tensors_is_refused(
     model = {
         "architecture": "custom",
         "max_tier": 0,
-        "imported": {"tensors": ["custom.layers.a 1"]},
+        "pretrained": {"tensors": ["custom.layers.a 1"]},
     }
     config = make_config(model=model, data={"provider": "custom"})
-    config = with_model(config, "imported", tensors=(tensor,))
+    config = with_model(config, "pretrained", tensors=(tensor,))
     with pytest.raises((ConfigError, ModelError), match=message):
         open_training_state(make_setup(tmp_path, config, 0, only_applies=True))
 

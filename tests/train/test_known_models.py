@@ -46,7 +46,7 @@ def test_peers_of_two_tiers_train_it_and_agree(tmp_path: Path, family: str) -> N
     config = make_known_run(tmp_path, family)
     checkpoint = str(tmp_path / "run" / "checkpoint")
     trainers = [make_trainer(tmp_path, config, tier, checkpoint) for tier in (0, 1, 1)]
-    assert trainers[0].ready(0.0).roots[-1] == config.beginning.param_root
+    assert trainers[0].ready(0.0).roots[-1] == config.resume.param_root
     trained = [
         trainer.train(Train(0, 0, batch_start=at, batch_end=at + 1, learning_rate_bits=BITS))
         for at, trainer in enumerate(trainers)
@@ -54,16 +54,16 @@ def test_peers_of_two_tiers_train_it_and_agree(tmp_path: Path, family: str) -> N
     blobs = tuple(one.blob for one in trained)
     whole, *halves = [one.apply(Apply(0, blobs, BITS)).roots for one in trainers]
     assert halves == [whole[:1], whole[:1]]
-    assert whole[-1] != config.beginning.param_root
+    assert whole[-1] != config.resume.param_root
 
 
 def test_one_that_cannot_be_cut_is_trained_whole_and_without_adapters(tmp_path: Path) -> None:
     config = make_known_run(tmp_path, "gpt2")
     trainer = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
-    assert trainer.ready(0.0).roots == (config.beginning.param_root,)
+    assert trainer.ready(0.0).roots == (config.resume.param_root,)
     trained = trainer.train(Train(0, 0, batch_start=0, batch_end=1, learning_rate_bits=BITS))
     (root,) = trainer.apply(Apply(0, (trained.blob,), BITS)).roots
-    assert root != config.beginning.param_root
+    assert root != config.resume.param_root
     trainer.save(Save(str(tmp_path / "taken")))
     assert open_checkpoint(tmp_path / "taken").compute_roots(config.model)[-1].hex() == root
     with pytest.raises(ModelError, match="adapters of 'known' would not open elsewhere"):

@@ -142,7 +142,7 @@ def test_where_an_optimizer_has_no_room_either_the_tier_that_fits_is_named(
 def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model = config.model.model_copy(update={**LLAMA_3B, "adapter": LoRAConfig(rank=8)})
+    model = config.model.model_copy(update={**LLAMA_3B, "lora": LoRAConfig(rank=8)})
     adapters = config.model_copy(update={"model": model})
     with_memory(monkeypatch, int(6e9))
     with pytest.raises(ResourceError, match=r"; use --base-precision nf4, which needs \d\.\d GB"):
@@ -152,7 +152,7 @@ def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
 
 def test_adapters_of_8b_parameters_need_10_gb_of_a_processors_memory(config: RunConfig) -> None:
     """As was measured."""
-    model = config.model.model_copy(update={**LLAMA_8B, "adapter": LoRAConfig(rank=8)})
+    model = config.model.model_copy(update={**LLAMA_8B, "lora": LoRAConfig(rank=8)})
     data = config.data.model_copy(update={"sequence_length": 32})
     adapters = config.model_copy(update={"model": model, "data": data})
     form = BaseForm(BasePrecision.NF4, recomputes=True)
@@ -174,7 +174,7 @@ def test_two_cards_of_16_gb_share_8b_parameters(
 def test_a_card_of_24_gb_trains_adapters_of_8b_parameters(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shape = LLAMA_8B | {"adapter": config.model.adapter.model_copy(update={"rank": 16})}
+    shape = LLAMA_8B | {"lora": config.model.lora.model_copy(update={"rank": 16})}
     large = config.model_copy(update={"model": config.model.model_copy(update=shape)})
     have(monkeypatch, 24, 64)
     form = choose_base_form(large, "auto", torch.device("cuda"))

@@ -123,7 +123,7 @@ def test_who_answers_computes_what_trainers_do(tmp_path: Path, kind: str) -> Non
         changes = {"num_experts": 8, "experts_per_token": 2}
         config = config.model_copy(update={"model": config.model.model_copy(update=changes)})
     else:
-        known = make_known_run(tmp_path, "qwen3", adapter=4)
+        known = make_known_run(tmp_path, "qwen3", lora=4)
         config = known.model_copy(update={"distillation": config.distillation})
         places = {"data_dir": str(tmp_path / "tokens"), "base": str(tmp_path / "known")}
     state = trainer_in(tmp_path, 0, config, **places)._state

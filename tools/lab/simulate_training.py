@@ -187,9 +187,7 @@ def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str,
     """One model that takes the mean of what all peers' batches say, in 32 bits: the bar."""
     torch.manual_seed(setting.seed)
     model, samples = initial_model(setting.model, setting.seed), setting.load_samples()
-    optimizer = make_optimizer(
-        kind, dict(model.named_parameters()), setting.optimizer.momentum_decay
-    )
+    optimizer = make_optimizer(kind, dict(model.named_parameters()), setting.optimizer.momentum)
     losses, began = [], time.monotonic()
     for index in rounds:
         rate = compute_learning_rate(setting.schedule, setting.rounds, index)
@@ -456,8 +454,11 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         data=data,
         samples=samples,
         optimizer=OptimizerConfig(
-            **{key: options[key] for key in ("vote_size", "memory_rounds", "local_steps")},
-            momentum_decay=options["momentum"],
+            **{
+                key: options[key]
+                for key in ("sign_step_scale", "reset_interval_rounds", "local_steps")
+            },
+            momentum=options["momentum"],
         ),
         schedule=ScheduleConfig(
             kind="cosine",
@@ -496,7 +497,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
 @click.option(
     "--momentum",
     type=click.FloatRange(0, 1, max_open=True),
-    default=OptimizerConfig().momentum_decay,
+    default=OptimizerConfig().momentum,
     show_default=True,
     help="How much of Muon's momentum stays from step to step, with votes or without.",
 )

@@ -53,14 +53,14 @@ class _Audits:
             self._config: RunConfig = log.head.config
             replay_own(log, self._history.on_state)
         self._store = BlobStore(StoreFolders(folder.store), max_bytes=0)
-        self._window = self._config.optimizer.memory_rounds
+        self._window = self._config.optimizer.reset_interval_rounds
         last = self._history.closed_count - self._window
         self.first = self._find_begin(last if within is None else within)
         self._parameters = self._find_parameters()
 
     def _find_begin(self, index: int) -> RoundIndex:
         """The last round up to this one with which all private memory began anew."""
-        first, history = RoundIndex(max(index, self._history.beginning)), self._history
+        first, history = RoundIndex(max(index, self._history.start_round)), self._history
         while not history.is_new_window(first):
             first = RoundIndex(first - 1)
         return first
@@ -96,9 +96,9 @@ class _Audits:
                 "choose another --round, or leave this peer out",
             )
         tier = self._find_tier(works[0])
-        beginning = find_beginning(self._history, peer, self.first, self._parameters)
+        replay_start = find_beginning(self._history, peer, self.first, self._parameters)
         auditor, found = Auditor(partial(self._open, tier), self._store, works[0]), []
-        auditor.begin(beginning)
+        auditor.begin(replay_start)
         with click.progressbar(
             works, label=short_id(peer), file=sys.stderr, hidden=not sys.stderr.isatty()
         ) as shown:
@@ -174,7 +174,7 @@ def audit(
 
     All that this takes is in the folder of a trainer that was there: the log, the parameters, and
     the updates since. What an honest trainer says follows from these. It costs as much processor
-    time as the work itself, for up to `optimizer.memory_rounds` rounds.
+    time as the work itself, for up to `optimizer.reset_interval_rounds` rounds.
 
     Exit code 0: nobody is known to have done other work. 11: somebody did. 5: nothing is there that
     could be repeated.

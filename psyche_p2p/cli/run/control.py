@@ -234,7 +234,7 @@ def invite(
     machines of its own: together they have one vote and one slot in a round, and earn for it.
 
     With PEER, the owner makes that key a full member without a code, also if it was banned or is in
-    `members.block`. Exit codes as for `run pause`.
+    `members.denylist`. Exit codes as for `run pause`.
     """
     if delegate == (key_path is not None) or (delegate and peer is not None):
         raise click.UsageError("give either the owner's --key, or --delegate without a PEER")

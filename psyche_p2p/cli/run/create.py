@@ -124,12 +124,12 @@ _LONGEST_DESCRIPTION = 500
     "--private-data",
     is_flag=True,
     help="With --data: peers do not give the data to newcomers, each needs a copy of OUT/tokens, "
-    "and with --adapter of MODEL.",
+    "and with --lora-rank of MODEL.",
 )
 @click.option("--data-dir", type=PATH, help="Where the data of FILE is.")
 @allow_host_option
 @click.option(
-    "--adapter",
+    "--lora-rank",
     "rank",
     type=click.IntRange(1, 1024),
     help="Train only small matrices of this rank (LoRA) beside those of MODEL, which every trainer "
@@ -162,14 +162,14 @@ def create(
     with other data are refused by name; manifest.txt, which says what that data is; and
     checkpoint/, the first parameters, which every peer can compute for itself. Those of MODEL, and
     the tokenizer of data that was prepared with one, it cannot: whoever begins the run needs that
-    checkpoint, and others get it from there. --data also makes tokens/. With --adapter there is no
+    checkpoint, and others get it from there. --data also makes tokens/. With --lora-rank there is no
     checkpoint, because adapters begin as nothing; base is a link to MODEL.
 
     A run admits machines by invitation unless it is --open. OUT/owner.key signs invitations, bans
     peers and pauses the run: keep it private.
     """
     if rank is not None and source is None:
-        raise click.UsageError("--adapter: say with --from for which model")
+        raise click.UsageError("--lora-rank: say with --from for which model")
     if (path is None) == (place is None) or (place is not None and source is None):
         raise click.UsageError("give either FILE, or --from MODEL and --data PLACE")
     if (private_data and place is None) or (data_dir is not None and place is not None):
@@ -229,13 +229,13 @@ def _open_known(source: str, rank: int | None) -> Checkpoint:
     known = open_checkpoint(find_model(source))
     _require_memory(known, rank)
     name = "" if Path(source).expanduser().is_dir() else source
-    imported = known.config.imported.model_copy(update={"name": name})
-    return replace(known, config=known.config.model_copy(update={"imported": imported}))
+    pretrained = known.config.pretrained.model_copy(update={"name": name})
+    return replace(known, config=known.config.model_copy(update={"pretrained": pretrained}))
 
 
 def _describe_run(known: Checkpoint, place: str) -> str:
     """What was taught what, without saying where on this machine that is."""
-    model = known.config.imported.name or known.folder.resolve().name
+    model = known.config.pretrained.name or known.folder.resolve().name
     text = place if "://" in place else Path(place).resolve().name
     told = f"{model}, taught {text}"
     return told if is_printable(told) and len(told) <= _LONGEST_DESCRIPTION else ""
@@ -266,7 +266,7 @@ def _propose(known: Checkpoint, place: str, out: Path, offer: RunSpec, rank: int
     with _begin_folder(out):
         about = _prepare_tokens(replace(plan, sample_tokens=length), out / TOKENS_FOLDER)
         first = 0 if length else find_first_token(path)  # templates write it themselves
-        proposed = propose_run(known.config, about, offer, chat_length=length, first_token=first)
+        proposed = propose_run(known.config, about, offer, chat_length=length, bos_token_id=first)
         config, samples = _pin_data(proposed, out / TOKENS_FOLDER)
         if rank is None:
             state = _make_state(config, known, samples)
@@ -329,7 +329,7 @@ def _require_memory(known: Checkpoint, rank: int | None) -> None:
     if part_need <= have and is_adaptable(known):
         trainer_need = estimate_least_bytes(known.config)
         cure = (
-            f"train adapters of it: --adapter {USUAL_RANK} takes {round_off(part_need / 1e9)} GB "
+            f"train adapters of it: --lora-rank {USUAL_RANK} takes {round_off(part_need / 1e9)} GB "
             f"here, and {round_off(trainer_need / 1e9)} GB of each trainer with --base-precision "
             f"nf4, or {cure}"
         )
@@ -343,16 +343,16 @@ def _require_memory(known: Checkpoint, rank: int | None) -> None:
 def _with_companions(config: RunConfig, companions: TokenizerFiles) -> RunConfig:
     """The run of a model that has these files."""
     files = {"files": describe_companions(companions)}
-    imported = config.model.imported.model_copy(update=files)
-    model = config.model.model_copy(update={"imported": imported})
+    pretrained = config.model.pretrained.model_copy(update=files)
+    model = config.model.model_copy(update={"pretrained": pretrained})
     return config.model_copy(update={"model": model})
 
 
 def _tell_how_to_begin(run_file: Path, config: RunConfig, data_dir: Path | None) -> None:
     words = "" if data_dir is None else f" --data-dir {data_dir}"
-    if words and config.data.from_peers:
+    if words and config.data.serve_to_peers:
         words += " --share-data"
-    if config.model.adapter.rank and not (config.model.imported.name or config.data.from_peers):
+    if config.model.lora.rank and not (config.model.pretrained.name or config.data.serve_to_peers):
         click.echo("every other trainer needs the same model, and says where it is with --base")
     click.echo(f"begin it with: psyche-peer start --run-file {run_file}{words}")
     click.echo("others on this LAN: psyche-peer join; elsewhere with the invite code it prints")
@@ -361,7 +361,7 @@ def _tell_how_to_begin(run_file: Path, config: RunConfig, data_dir: Path | None)
 def estimate_update_bytes(config: RunConfig) -> int:
     """What one member says of the full model in a round, by what smaller models took."""
     count = count_parameters(config.model)
-    return round(count * _BITS / config.optimizer.vote_size / 8)
+    return round(count * _BITS / config.optimizer.sign_step_scale / 8)
 
 
 def describe_line(config: RunConfig) -> str:
@@ -464,7 +464,7 @@ def _measure_adapters_s(config: RunConfig, known: Checkpoint) -> float:
     """How long a round takes this machine alone, by the first layers of the model."""
     click.echo("measuring how long a round takes", err=True)
     part = take_first_layers(known)
-    adapted = part.config.model_copy(update={"adapter": config.model.adapter})
+    adapted = part.config.model_copy(update={"lora": config.model.lora})
     model = adapted_model(adapted, initial_state(adapted, config.run.seed), part.read_tensor)
     seconds = measure_round_s(config.model_copy(update={"model": part.config}), model)
     return seconds * _count_multiplied(known.config) / _count_multiplied(part.config)

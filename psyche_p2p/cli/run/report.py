@@ -172,5 +172,5 @@ def _describe_status(row: Mapping[str, Any]) -> str:
 
 def _describe_fault(row: Mapping[str, Any]) -> str:
     if row["did_other_work"]:
-        return "other work"
+        return "fail"
     return f"{row['false_accusations']} false accusations" if row["false_accusations"] else ""

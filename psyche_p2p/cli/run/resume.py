@@ -68,7 +68,7 @@ def continue_run(
         "continues": origin.run_id.hex(),
         "height": origin.height,
         "round": origin.param_round,
-        "param_root": config.beginning.param_root,
+        "param_root": config.resume.param_root,
         "run_file": str(path),
     }
     if as_json:
@@ -81,10 +81,10 @@ def continue_run(
     )
     for line in _describe_members(origin.config.members, config.members, has_log=state is not None):
         click.echo(line)
-    words = f" --base {read_base_name(folder)}" if config.model.adapter.rank else ""
+    words = f" --base {read_base_name(folder)}" if config.model.lora.rank else ""
     words += " --data-dir TOKENS" if config.data.provider == "tokens" else ""
-    if config.data.from_peers:
-        words += " --share-data" + " --share-base" * bool(config.model.adapter.rank)
+    if config.data.serve_to_peers:
+        words += " --share-data" + " --share-base" * bool(config.model.lora.rank)
     click.echo(
         f"begin it with: psyche-peer start --run-file {path} --checkpoint {folder}{words} --tier 0"
     )
@@ -143,9 +143,9 @@ def _go_on(
     values = origin.config.model_dump()
     if state is not None:
         values["members"] |= _choose_members(state)
-    values["beginning"] = {
+    values["resume"] = {
         "param_root": origin.param_roots[-1].hex(),
-        "smaller_roots": tuple(root.hex() for root in origin.param_roots[:-1]),
+        "tier_roots": tuple(root.hex() for root in origin.param_roots[:-1]),
         "round": origin.param_round,
         "sample": origin.first_sample,
     }
@@ -168,15 +168,15 @@ def _choose_members(state: State) -> dict[str, tuple[PeerId, ...]]:
     rules = state.rules
     banned = {one.peer for one in state.accounts if one.is_banned}
     invited = {one.peer for one in state.accounts if one.is_invited}
-    allow = (rules.allow | invited) - banned
-    block = (rules.block | banned) - invited - allow - set(rules.authorities)
-    return {"allow": tuple(sorted(allow)), "block": tuple(sorted(block))}
+    allowlist = (rules.allowlist | invited) - banned
+    denylist = (rules.denylist | banned) - invited - allowlist - set(rules.authorities)
+    return {"allowlist": tuple(sorted(allowlist)), "denylist": tuple(sorted(denylist))}
 
 
 def _describe_members(old: MembersConfig, new: MembersConfig, *, has_log: bool) -> Iterator[str]:
     if not has_log:
         yield "the old run's log is not beside the checkpoint: whom it had banned may join this run"
-    banned = {*new.block} - {*old.block}
-    invited = {*new.allow} - {*old.allow} | {*old.block} - {*new.block}
+    banned = {*new.denylist} - {*old.denylist}
+    invited = {*new.allowlist} - {*old.allowlist} | {*old.denylist} - {*new.denylist}
     if banned or invited:
         yield f"taken over from the old run's log: {len(banned)} banned, {len(invited)} invited"

@@ -33,7 +33,7 @@ _EXPLANATIONS = {
         "{short} is not invited to this run",
         "ask its owner for an invite code, which is made with: psyche-peer run invite",
     ),
-    Denial.BLOCKED: ("{short} is blocked (members.block)", _PARDON),
+    Denial.BLOCKED: ("{short} is blocked (members.denylist)", _PARDON),
     Denial.EJECTED: ("{short} has been ejected from this run", _PARDON),
     Denial.OTHER_RUN: ("the invitation of {short} is for another run", _NEW_CODE),
     Denial.FORGED: ("the invitation of {short} has an invalid signature", _NEW_CODE),
@@ -97,7 +97,7 @@ class Roster:
         """Return True if the configuration names this peer or the owner invited it."""
         account = self.accounts.find(peer)
         if account is None:
-            return self.rules.names(peer) and peer not in self.rules.block
+            return self.rules.names(peer) and peer not in self.rules.denylist
         return not account.is_banned and (account.is_invited or self.rules.names(peer))
 
     def find_denial(self, peer: PeerId, ticket: Ticket | None, time_ms: int) -> Denial | None:
@@ -110,7 +110,7 @@ class Roster:
             return Denial.EJECTED
         if account is not None:
             return None
-        if peer in self.rules.block:
+        if peer in self.rules.denylist:
             return Denial.BLOCKED
         if self.rules.names(peer):
             return None

@@ -45,8 +45,8 @@ class Rules:
     waiting_extra_ms: int
     max_missed_rounds: int
     is_open: bool
-    allow: frozenset[PeerId]
-    block: frozenset[PeerId]
+    allowlist: frozenset[PeerId]
+    denylist: frozenset[PeerId]
     pipeline_depth: int
     epoch_ms: int
     warmup_ms: int
@@ -56,7 +56,7 @@ class Rules:
     batch_size_end: int
     batch_size_warmup_tokens: int
     has_equal_batches: bool
-    memory_rounds: int
+    reset_interval_rounds: int
     sequence_length: int
     witness_nodes: int
     authorities: tuple[PeerId, ...]
@@ -75,11 +75,11 @@ class Rules:
     @property
     def min_probation_rounds(self) -> int:
         """The fewest updates in one optimizer window that make up a probation audit."""
-        return (self.memory_rounds + 1) // 2
+        return (self.reset_interval_rounds + 1) // 2
 
     def names(self, peer: PeerId) -> bool:
         """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
-        is_listed = peer in self.allow or peer in self.authorities or peer in self.teachers
+        is_listed = peer in self.allowlist or peer in self.authorities or peer in self.teachers
         return is_listed or peer == self.owner
 
 
@@ -89,8 +89,8 @@ def rules_of(config: RunConfig) -> Rules:
     return Rules(
         run_id=run_id(config),
         total_rounds=config.run.total_rounds,
-        first_round=RoundIndex(config.beginning.round),
-        first_sample=config.beginning.sample,
+        first_round=RoundIndex(config.resume.round),
+        first_sample=config.resume.sample,
         first_param_root=_first_param_root(config),
         owner=PeerId(config.run.owner) if config.run.owner else None,
         init_min_members=members.init_min_members,
@@ -99,8 +99,8 @@ def rules_of(config: RunConfig) -> Rules:
         waiting_extra_ms=_milliseconds(members.waiting_for_members_extra_s),
         max_missed_rounds=members.max_missed_rounds,
         is_open=members.open,
-        allow=frozenset(map(PeerId, members.allow)),
-        block=frozenset(map(PeerId, members.block)),
+        allowlist=frozenset(map(PeerId, members.allowlist)),
+        denylist=frozenset(map(PeerId, members.denylist)),
         pipeline_depth=rounds.pipeline_depth,
         epoch_ms=_milliseconds(rounds.epoch_s),
         warmup_ms=_milliseconds(rounds.warmup_s),
@@ -110,7 +110,7 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size_end=rounds.global_batch_size_end,
         batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
         has_equal_batches=rounds.equal_batches,
-        memory_rounds=config.optimizer.memory_rounds,
+        reset_interval_rounds=config.optimizer.reset_interval_rounds,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
@@ -126,11 +126,11 @@ def rules_of(config: RunConfig) -> Rules:
 def _audit_permille(config: RunConfig) -> int:
     """None for somebody's own program: what it does need not be the same twice."""
     is_repeatable = config.model.architecture != "custom"
-    return round(1000 * config.committee.audit_share) if is_repeatable else 0
+    return round(1000 * config.committee.audit_fraction) if is_repeatable else 0
 
 
 def _first_param_root(config: RunConfig) -> ParamRoot | None:
-    text = config.beginning.param_root
+    text = config.resume.param_root
     return ParamRoot(bytes.fromhex(text)) if text else None
 
 

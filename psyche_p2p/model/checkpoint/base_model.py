@@ -16,7 +16,7 @@ from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
 
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
-    """A model's files, as a run's configuration names them (`model.adapter.files`)."""
+    """A model's files, as a run's configuration names them (`model.lora.files`)."""
     names = {CONFIG_FILE, *(tensor.path.name for tensor in base.tensors.values())}
     found = {name: digest_file(base.folder / name) for name in sorted(names)}
     return tuple(f"{name} {one.size_bytes} {one.digest.hex()}" for name, one in found.items())
@@ -39,12 +39,12 @@ def locate_base(source: str) -> Path:
 
 def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
-    wanted = config.adapter.files
+    wanted = config.lora.files
     base = open_checkpoint(folder, verify_hashes=False)
     found = describe_base(base)
     if found != wanted:
         differing = sorted(set(found) ^ set(wanted))[0].partition(" ")[0]
-        known = config.imported.name or "its peers know which it is"
+        known = config.pretrained.name or "its peers know which it is"
         raise ModelError(
             f"the model in {str(base.folder)!r} is not the one that this run adapts: {differing} "
             "differs",

@@ -83,11 +83,11 @@ def take_first_layers(known: Checkpoint) -> Checkpoint:
     Its loss tells as much: all layers are computed alike, and what follows them is still there.
     """
     config, layers = known.config, min(_FIRST_LAYERS, known.config.num_layers)
-    imported = config.imported
-    if imported.config:
-        text = keep_first_layers(imported.config, layers)
-        imported = imported.model_copy(update={"config": text})
-    config = config.model_copy(update={"num_layers": layers, "imported": imported})
+    pretrained = config.pretrained
+    if pretrained.config:
+        text = keep_first_layers(pretrained.config, layers)
+        pretrained = pretrained.model_copy(update={"config": text})
+    config = config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
     tensors = {name: known.tensors[name] for name in parameter_shapes(config)}
     return replace(known, config=config, tensors=tensors)
 
@@ -95,7 +95,7 @@ def take_first_layers(known: Checkpoint) -> Checkpoint:
 @torch.no_grad()
 def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
     """ModelError unless training would lower what `transformers` calls this model's loss."""
-    if not model.config.imported.config:
+    if not model.config.pretrained.config:
         return  # it began here
     theirs = build_library_model(model.config, model.config.intermediate_size, has_head=True)
     values = read_library_values(model.config)

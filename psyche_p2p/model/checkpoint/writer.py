@@ -79,7 +79,7 @@ def write_checkpoint(
         _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
         for name, data in sanitize_settings(options.companions).items():
             (partial / name).write_bytes(data)
-        can_generate = config.architecture != "custom" and not config.imported.config
+        can_generate = config.architecture != "custom" and not config.pretrained.config
         if can_generate and GENERATION_FILE not in options.companions:
             (partial / GENERATION_FILE).write_bytes(OWN_GENERATION)
         manifest = CheckpointManifest(

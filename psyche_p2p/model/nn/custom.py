@@ -139,7 +139,7 @@ def describe_parameters(shapes: Mapping[str, Sequence[int]]) -> ModelConfig:
         num_key_value_heads=1,
         max_seq_len=2,
         tie_word_embeddings=True,
-        imported=PretrainedConfig(tensors=tuple(lines)),
+        pretrained=PretrainedConfig(tensors=tuple(lines)),
     )
 
 

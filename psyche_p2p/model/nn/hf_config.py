@@ -87,7 +87,7 @@ def to_hugging_face(
         stored["moe_intermediate_size"] = stored["intermediate_size"]
     if suffix_gate is not None:
         stored[_GATE] = asdict(suffix_gate)
-    if model.imported.config:
+    if model.pretrained.config:
         return read_pretrained(model) | stored
     return _describe_llama(model) | _describe_experts(model) | stored
 
@@ -95,9 +95,9 @@ def to_hugging_face(
 def read_pretrained(model: ModelConfig) -> dict[str, Any]:
     """Return a pretrained model's config.json, after checking it against the allowlist."""
     try:
-        return parse_pretrained(model.imported.config)
+        return parse_pretrained(model.pretrained.config)
     except UnsupportedModel as error:
-        raise ModelError(f"model.imported.config: {_first_line(error)}", _CURE) from error
+        raise ModelError(f"model.pretrained.config: {_first_line(error)}", _CURE) from error
 
 
 def _describe_llama(model: ModelConfig) -> dict[str, Any]:
@@ -158,7 +158,7 @@ def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
         raise ModelError(f"{source!r}: {reason}", _CURE) from error
     files = describe_companions(read_companions(folder))
     model = model.model_copy(
-        update={"imported": model.imported.model_copy(update={"files": files})}
+        update={"pretrained": model.pretrained.model_copy(update={"files": files})}
     )
     problem = next(find_model_contradictions(model), None)
     if problem is not None:
@@ -188,8 +188,8 @@ def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[
     width = 0 if is_derived else _integer(values, "intermediate_size")
     keys, tensors = describe_pretrained(parse_pretrained(text), _base_width(values, width, claimed))
     max_tier = max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0)
-    imported = PretrainedConfig(config=text, tensors=tensors)
-    model = ModelConfig(**keys, max_tier=max_tier, imported=imported)
+    pretrained = PretrainedConfig(config=text, tensors=tensors)
+    model = ModelConfig(**keys, max_tier=max_tier, pretrained=pretrained)
     return model, width or model.intermediate_size
 
 

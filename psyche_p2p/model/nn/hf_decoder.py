@@ -66,7 +66,7 @@ class _TieredFeedForward(FeedForward):
 
 def read_library_values(config: ModelConfig) -> dict[str, Any]:
     """The config.json that a known model came with, or that ours has in a checkpoint."""
-    if not config.imported.config:
+    if not config.pretrained.config:
         return to_hugging_face(config, UNIVERSAL, "float32")
     return read_pretrained(config)
 
@@ -91,7 +91,7 @@ def build_library_model(config: ModelConfig, width: int, *, has_head: bool) -> A
         reason = " ".join(str(error).split())[:160]
         raise ModelError(
             f"transformers cannot build this run's {family} model: {reason}",
-            "check model.imported.config, or update: pip install -U transformers",
+            "check model.pretrained.config, or update: pip install -U transformers",
         ) from error
     return theirs.eval()  # no dropout: whoever does a peer's work again gets the same
 

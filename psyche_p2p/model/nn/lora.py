@@ -74,7 +74,7 @@ def add_adapters(theirs: nn.Module, config: ModelConfig, precision: BasePrecisio
 
 def _find_scale(config: ModelConfig) -> float:
     """What the product of an adapter's matrices counts."""
-    return config.adapter.alpha / config.adapter.rank
+    return config.lora.alpha / config.lora.rank
 
 
 def _linear(weight_oi: Tensor) -> nn.Linear:

@@ -63,7 +63,7 @@ _BLOCK_BITS = {
 
 def without_adapter(model: ModelConfig) -> ModelConfig:
     """The model that adapters are trained for."""
-    return model.model_copy(update={"adapter": LoRAConfig()})
+    return model.model_copy(update={"lora": LoRAConfig()})
 
 
 def is_adapted(name: str, shape: Shape) -> bool:

@@ -25,15 +25,15 @@ Schema = Mapping[str, str]
 Shape = tuple[int, ...]
 _FLOAT = "f64:"
 _OF_EXPERTS = frozenset({"num_experts", "experts_per_token"})
-_NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "imported", "adapter"})
+_NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "pretrained", "lora"})
 
 
 @lru_cache(maxsize=16)
 def parameter_shapes(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Mapping[str, Shape]:
     """Name and shape of every parameter that is trained at a tier, sorted by name."""
-    if config.adapter.rank:
+    if config.lora.rank:
         base = parameter_shapes(without_adapter(config), held_tier)
-        return MappingProxyType(dict(sorted(adapter_shapes(base, config.adapter.rank))))
+        return MappingProxyType(dict(sorted(adapter_shapes(base, config.lora.rank))))
     return MappingProxyType(dict(sorted(_shapes(config, held_tier))))
 
 
@@ -50,10 +50,10 @@ def model_schema(config: ModelConfig, dtypes: Mapping[str, str] | None = None) -
         if key not in _NOT_IN_SCHEMA and (config.num_experts or key not in _OF_EXPERTS)
     }
     if config.architecture == "transformers":
-        fields["config.imported.config"] = config.imported.config
-    if config.adapter.rank:
-        fields["config.adapter.alpha"] = _field(config.adapter.alpha)
-        fields["config.adapter.files"] = "; ".join(config.adapter.files)
+        fields["config.pretrained.config"] = config.pretrained.config
+    if config.lora.rank:
+        fields["config.lora.alpha"] = _field(config.lora.alpha)
+        fields["config.lora.files"] = "; ".join(config.lora.files)
     for name, shape in parameter_shapes(config).items():
         fields[f"tensor.{name}"] = f"{(dtypes or {}).get(name, 'float32')}{list(shape)}"
     return dict(sorted(fields.items()))
@@ -115,7 +115,7 @@ def _shapes(config: ModelConfig, held_tier: Tier) -> Iterator[tuple[str, Shape]]
 
 def _listed_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]]:
     """What the run's configuration lists, because only the model's own class could work it out."""
-    for line in config.imported.tensors:
+    for line in config.pretrained.tensors:
         pattern, *numbers = line.split(" ")
         sizes, dimension = [int(number) for number in numbers], matformer_prefix_dim(pattern)
         if dimension is not None:

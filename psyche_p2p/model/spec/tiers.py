@@ -40,7 +40,7 @@ def tier_width(config: ModelConfig, tier: Tier) -> int:
 
 def _advise(config: ModelConfig) -> str:
     """For whoever asked for a tier that there is not, mostly because memory is short."""
-    if config.adapter.rank:
+    if config.lora.rank:
         return "use --tier 0, and --base-precision nf4 where memory is short"
     if config.max_tier == 0:
         return "each machine trains it whole: use --tier 0"

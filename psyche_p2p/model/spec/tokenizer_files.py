@@ -90,7 +90,7 @@ def with_end(files: TokenizerFiles, token: int) -> TokenizerFiles:
 
 
 def describe_companions(files: TokenizerFiles) -> tuple[str, ...]:
-    """As a run's configuration names them (`model.imported.files`)."""
+    """As a run's configuration names them (`model.pretrained.files`)."""
     return tuple(
         f"{name} {len(files[name])} {hash_bytes(files[name]).hex()}" for name in sorted(files)
     )
@@ -98,7 +98,7 @@ def describe_companions(files: TokenizerFiles) -> tuple[str, ...]:
 
 def bundled_files(model: ModelConfig) -> tuple[str, ...]:
     """Those in blobs of the run's parameters; beside adapters they are the model's, not these'."""
-    return () if model.adapter.rank else model.imported.files
+    return () if model.lora.rank else model.pretrained.files
 
 
 def companion_entries(model: ModelConfig) -> tuple[TensorEntry, ...]:

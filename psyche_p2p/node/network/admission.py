@@ -59,7 +59,7 @@ def require_may_begin(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms:
     if denial is Denial.NOT_INVITED and rules.owner is not None:
         cure = f"put {OWNER_KEY} beside the run file, or join a running peer: psyche-peer join"
         raise Rejected(explain_denial(denial, peer, rules).cause, cure)
-    if denial is Denial.NOT_INVITED and not rules.allow:
+    if denial is Denial.NOT_INVITED and not rules.allowlist:
         raise ConfigError(
             "this run admits no peer: it has no owner to invite one, and members.open is false",
             "make a run of the file, with an owner: psyche-peer run create FILE --out my-run",

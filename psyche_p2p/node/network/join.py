@@ -206,7 +206,7 @@ async def announce(
         joiner_addresses=(),
     )
     record = await locate(network, options, bulk, record)
-    life_s = config.network.record_life_s
+    life_s = config.network.dht_ttl_s
     await network.discovery.announce(run_id(config), record, life_s, config.run.name)
     await _report_started(network, options, record, emit)
     return record

@@ -163,7 +163,7 @@ class Founder:
         sender, rules = envelope.sender, self._rules
         is_anyone_a_founder = rules.is_open and self._owner is None
         is_known = sender in self._ready or rules.names(sender)
-        if sender in rules.block or not (is_known or is_anyone_a_founder):
+        if sender in rules.denylist or not (is_known or is_anyone_a_founder):
             return
         self._votes.append(envelope)
         self._founding.on_message(envelope)
@@ -428,7 +428,7 @@ async def find_beginnings(
     if roots is None:
         return None
     manifest = BlobHash(bytes.fromhex(ready.data_manifest))
-    is_held = not config.beginning.param_root or len(ready.first_roots) > config.model.max_tier
+    is_held = not config.resume.param_root or len(ready.first_roots) > config.model.max_tier
     return Beginnings(run_id(config), schema, roots, manifest, is_held)
 
 
@@ -460,7 +460,7 @@ async def require_same_beginning(
             f"({genesis.data_manifest.hex()[:16]})" + (file and f": {file}"),
             _data_cure(config),
         )
-    if config.beginning.param_root and not ready.first_roots:
+    if config.resume.param_root and not ready.first_roots:
         return  # the parameters come from those who have them
     roots = decode_roots(ready.roots)
     if genesis.param_roots[: len(roots)] != roots:
@@ -472,7 +472,7 @@ async def require_same_beginning(
 
 def require_checkpoint(config: RunConfig, ready: Ready) -> None:
     """An error that says what is wrong with the checkpoint this peer was given, if anything is."""
-    wanted, found = config.beginning.param_root, ready.first_roots
+    wanted, found = config.resume.param_root, ready.first_roots
     if not found:
         return
     if not wanted:
@@ -490,7 +490,7 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
 
 
 async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...] | None:
-    if not config.beginning.param_root:
+    if not config.resume.param_root:
         roots = decode_roots(ready.roots)
         if len(roots) > config.model.max_tier:
             return roots
@@ -498,7 +498,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
         return await asyncio.to_thread(initial_roots, config.model, config.run.seed)
     if len(ready.first_roots) > config.model.max_tier:
         return decode_roots(ready.first_roots)
-    named = (*config.beginning.smaller_roots, config.beginning.param_root)
+    named = (*config.resume.tier_roots, config.resume.param_root)
     return decode_roots(named) if len(named) > config.model.max_tier else None
 
 

@@ -160,19 +160,19 @@ class AuditRunner:
         if self._trainer.restarts != self._restarts:
             self._found, self._restarts = [], self._trainer.restarts
         works = list_work(self._history, audit.peer, audit.first_round, audit.rounds)
-        beginning = None
+        replay_start = None
         if not self._found:
             offer = await self._find_parameters(audit.first_round)
             if offer is None:
                 raise StorageError(f"no parameters of round {audit.first_round} are here any more")
-            beginning = find_beginning(self._history, audit.peer, audit.first_round, offer)
+            replay_start = find_beginning(self._history, audit.peer, audit.first_round, offer)
             if not works:
                 if asked.is_accused:  # an auditor's passing verdict would end a probation
                     self._tell(WorkRepeated(audit.peer, audit.first_round, is_failed=False))
                 return True
         work, is_last = works[len(self._found)], len(self._found) + 1 == len(works)
         await self._fetch_lesson(BlobHash(bytes.fromhex(work.said)), RoundIndex(work.round))
-        command = Repeat(work, beginning, is_last)
+        command = Repeat(work, replay_start, is_last)
         found = await self._trainer.ask(command)
         assert isinstance(found, Repeated), f"{found} to Repeat"
         self._found.append(found)
@@ -190,7 +190,7 @@ class AuditRunner:
                 first_round=audit.first_round,
                 rounds=len(found),
                 differing=round(max(one.differing for one in found), 6),
-                verdict="other work" if is_failed else "its work",
+                verdict="fail" if is_failed else "pass",
                 seconds=round(sum(one.seconds for one in found), 3),
             )
         )

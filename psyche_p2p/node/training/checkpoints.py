@@ -185,11 +185,11 @@ class Checkpoints:
         return _place(self._folder, applied)
 
 
-def is_beginning(folder: Path, beginning: ResumeConfig) -> bool:
+def is_beginning(folder: Path, resume: ResumeConfig) -> bool:
     """Whether a run begins with one of the checkpoints that another has in its folder."""
-    manifest = read_manifest(_place(folder, RoundIndex(beginning.round)))
+    manifest = read_manifest(_place(folder, RoundIndex(resume.round)))
     origin = None if manifest is None else manifest.origin
-    return origin is not None and origin.param_roots[-1].hex() == beginning.param_root
+    return origin is not None and origin.param_roots[-1].hex() == resume.param_root
 
 
 def _place(folder: Path, applied: RoundIndex) -> Path:

@@ -85,7 +85,7 @@ class LocalModel:
         model, options = self._config.model, self._options
         require_room(model, options.tier, options.store_bytes, self._folder.store)
         if self._footprint.data_from_peers or self._footprint.base_from_peers:
-            files = (line.split() for line in model.adapter.files)
+            files = (line.split() for line in model.lora.files)
             sizes = {name: int(size) for name, size, _ in files}
             mirror = DataMirror(run_id(self._config), sizes)
             self._mirror = await stack.enter_async_context(mirror)
@@ -153,13 +153,13 @@ class LocalModel:
         if footprint.serves_data:
             manifest = decode_manifest(served.manifest, "the trainer's manifest")
             served.data = DataServer(self._options.data_dir or self._folder.data, manifest)
-        elif self._config.data.from_peers:
+        elif self._config.data.serve_to_peers:
             _log.info("joining peers cannot get the data from here: --share-data would allow it")
         if footprint.serves_base:
             served.base = BaseModelServer(
-                Path(ready.base), model.adapter.files + model.imported.files
+                Path(ready.base), model.lora.files + model.pretrained.files
             )
-        elif self._config.data.from_peers and model.adapter.rank:
+        elif self._config.data.serve_to_peers and model.lora.rank:
             _log.info("joining peers cannot get the model from here: --share-base would allow it")
 
     # Taking part

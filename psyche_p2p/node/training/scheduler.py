@@ -143,7 +143,7 @@ class TrainerScheduler:
         self._next_snapshot_at = self._next_demand_at = 0.0
         self._is_fresh = True  # the trainer has the run's initial parameters
         self._is_misled = False  # our own copies are in doubt
-        self._applied = self._history.beginning
+        self._applied = self._history.start_round
         self._is_sound = False
         """Whether they are known, and the log's as far as this peer can tell."""
         self._told_trouble = ""
@@ -456,14 +456,14 @@ class TrainerScheduler:
             _log.warning("a snapshot is of no use", rounds=offer.param_round, cause=fault)
         if self._is_fresh and self._trainer.ready is not None and self._has_all_rounds():
             roots = decode_roots(self._trainer.ready.roots)
-            first = self._history.beginning
+            first = self._history.start_round
             self._roots, self._applied = {first: roots}, first
             return self._history.agreed_roots.get(first, roots)[: len(roots)] == roots
         return False
 
     def _has_all_rounds(self) -> bool:
         """Whether what was settled since the beginning is little enough to be replayed."""
-        settled = range(self._history.beginning, self._history.closed_count)
+        settled = range(self._history.start_round, self._history.closed_count)
         return len(settled) <= MOST_REPLAYED and all(
             self._history.round(RoundIndex(index)) is not None for index in settled
         )

@@ -65,7 +65,7 @@ def _overhead_bytes(config: RunConfig) -> int:
     It is negligible in an honest run, but a founder chooses both numbers.
     """
     tensors = len(parameter_shapes(without_adapter(config.model)))
-    tensors += len(parameter_shapes(config.model)) if config.model.adapter.rank else 0
+    tensors += len(parameter_shapes(config.model)) if config.model.lora.rank else 0
     sample = (config.data.sequence_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size_end * sample
 
@@ -252,7 +252,7 @@ def require_audit_memory(
     count = count_parameters(config.model, tier)
     need = count * _AUDIT_COPIES * _FLOAT_BYTES + (
         estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
-        if config.model.adapter.rank
+        if config.model.lora.rank
         else estimate_bytes(config, tier, 1, device)
     )
     have = available_bytes(device)

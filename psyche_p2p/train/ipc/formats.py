@@ -29,7 +29,7 @@ def require_possible_size(model: ModelConfig) -> None:
         raise ModelError(
             f"this model has {count / 1e9:.2f} billion parameters, a run can train "
             f"{MAX_PARAMETERS / 1e9:.2f} billion at most",
-            "choose a smaller model, or train adapters of this one (run create --adapter)",
+            "choose a smaller model, or train adapters of this one (run create --lora-rank)",
         )
     tensors = list_tensors(parameter_shapes(model))
     if estimate_header_bytes(tensors) > max_encoded_bytes(BlobHeader):

@@ -167,7 +167,7 @@ class Repeat:
     """Do a round of another trainer's again; the first of several comes with their beginning."""
 
     work: Work
-    beginning: Beginning | None = None
+    replay_start: Beginning | None = None
     is_last: bool = False
 
 

@@ -106,7 +106,7 @@ def test_witnesses_vote_because_the_configuration_names_them(tmp_path: Path) -> 
     arguments = ["--witnesses", "1", "--exit-after-steps", "3", "--keep", str(work)]
     result, outcome = localnet(tmp_path, *arguments)
     assert result.returncode == 0, result.stdout + result.stderr
-    allowed = load_run_config(work / "run.toml").members.allow
+    allowed = load_run_config(work / "run.toml").members.allowlist
     assert set(allowed) == {peer["id"] for peer in outcome["peers"]}
 
 

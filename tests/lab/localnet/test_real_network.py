@@ -97,7 +97,7 @@ def require_same_logits(checkpoint: Path) -> None:
 
 @pytest.mark.long
 def test_three_peers_with_unlike_copies_of_a_model_train_its_adapters(tmp_path: Path) -> None:
-    make_known_run(tmp_path, "llama", adapter=4)
+    make_known_run(tmp_path, "llama", lora=4)
     words = ["--config", tmp_path / "run" / "run.toml", "--data-dir", tmp_path / "tokens"]
     words += ["--base", tmp_path / "known", "--base-precision", "float32,int8,nf4"]
     words += ["--tiers", "0,0,0", "--set", "rounds.cooldown_s=0.5"]

@@ -71,7 +71,7 @@ class Network:
         self._honest = range(len(tiers)) if is_honest is None else is_honest
         # an honest peer that starts too late for genesis is spared probation; the run stays open
         allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in self._honest])
-        changes = (f"members.allow={allowed}", *changes)
+        changes = (f"members.allowlist={allowed}", *changes)
         # more rounds than there will be time for
         endless = ["run.total_rounds=100000", "schedule.warmup_rounds=4", *changes]
         config = make_run_config(load_run_config(NANO), plan, None, endless)

@@ -24,7 +24,9 @@ pytestmark = pytest.mark.slow
 def bootstrap(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a founder whose run pins no manifest."""
     folder = tmp_path_factory.mktemp("founder")
-    config = make_config(data={"provider": "tokens", "files": ("**/*.bin",), "from_peers": True})
+    config = make_config(
+        data={"provider": "tokens", "files": ("**/*.bin",), "serve_to_peers": True}
+    )
     run_file = write_run_file(config, folder / "run.toml")
     with begin(folder / "home", "witness", "--run-file", str(run_file)) as founder:
         try:

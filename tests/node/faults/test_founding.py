@@ -49,7 +49,7 @@ def test_a_stranger_with_many_keys_founds_no_run_that_has_an_owner(tmp_path: Pat
     (ours / "run.toml").symlink_to(tmp_path / "run.toml")
     words = {1: ("--run-file", str(ours / "run.toml"))}
     invited = json.dumps([identity_of(0, number).peer_id for number in (1, 2)])
-    changes = (*TWO_FOUNDERS, f"run.owner={owner.peer_id}", f"members.allow={invited}")
+    changes = (*TWO_FOUNDERS, f"run.owner={owner.peer_id}", f"members.allowlist={invited}")
     programs = {0: stranger(keys=2)}
     with Network(tmp_path, (0, 0, 0), changes, programs, (1, 2), words=words) as network:
         network.rounds_pass()

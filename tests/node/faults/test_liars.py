@@ -36,8 +36,8 @@ REFUSED = {
 }
 LONGER_EPOCHS = (*SHORT_EPOCHS, "members.max_missed_rounds=3", "rounds.epoch_s=20")
 WINDOW, WINDOWS_TRIED = 4, 4
-ONE_EPOCH = (*SHORT_EPOCHS, "rounds.epoch_s=3000", f"optimizer.memory_rounds={WINDOW}")
-AUDITED = (*ONE_EPOCH, "committee.audit_share=0.25")
+ONE_EPOCH = (*SHORT_EPOCHS, "rounds.epoch_s=3000", f"optimizer.reset_interval_rounds={WINDOW}")
+AUDITED = (*ONE_EPOCH, "committee.audit_fraction=0.25")
 LEARNT = 10
 """After so many rounds the run knows a new pace."""
 MEASURED = 5
@@ -99,9 +99,7 @@ def test_who_hands_in_old_work_is_proven_and_ejected(tmp_path: Path) -> None:
         network.until_back(*honest)
         for peer in honest:
             found = network.noted(peer, Audited)
-            assert {one.peer for one in found if one.verdict == "other work"} <= {
-                culprit.tally.peer
-            }
+            assert {one.peer for one in found if one.verdict == "fail"} <= {culprit.tally.peer}
             assert all(not network.accusations(peer, other) for other in honest)
         network.require_equal_roots(besides=[culprit])
 
@@ -113,7 +111,7 @@ def test_one_of_three_whose_work_is_other_work_stays_and_does_not_count(tmp_path
         order_lie(culprit.home, Lie.LAST_BATCH)
 
         def is_left_out(by: Peer) -> bool:
-            is_found = any(one.verdict == "other work" for one in network.noted(by, Audited))
+            is_found = any(one.verdict == "fail" for one in network.noted(by, Audited))
             left_out = network.noted(by, UpdateExcluded)
             return is_found and sum(culprit.tally.peer in one.trainers for one in left_out) > WINDOW
 

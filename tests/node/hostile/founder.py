@@ -196,7 +196,7 @@ def _draft(model: str, data: str) -> dict[str, Any]:
     config["data"] |= {
         "builtin": {},
         "http": http,
-        "peers": local | {"from_peers": True},
+        "peers": local | {"serve_to_peers": True},
         "local": local,
         "mixture": {"provider": "mixture", "parts": copy.deepcopy(parts)},
     }[data]
@@ -208,13 +208,13 @@ def _draft(model: str, data: str) -> dict[str, Any]:
         }
     if model == "custom":
         config["model"]["architecture"] = config["data"]["provider"] = "custom"
-        config["model"]["imported"]["tensors"] = ["custom.layers.a.weight 4 4"]
-        config["data"] |= {"files": [], "mirrors": [], "parts": [], "from_peers": False}
+        config["model"]["pretrained"]["tensors"] = ["custom.layers.a.weight 4 4"]
+        config["data"] |= {"files": [], "mirrors": [], "parts": [], "serve_to_peers": False}
     elif model == "lora":
         draft["pretrained"] = json.loads(import_pretrained(_pretrained("qwen3")))
         draft["base"] = _pretrained("qwen3") | {"intermediate_size": 16}
-        config["model"]["adapter"]["rank"] = 2
-        config["model"]["imported"]["name"] = "" if data == "peers" else "founder/base"
+        config["model"]["lora"]["rank"] = 2
+        config["model"]["pretrained"]["name"] = "" if data == "peers" else "founder/base"
     elif model == "plain":
         draft["pretrained"] = _pretrained("llama") | {"head_dim": 8}
     elif model in FAMILIES:
@@ -234,7 +234,7 @@ def _derive_model(draft: dict[str, Any]) -> None:
         model, values = draft["config"]["model"], parse_pretrained(json.dumps(draft["pretrained"]))
         keys, tensors = describe_pretrained(values, model["intermediate_size"])
         model |= keys
-        model["imported"]["tensors"] = list(tensors)
+        model["pretrained"]["tensors"] = list(tensors)
 
 
 @cache
@@ -303,7 +303,7 @@ def _add_tensors(rng: random.Random, draft: dict[str, Any]) -> None:
         model = draft["config"]["model"]
     model["num_layers"] = rng.choice((1, 1024))
     many = [f"custom.layers.*.{'a' * 200}{number} 1" for number in range(1000)]
-    model["imported"]["tensors"] += rng.choice((many, *([line] for line in _TENSORS)))
+    model["pretrained"]["tensors"] += rng.choice((many, *([line] for line in _TENSORS)))
 
 
 def _flood(rng: random.Random, draft: dict[str, Any]) -> None:
@@ -408,10 +408,10 @@ def _pin_model(
             f"{name} {len(data)} {hash_bytes(data).hex()}" for name, data in sorted(files.items())
         ]
 
-    model["imported"]["files"] += pin(tokenizer)
+    model["pretrained"]["files"] += pin(tokenizer)
     if "pretrained" in draft:
-        model["imported"]["config"] += json.dumps(draft["pretrained"])
+        model["pretrained"]["config"] += json.dumps(draft["pretrained"])
     if "base" in draft:
         base = {"config.json": json.dumps(draft["base"]).encode()}
         web |= base | {"model.safetensors": _base_weights()}
-        model["adapter"]["files"] += pin(base | {"model.safetensors": _base_weights()})
+        model["lora"]["files"] += pin(base | {"model.safetensors": _base_weights()})

@@ -100,7 +100,9 @@ class Machine:
 
     def choose_options(self, run: HostileRun, seed: int) -> PeerOptions:
         """Vary the operator's choices with the seed; seed 0 is a trainer with the defaults."""
-        needs_data = b'"provider":"tokens"' in run.config and b'"from_peers":true' not in run.config
+        needs_data = (
+            b'"provider":"tokens"' in run.config and b'"serve_to_peers":true' not in run.config
+        )
         is_witness = seed % 6 == 1 or b'"architecture":"custom"' in run.config
         return options_of(
             self.home,
@@ -129,7 +131,7 @@ class Machine:
         trainer = Trainer(state, lambda _: None)
         trainer.ready(0.0)
         yield "built"
-        files = {} if config.model.adapter.rank else run.tokenizer
+        files = {} if config.model.lora.rank else run.tokenizer
         weights = seal_parameters(replace(state, companions=files), RoundIndex(0), state.tier)
         trainer.load(Load(state.store.add(weights).hex()))
         if not options.is_witness:

@@ -66,7 +66,7 @@ class PushingTrainer(Trainer):
         self, command: Train, votes: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
         state, lie = self._state, read_lie(_HOME)
-        window = state.config.optimizer.memory_rounds
+        window = state.config.optimizer.reset_interval_rounds
         is_late = command.round % window >= window / 4
         if lie is Lie.FAINT_PUSH or (lie is Lie.LATE_PUSH and is_late):
             layout = VectorLayout.of(parameter_shapes(state.config.model, state.tier))

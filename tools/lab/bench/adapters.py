@@ -2,7 +2,7 @@
 
     tools/bench adapters --from HuggingFaceTB/SmolLM2-135M-Instruct --data docs
 
-The run is what `psyche-peer run create --adapter` makes, but short enough for a processor. Its
+The run is what `psyche-peer run create --lora-rank` makes, but short enough for a processor. Its
 peers hold the model in float32, int8 and nf4. Then peft trains adapters of the same size on the
 same samples, once at each --rate. `adapters.share` is the fall of the peers' held-out loss through
 that of the best of these. With `--check`, exit code 11 if that is below 0.9.
@@ -115,7 +115,7 @@ def bench(
 
 
 def _create_run(source: str, place: str, out: Path) -> None:
-    words = ["--from", source, "--data", place, "--adapter", str(USUAL_RANK), "--out", str(out)]
+    words = ["--from", source, "--data", place, "--lora-rank", str(USUAL_RANK), "--out", str(out)]
     with redirect_stdout(sys.stderr):  # where only figures go otherwise
         create.main([*words, "--json"], standalone_mode=False)
 
@@ -137,7 +137,7 @@ def _train_alone(
     known = AutoModelForCausalLM.from_pretrained(
         str(model), dtype=torch.float32, trust_remote_code=False
     )
-    rank = config.model.adapter.rank
+    rank = config.model.lora.rank
     lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
     adapted = get_peft_model(known, lora)
     parameters = [one for one in adapted.parameters() if one.requires_grad]

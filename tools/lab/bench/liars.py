@@ -63,7 +63,7 @@ class Hunt:
     proven_after: int
     ejected_after: int
     """Rounds; 0 if it never was."""
-    audit_share: float
+    audit_fraction: float
     honest_accused: int
     round_s: float
 
@@ -102,8 +102,8 @@ def bench(
         ejected = median(one.ejected_after or rounds + 1 for one in hunts)
         report("liars.proven_after", proven, "rounds", lie=lie.value)
         report("liars.ejected_after", ejected, "rounds", lie=lie.value)
-        share = round(fmean(one.audit_share for one in hunts), 3)
-        report("liars.audit_share", share, lie=lie.value)
+        share = round(fmean(one.audit_fraction for one in hunts), 3)
+        report("liars.audit_fraction", share, lie=lie.value)
         report("liars.honest_accused", sum(one.honest_accused for one in hunts), lie=lie.value)
     return ExitCode.OK
 
@@ -160,7 +160,7 @@ def _hunt(peers: Sequence[Peer], lie: Lie, most_rounds: int) -> Hunt:
     return Hunt(
         proven_after=after.get(PeerFaulted, 0),
         ejected_after=after.get(MemberChanged, 0),
-        audit_share=round(audits_s / (len(honest) * seconds), 3),
+        audit_fraction=round(audits_s / (len(honest) * seconds), 3),
         honest_accused=sum(any(_condemns(event, peer) for event in noted) for peer in honest),
         round_s=round(seconds / max(1, rounds), 2),
     )
@@ -169,7 +169,7 @@ def _hunt(peers: Sequence[Peer], lie: Lie, most_rounds: int) -> Hunt:
 def _condemns(event: Event, peer: Peer) -> bool:
     match event:
         case PeerFaulted(peer=accused, reason=reason):
-            return accused == peer.tally.peer and "other work" in reason
+            return accused == peer.tally.peer and "fail" in reason
         case MemberChanged(peer=changed, what="ejected"):
             return changed == peer.tally.peer
     return False

@@ -60,7 +60,7 @@ class Scenario:
             "rounds.equal_batches=true",  # stand-ins take as long for any batch
             f"rounds.global_batch_size_start={2 * self.peers}",
             f"rounds.global_batch_size_end={2 * self.peers}",
-            "committee.audit_share=0.0",  # and cannot do anybody's work again
+            "committee.audit_fraction=0.0",  # and cannot do anybody's work again
             "rounds.epoch_s=36000",
             "rounds.cooldown_s=1",
             "members.waiting_for_members_extra_s=2",

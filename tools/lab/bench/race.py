@@ -34,7 +34,7 @@ _ROUND_S, _AUDITS_S = 1.05, 0.11
 _NOTE_EVERY_S = 20.0
 _VOTES = "votes"
 _ALONE = "alone"
-_WITHOUT_AUDITS = ("committee.audit_share=0.0", "optimizer.memory_rounds=128")
+_WITHOUT_AUDITS = ("committee.audit_fraction=0.0", "optimizer.reset_interval_rounds=128")
 """It is for audits that trainers forget so often."""
 
 

@@ -32,7 +32,7 @@ class _Plan:
     model: ModelConfig
     tiers: tuple[int, ...]
     rounds: int
-    memory_rounds: int
+    reset_interval_rounds: int
     samples: int
     """Of each peer in a round."""
     has_offloading: bool = False
@@ -41,10 +41,10 @@ class _Plan:
 
 _ROUNDED = SMALL.model_copy(update={"hidden_size": 256, "intermediate_size": 1024})
 """Just large enough that cards train it in half the precision, which audits have to see through."""
-_TINY = (_Plan(TINY, (0, 1, 2), rounds=4, memory_rounds=2, samples=2),)
+_TINY = (_Plan(TINY, (0, 1, 2), rounds=4, reset_interval_rounds=2, samples=2),)
 _WHOLE = (
-    _Plan(SMALL, (0, 1, 2), rounds=50, memory_rounds=16, samples=4),
-    _Plan(_ROUNDED, (0,), rounds=8, memory_rounds=4, samples=2, has_offloading=True),
+    _Plan(SMALL, (0, 1, 2), rounds=50, reset_interval_rounds=16, samples=4),
+    _Plan(_ROUNDED, (0,), rounds=8, reset_interval_rounds=4, samples=2, has_offloading=True),
 )
 
 
@@ -66,7 +66,9 @@ class _Run:
     """Peers in one process, two of every tier: one on the device, the next on the processor."""
 
     def __init__(self, setting: Setting, plan: _Plan) -> None:
-        config = make_run(plan.model, plan.samples, memory_rounds=plan.memory_rounds)
+        config = make_run(
+            plan.model, plan.samples, reset_interval_rounds=plan.reset_interval_rounds
+        )
         places = [(tier, device) for tier in plan.tiers for device in (setting.device, "cpu")]
         setups = [
             make_setup(setting, config, tier, device, number=number)
@@ -79,8 +81,8 @@ class _Run:
         self.states = [open_training_state(setup) for setup in setups]
         self._trainers = [Trainer(state, lambda _: None) for state in self.states]
         self._samples = plan.samples
-        begin = (plan.rounds // plan.memory_rounds - 1) * plan.memory_rounds
-        self._window = range(begin, begin + plan.memory_rounds)
+        begin = (plan.rounds // plan.reset_interval_rounds - 1) * plan.reset_interval_rounds
+        self._window = range(begin, begin + plan.reset_interval_rounds)
         """The rounds that are repeated: the last between two moments at which all memory ends."""
         self._works: dict[int, list[Work]] = {}
         """Of each peer in turn, by round."""
@@ -114,12 +116,12 @@ class _Run:
     def audit(self, number: int, auditor: int) -> list[Repeated]:
         """What one peer finds that repeats another's window, up to where it finds a lie."""
         audits, found = AuditExecutor(self.states[auditor]), []
-        beginning: Beginning | None = Beginning(self._snapshot, settled=())
+        replay_start: Beginning | None = Beginning(self._snapshot, settled=())
         for index in self._window:
-            found.append(audits.repeat(Repeat(self._works[index][number], beginning)))
+            found.append(audits.repeat(Repeat(self._works[index][number], replay_start)))
             if not found[-1].is_same:
                 break
-            beginning = None
+            replay_start = None
         return found
 
 

@@ -96,7 +96,7 @@ class Setting:
 
 
 def make_run(
-    model: ModelConfig, samples: int, *, length: int = 0, memory_rounds: int = 16
+    model: ModelConfig, samples: int, *, length: int = 0, reset_interval_rounds: int = 16
 ) -> RunConfig:
     """A run on the text that every machine has, whose rounds are applied before the next begins."""
     return RunConfig(
@@ -106,7 +106,7 @@ def make_run(
         ),
         model=model,
         data=DataConfig(sequence_length=length or model.max_seq_len),
-        optimizer=OptimizerConfig(memory_rounds=memory_rounds),
+        optimizer=OptimizerConfig(reset_interval_rounds=reset_interval_rounds),
     )
 
 

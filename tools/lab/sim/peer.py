@@ -379,7 +379,7 @@ class SimPeer:
         """Everything that was settled is applied now."""
         applied = self.state.closed_count
         count = duties.count_roots(self.world.schedule.tier_of(self.index))
-        first = max(self.member.history.beginning, applied - _KNOWN_ROOTS)
+        first = max(self.member.history.start_round, applied - _KNOWN_ROOTS)
         rounds = (RoundIndex(index) for index in range(first, applied + 1))
         roots = {one: duties.stub_param_roots(one, count) for one in rounds}
         if self._corrupt_from is not None:

@@ -102,7 +102,7 @@ class Schedule:
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """Whether students wait for the targets of teachers."""
-    memory_rounds: int = 16
+    reset_interval_rounds: int = 16
     """How many rounds an audit may be about; audits are drawn as often."""
     has_real_signatures: bool = False
 
@@ -206,7 +206,7 @@ def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
         (index, (*lies, *rng.sample(AUDIT_LIES, rng.randint(0, 2))))
         for index, lies in schedule.liars
     )
-    return replace(schedule, liars=liars, memory_rounds=1)
+    return replace(schedule, liars=liars, reset_interval_rounds=1)
 
 
 def _random_links(rng: random.Random) -> LinkModel:

@@ -318,8 +318,8 @@ def make_config(schedule: Schedule) -> RunConfig:
             "max_tier": duties.MAX_TIER,
         },
         "data": {"sequence_length": 128},
-        "optimizer": {"memory_rounds": schedule.memory_rounds},
-        "committee": {"audit_share": 1.0},
+        "optimizer": {"reset_interval_rounds": schedule.reset_interval_rounds},
+        "committee": {"audit_fraction": 1.0},
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
     }
     return check_run_config(values, "simulation")

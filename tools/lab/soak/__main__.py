@@ -238,7 +238,7 @@ def soak(
     # an epoch has to open without those who are away
     fewest = f"members.init_min_members={plan.peers - most_away(plan.peers)}"
     # who is proven to do other work is ejected, and could not tell the lies that are left
-    unaudited = ("committee.audit_share=0",) if is_lying else ()
+    unaudited = ("committee.audit_fraction=0",) if is_lying else ()
     config = make_run_config(base, plan, None, (*_CHANGES, fewest, *unaudited, *changes))
     limits = Limits(60 * minutes, every_s, stall_s, plan.peers + joins)
     programs = {plan.peers - 1: LIAR} if is_lying else {}
