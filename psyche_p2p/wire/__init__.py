@@ -1,4 +1,4 @@
-"""Bytes to meaning and back: messages, their one codec, the signed envelope, frames in a stream."""
+"""The wire format: messages, their canonical codec, signed envelopes and stream framing."""
 
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.envelope import (

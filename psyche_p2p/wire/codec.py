@@ -1,8 +1,8 @@
-"""The one codec: a message to its only encoding, bytes from anywhere to a message or a WireError.
+"""The canonical protobuf codec for all messages.
 
-Encodings are canonical: fields in ascending order, defaults left out, varints as short as they can
-be, nothing unknown. A decoder gets that property by encoding what it read and comparing, so a
-message and its hash determine each other.
+Each message has one encoding: fields in ascending order, defaults omitted, minimal varints, no
+unknown fields. The decoder enforces that by re-encoding and comparing, so a message and its hash
+determine each other.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ COMMANDS = (
     commands.CloseEpoch,
     commands.EjectForVotes,
     commands.EjectForCommitments,
-    commands.Judge,
+    commands.JuryVerdict,
     commands.Enter,
     commands.EndProbation,
     commands.Revoke,
@@ -123,7 +123,7 @@ SPECS: dict[type[Any], Spec] = {
 
 
 def encode(message: Any) -> bytes:
-    """The canonical bytes of a message; ValueError if it holds what may not be sent."""
+    """Return a message's canonical bytes. Raises ValueError if it is invalid or too large."""
     spec = SPECS[type(message)]
     data: bytes = spec.converter.to_proto(message).SerializeToString(deterministic=True)
     if len(data) > spec.max_bytes:
@@ -133,7 +133,7 @@ def encode(message: Any) -> bytes:
 
 
 def decode(message_type: type[MessageT], data: bytes) -> MessageT:
-    """The message in bytes from outside; a WireError for anything but a canonical encoding."""
+    """Parse untrusted bytes. Raises WireError unless they are a valid, canonical encoding."""
     spec, name = SPECS[message_type], message_type.__name__
     if len(data) > spec.max_bytes:
         cause = f"{name} of {len(data)} bytes, at most {spec.max_bytes} are allowed"
@@ -160,25 +160,27 @@ def peek_described_config(data: bytes) -> bytes:
 
 
 def max_encoded_bytes(message_type: type[Any]) -> int:
-    """The size that a message of this type may have."""
+    """Return the size limit of a message type."""
     return SPECS[message_type].max_bytes
 
 
 def cached_by_identity(
     maxsize: int,
 ) -> Callable[[Callable[[MessageT], ResultT]], Callable[[MessageT], ResultT]]:
-    """An `lru_cache` for what is computed of one immutable message that is costly to hash."""
+    """Memoize a function of one immutable message by `id`, for messages that are costly to hash."""
 
     def decorate(compute: Callable[[MessageT], ResultT]) -> Callable[[MessageT], ResultT]:
-        known: dict[int, tuple[MessageT, ResultT]] = {}  # holds the messages, so ids stay theirs
+        known: dict[
+            int, tuple[MessageT, ResultT]
+        ] = {}  # keeps the messages alive, so no id is reused
 
         def find(message: MessageT) -> ResultT:
-            found = known.get(id(message))
-            if found is None:
+            entry = known.get(id(message))
+            if entry is None:
                 if len(known) >= maxsize:
                     known.clear()
-                found = known[id(message)] = (message, compute(message))
-            return found[1]
+                entry = known[id(message)] = (message, compute(message))
+            return entry[1]
 
         return find
 

@@ -1,7 +1,7 @@
-"""What a block's commands say, and what a run begins with (proto/psyche/v1/coordinator.proto).
+"""Block commands and the genesis (proto/psyche/v1/coordinator.proto).
 
-Signatures here are those of the envelopes that carried the statements: the codec can write each
-statement down again to the byte, so the log proves who said what without repeating it.
+The signatures here are those of the envelopes that carried the statements. The codec can rebuild
+each statement byte for byte, so the log proves authorship without repeating the statement.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from psyche_p2p.wire.messages import Commitment, Join, OwnerOrder, Revocation, V
 
 
 class CommandKind(IntEnum):
-    """Which command a Command's body is."""
+    """The type tag of a Command's body."""
 
     ADMIT = 1
     RELEASE = 2
-    OBEY = 3
+    OWNER_COMMAND = 3
     OPEN_EPOCH = 4
     BEGIN_TRAINING = 5
     CLOSE_ROUND = 6
     CLOSE_EPOCH = 7
     EJECT_FOR_VOTES = 8
     EJECT_FOR_COMMITMENTS = 9
-    JUDGE = 10
+    JURY_VERDICT = 10
     ENTER = 11
     END_PROBATION = 12
     REVOKE = 13
@@ -59,7 +59,7 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Genesis:
-    """What a run begins with."""
+    """The initial conditions of a run: weights, data and founding members."""
 
     run_id: RunId
     time_ms: int
@@ -71,7 +71,7 @@ class Genesis:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Let a member or applicant go, as it asked."""
+    """Remove a member or applicant at its own request."""
 
     peer: PeerId
     withdraw: Withdraw
@@ -80,7 +80,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class OwnerCommand:
-    """Pause or resume, as the owner ordered."""
+    """Execute an order of the run's owner: pause, resume, ban or invite."""
 
     order: OwnerOrder
     signature: Signature
@@ -104,7 +104,7 @@ class OpenEpoch:
 
 @dataclass(frozen=True, slots=True)
 class PeerSignature:
-    """A peer's signature over a statement that the command around it spells out."""
+    """A peer's signature over a statement that the enclosing command implies."""
 
     peer: PeerId
     signature: Signature
@@ -121,7 +121,7 @@ class BeginTraining:
 
 @dataclass(frozen=True, slots=True)
 class Enter:
-    """Give work to trainers that came during the epoch."""
+    """Give work to trainers that joined mid-epoch."""
 
     epoch: EpochIndex
     ready: tuple[PeerSignature, ...]
@@ -129,7 +129,7 @@ class Enter:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """A commitment without what the round's slot already says."""
+    """A commitment without the fields that the round's slot implies."""
 
     slot: int
     blob_hash: BlobHash
@@ -142,7 +142,7 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Witnessing:
-    """An attestation without what the contributions beside it already say."""
+    """A compacted attestation: its blobs are a bitmap over the block's contributions."""
 
     witness: int
     held: bytes
@@ -183,10 +183,7 @@ class CloseRound:
 
 @dataclass(frozen=True, slots=True)
 class CloseEpoch:
-    """End the cooldown with the parameters that at each tier a quorum reached.
-
-    Or with those that more members than may lie found by a recount.
-    """
+    """End the cooldown with final param roots, attested by quorums or by f + 1 recounts."""
 
     epoch: EpochIndex
     param_roots: tuple[ParamRoot, ...]
@@ -217,16 +214,16 @@ class EjectForCommitments:
 
 
 @dataclass(frozen=True, slots=True)
-class Judge:
-    """Settle whether a trainer did the work that it was audited for."""
+class JuryVerdict:
+    """Settle a failed audit by its jury's verdict: convict or acquit the trainer."""
 
     peer: PeerId
     first_round: RoundIndex
     accusation: Signature
-    """The auditor's, over its Verdict that this was other work."""
+    """The auditor's signature over its failing Verdict."""
     is_failed: bool
     judges: tuple[PeerSignature, ...]
-    """Over the same Verdict, or over the opposite one."""
+    """The other judges' signatures over the Verdict with this `is_failed`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""What is said over the control socket of the libp2p daemon: requests out, answers in."""
+"""Codec for the control socket of the libp2p daemon: requests out, responses in."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ _PubSubType = pb.PubSubRequest.Type
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """The daemon's answer; fields that the request did not ask for are empty."""
+class DaemonResponse:
+    """The daemon's response; fields that the request did not ask for are empty."""
 
     error: str | None
     peer: PeerId | None
@@ -36,12 +36,12 @@ class GossipMessage:
 
 
 def identify_request() -> bytes:
-    """Who are you, and at which addresses?"""
+    """Encode a request for the daemon's peer id and addresses."""
     return _encode(pb.ControlRequest(type=_Type.IDENTIFY))
 
 
 def connect_request(peer: PeerId, addresses: Iterable[bytes], timeout_s: int) -> bytes:
-    """Connect to a peer at these binary multiaddrs (without their /p2p part)."""
+    """Encode a request to connect to a peer at these binary multiaddrs (without /p2p)."""
     connect = pb.ConnectRequest(
         peer=peer_id_to_bytes(peer), addresses=addresses, timeout_s=timeout_s
     )
@@ -49,40 +49,40 @@ def connect_request(peer: PeerId, addresses: Iterable[bytes], timeout_s: int) ->
 
 
 def disconnect_request(peer: PeerId) -> bytes:
-    """Close every connection with a peer."""
+    """Encode a request to close every connection with a peer."""
     disconnect = pb.DisconnectRequest(peer=peer_id_to_bytes(peer))
     return _encode(pb.ControlRequest(type=_Type.DISCONNECT, disconnect=disconnect))
 
 
 def list_peers_request() -> bytes:
-    """Whom are you connected to?"""
+    """Encode a request for the connected peers."""
     return _encode(pb.ControlRequest(type=_Type.LIST_PEERS))
 
 
 def list_topic_peers_request(topic: str) -> bytes:
-    """Which connected peers subscribe to this topic?"""
+    """Encode a request for the connected peers that subscribe to a topic."""
     return _pubsub(pb.PubSubRequest(type=_PubSubType.LIST_TOPIC_PEERS, topic=topic))
 
 
 def publish_request(topic: str, data: bytes) -> bytes:
-    """Publish to a topic."""
+    """Encode a request to publish to a topic."""
     return _pubsub(pb.PubSubRequest(type=_PubSubType.PUBLISH, topic=topic, data=data))
 
 
 def subscribe_request(topic: str) -> bytes:
-    """Send me a topic's messages over this connection until I close it."""
+    """Encode a request to stream a topic's messages over this connection until it closes."""
     return _pubsub(pb.PubSubRequest(type=_PubSubType.SUBSCRIBE, topic=topic))
 
 
-def decode_answer(data: bytes) -> Answer:
-    """The daemon's answer; a WireError for anything else."""
+def decode_response(data: bytes) -> DaemonResponse:
+    """Decode the daemon's response. Raises WireError if it is malformed."""
     try:
         proto = pb.ControlResponse.FromString(data)
     except DecodeError as error:
-        raise WireError(WireCode.MALFORMED, "not an answer of the libp2p daemon") from error
+        raise WireError(WireCode.MALFORMED, "not a response of the libp2p daemon") from error
     is_error = proto.type == pb.ControlResponse.Type.ERROR
     listed = [entry.peer for entry in proto.peers] or proto.pubsub.peers
-    return Answer(
+    return DaemonResponse(
         error=(proto.error.message or "no reason given") if is_error else None,
         peer=_peer_or_none(proto.identify.peer),
         addresses=tuple(proto.identify.addresses),
@@ -91,7 +91,7 @@ def decode_answer(data: bytes) -> Answer:
 
 
 def decode_gossip(data: bytes) -> GossipMessage:
-    """A topic's message; a WireError for bytes that are none, or whose author is not one of us."""
+    """Decode a gossip message. Raises WireError if it is malformed or its author not Ed25519."""
     try:
         proto = pb.GossipMessage.FromString(data)
         return GossipMessage(author=peer_id_from_bytes(proto.author), data=proto.data)

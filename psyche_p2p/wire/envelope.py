@@ -1,6 +1,6 @@
-"""The signed envelope: who says what in which run, checked from the cheapest test on.
+"""Signed envelopes, which bind a message to its sender and run, and their validation outcomes.
 
-And what whoever receives one may answer: accept, ignore or reject.
+Checks run from the cheapest to the most expensive.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ENVELOPE_CONTEXT = "envelope"
 
 
 class Kind(IntEnum):
-    """What the body of an envelope is."""
+    """The type tag of an envelope's body."""
 
     COMMITMENT = 1
     ATTESTATION = 2
@@ -72,29 +72,29 @@ class Envelope:
     """A message whose signature has been checked."""
 
     id: bytes
-    """Hash of the envelope's bytes: the same statement has the same id, whoever hands it over."""
+    """The hash of the envelope's bytes, independent of the peer that relayed it."""
     run_id: RunId
     genesis: BlockHash | None
-    """The founding it was said in; None for a join, and for what was said before."""
+    """The genesis hash that it is bound to; None for joins and for messages before genesis."""
     kind: Kind
     sender: PeerId
     message: Any
     signature: Signature
     raw: bytes
-    """The envelope as it came, to be passed on or kept as evidence."""
+    """The envelope as received, to be relayed or kept as evidence."""
 
     def is_of(self, genesis: BlockHash) -> bool:
-        """Whether it counts in the run that was founded so: a join does in any."""
+        """Return True if it is bound to this genesis, or is a join, which is valid for any."""
         return self.genesis == genesis or self.kind is Kind.JOIN
 
 
 class Outcome(Enum):
-    """What a message from outside deserves: the three answers of libp2p's gossipsub."""
+    """The validation result of a received message, as in libp2p's gossipsub."""
 
     ACCEPT = "accept"
-    """Take it in, and pass it on."""
+    """Process it and relay it."""
     IGNORE = "ignore"
-    """Of no use here, but nobody's fault: late, early, known."""
+    """Drop it without penalty: late, early or a duplicate."""
     REJECT = "reject"
     """No honest peer sends this."""
 
@@ -102,14 +102,14 @@ class Outcome(Enum):
 def seal(
     message: Any, run_id: RunId, identity: Identity, genesis: BlockHash | None = None
 ) -> bytes:
-    """A message of ours as signed bytes, ready to send.
+    """Sign a message and return the bytes of its envelope.
 
-    Once the run is founded it is bound to its `genesis`: a run may be begun twice with the same
-    configuration and keys, and what was said in the first attempt must prove nothing in the second.
-    A join is bound to the run alone, since whoever comes may not know yet how it began.
+    After genesis the signature is bound to `genesis`: a run may be started twice with the same
+    configuration and keys, and a statement from the first must prove nothing in the second. A join
+    is bound only to the run id, since a joining peer may not know the genesis yet.
     """
     kind, body = _KINDS[type(message)], encode(message)
-    founding = None if kind is Kind.JOIN else genesis
+    bound_to = None if kind is Kind.JOIN else genesis
     proto = envelope_pb2.SignedEnvelope(
         version=PROTOCOL_VERSION,
         run_id=run_id,
@@ -117,15 +117,15 @@ def seal(
         body=body,
         sender=identity.public_key,
         signature=identity.sign(
-            ENVELOPE_CONTEXT, _signed_part(founding or run_id, kind, identity.public_key, body)
+            ENVELOPE_CONTEXT, _signed_part(bound_to or run_id, kind, identity.public_key, body)
         ),
-        genesis=founding or b"",
+        genesis=bound_to or b"",
     )
     return proto.SerializeToString(deterministic=True)
 
 
 def open_envelope(data: bytes, run_id: RunId) -> Envelope:
-    """The verified message in bytes from outside; a WireError for anything else."""
+    """Parse and verify an untrusted envelope. Raises WireError if anything is invalid."""
     proto = _parse(data)
     kind = _require_known(proto)
     _require_canonical(proto, data)
@@ -153,9 +153,9 @@ _encode_once = cached_by_identity(maxsize=64)(encode)  # a whole quorum may sign
 
 
 def bytes_to_sign(message: Any, scope: RunId | BlockHash, sender: PeerId) -> bytes:
-    """What the sender of this message signs, in the context "envelope".
+    """Return the bytes that the sender of this message signs in the context "envelope".
 
-    The scope is the genesis' hash, and the run's id for joins and for what is said before.
+    The scope is the genesis hash, or the run id for joins and for messages before genesis.
     """
     public_key = public_key_from_peer_id(sender)
     return _signed_part(scope, _KINDS[type(message)], public_key, _encode_once(message))
@@ -179,18 +179,18 @@ def _parse(data: bytes) -> envelope_pb2.SignedEnvelope:
 def _require_known(proto: envelope_pb2.SignedEnvelope) -> Kind:
     lengths = (len(proto.run_id), len(proto.signature))
     if lengths != (DIGEST_BYTES, SIGNATURE_BYTES) or not is_acceptable_key(proto.sender):
-        raise WireError(WireCode.OUT_OF_RANGE, "run id, sender or signature is not one")
+        raise WireError(WireCode.OUT_OF_RANGE, "invalid run id, sender key or signature length")
     try:
         kind = Kind(proto.kind)
     except ValueError as error:
         raise WireError(WireCode.UNKNOWN_KIND, f"kind {proto.kind}") from error
     if len(proto.genesis) not in (0, 0 if kind is Kind.JOIN else DIGEST_BYTES):
-        raise WireError(WireCode.OUT_OF_RANGE, "the genesis it names is none, or of a join")
+        raise WireError(WireCode.OUT_OF_RANGE, "a malformed genesis hash, or one in a join")
     return kind
 
 
 def _require_canonical(proto: envelope_pb2.SignedEnvelope, data: bytes) -> None:
-    """The signature does not cover the envelope's own encoding, so there must be only one."""
+    """Require the canonical encoding, since the signature does not cover the envelope's own."""
     again = envelope_pb2.SignedEnvelope(
         version=proto.version,
         run_id=proto.run_id,

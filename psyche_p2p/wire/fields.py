@@ -1,7 +1,7 @@
-"""How one field of a message travels: its Python type decides its bytes and what is refused.
+"""Conversion between dataclass fields and protobuf fields, driven by their type annotations.
 
-Every converter is a pair of functions, both strict: what cannot be sent raises ValueError here
-before it can confuse anyone else, and what comes from outside is checked for range and length.
+Both directions are strict: an invalid value raises ValueError before it is sent, and received
+values are checked for range and length.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ _MAX_COUNTS: dict[Any, int] = {ids.ParamRoot: ids.MAX_TIER + 1}
 
 @dataclass(frozen=True, slots=True)
 class Converter:
-    """To and from what protobuf holds; both directions raise ValueError for what is not allowed."""
+    """A pair of functions to and from protobuf values; both raise ValueError if invalid."""
 
     to_proto: Callable[[Any], Any]
     from_proto: Callable[[Any], Any]
 
 
 class MessageConverter:
-    """A dataclass and the protobuf message of the same fields."""
+    """Converts between a dataclass and the protobuf message with the same fields."""
 
     def __init__(self, message_type: type[Any], descriptor: Descriptor) -> None:
         self._message_type = message_type
@@ -66,7 +66,7 @@ class MessageConverter:
         return self._proto_class(**self.to_values(message))
 
     def to_values(self, message: Any) -> dict[str, Any]:
-        """What protobuf makes the message of at once, which is faster than field by field."""
+        """Return the protobuf constructor's kwargs, which is faster than setting each field."""
         values = {}
         for field in self._fields:
             value = getattr(message, field.name)
@@ -80,12 +80,12 @@ class MessageConverter:
         return self._message_type(*[field.read(proto) for field in self._fields])
 
     def parse(self, data: bytes) -> Message:
-        """The protobuf message in these bytes; DecodeError if there is none."""
+        """Parse bytes into the protobuf message. Raises DecodeError if they are malformed."""
         return self._proto_class.FromString(data)
 
 
 class _Field:
-    """One field: present, optional, or repeated."""
+    """The converter of one required, optional or repeated field."""
 
     def __init__(self, name: str, hint: Any, descriptor: FieldDescriptor) -> None:
         self.name = name
@@ -100,7 +100,7 @@ class _Field:
             self._converter = _scalar_converter(item, descriptor)
 
     def to_value(self, value: Any) -> Any:
-        """What protobuf takes for a value that is there."""
+        """Convert a present value to its protobuf form."""
         try:
             if not self._is_repeated:
                 return self._converter.to_proto(value)
@@ -129,7 +129,7 @@ class _Field:
 
 
 def _unwrap(hint: Any) -> tuple[Any, bool, bool]:
-    """(item type, repeated?, optional?) of a field's annotation."""
+    """Split a field's annotation into (item type, is repeated, is optional)."""
     if get_origin(hint) in (tuple, Collection):
         return get_args(hint)[0], True, False
     if get_origin(hint) in (Union, types.UnionType):
@@ -151,7 +151,7 @@ def _scalar_converter(hint: Any, descriptor: FieldDescriptor) -> Converter:
         return _both(_unsigned(MAX_UINT32 if is_small else MAX_UINT63))
     if base in _PLAIN:
         return _both(_PLAIN[base])
-    raise TypeError(f"no rule for how {hint!r} travels")
+    raise TypeError(f"no wire encoding for {hint!r}")
 
 
 def _both(check: Callable[[Any], Any]) -> Converter:
@@ -177,7 +177,7 @@ def _fixed_length(length: int) -> Callable[[Any], bytes]:
 def _unsigned(maximum: int) -> Callable[[Any], int]:
     def check(value: Any) -> int:
         if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-            raise ValueError(f"needs a whole number from 0 to {maximum}")
+            raise ValueError(f"needs an integer from 0 to {maximum}")
         return value
 
     return check
@@ -185,7 +185,7 @@ def _unsigned(maximum: int) -> Callable[[Any], int]:
 
 def _check_bool(value: Any) -> bool:
     if not isinstance(value, bool):
-        raise ValueError("needs a truth value")
+        raise ValueError("needs a boolean")
     return value
 
 
@@ -198,7 +198,7 @@ def _check_bytes(value: Any) -> bytes:
 def _check_float(value: Any) -> float:
     if not isinstance(value, float) or not math.isfinite(value):
         raise ValueError("needs a finite number")
-    return value + 0.0  # there is one zero
+    return value + 0.0  # normalizes -0.0
 
 
 def _check_text(value: Any) -> str:

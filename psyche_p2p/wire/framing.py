@@ -1,6 +1,6 @@
-"""Messages in a stream of bytes, each preceded by its length as a varint (sans-IO).
+"""Sans-IO framing of a byte stream: each message is prefixed with its length as a varint.
 
-A varint is protobuf's and multiformats': seven bits a byte, least significant first.
+Varints are those of protobuf and multiformats: seven bits per byte, least significant first.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _MORE = 0x80
 
 
 def encode_varint(value: int) -> bytes:
-    """The shortest encoding of a value from 0 to 2**63 - 1."""
+    """Return the minimal encoding of a value from 0 to 2**63 - 1."""
     if not 0 <= value < 1 << 63:
         raise ValueError(f"a varint holds 0 to 2**63 - 1, not {value}")
     encoded = bytearray()
@@ -26,9 +26,9 @@ def encode_varint(value: int) -> bytes:
 
 
 def decode_varint(data: bytes | bytearray) -> tuple[int, int] | None:
-    """(value, bytes used) of the varint that `data` begins with; None if it is not all there yet.
+    """Return (value, bytes used) of the varint at the start of `data`; None if incomplete.
 
-    ValueError for one that is longer than nine bytes or than its value needs.
+    Raises ValueError if it is longer than nine bytes or not minimal.
     """
     value = 0
     for position, byte in enumerate(data[:MAX_VARINT_BYTES]):
@@ -43,15 +43,15 @@ def decode_varint(data: bytes | bytearray) -> tuple[int, int] | None:
 
 
 def encode_frame(payload: bytes) -> bytes:
-    """A payload with its length in front."""
+    """Prefix a payload with its length."""
     return encode_varint(len(payload)) + payload
 
 
 async def read_frame(read_exactly: Callable[[int], Awaitable[bytes]], max_bytes: int) -> bytes:
-    """One frame and not a byte more, so that what follows may be anything.
+    """Read exactly one frame, leaving the rest of the stream untouched.
 
-    `read_exactly` gives so many bytes of the stream. WireError for a length above the limit, before
-    anything is allocated.
+    `read_exactly(n)` returns the stream's next n bytes. A length above `max_bytes` raises WireError
+    before anything is allocated.
     """
     prefix = b""
     while (length := _decode_length(prefix, max_bytes)) is None:
@@ -60,9 +60,9 @@ async def read_frame(read_exactly: Callable[[int], Awaitable[bytes]], max_bytes:
 
 
 class FrameDecoder:
-    """Turns chunks of a stream into frames; holds at most one frame of the allowed size.
+    """Splits a stream's chunks into frames, buffering at most one frame of the allowed size.
 
-    After an error the stream has no meaning any more, and every further call fails.
+    After an error the stream cannot be resynchronized, so every further call fails.
     """
 
     def __init__(self, max_frame_bytes: int) -> None:
@@ -71,7 +71,7 @@ class FrameDecoder:
         self._failed = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The frames that are complete now that this chunk has come."""
+        """Append a chunk, and return the frames that it completes."""
         if self._failed:
             raise WireError(WireCode.MALFORMED, "the stream has already failed")
         self._buffer += data
@@ -86,7 +86,7 @@ class FrameDecoder:
         return frames
 
     def finish(self) -> None:
-        """Say that the stream has ended; an error if it ended inside a frame."""
+        """Signal the end of the stream. Raises WireError if it ends inside a frame."""
         if self._buffer:
             self._failed = True
             raise WireError(WireCode.MALFORMED, "the stream ends inside a frame")
@@ -104,7 +104,7 @@ class FrameDecoder:
 
 
 def _decode_length(data: bytes | bytearray, max_bytes: int) -> tuple[int, int] | None:
-    """(length, bytes used) of the frame that `data` begins with; None if more is needed to tell."""
+    """Return (length, bytes used) of the frame at the start of `data`; None if incomplete."""
     try:
         length = decode_varint(data)
     except ValueError as error:

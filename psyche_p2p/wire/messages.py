@@ -1,7 +1,7 @@
-"""The messages of the protocol as frozen dataclasses, one for each in proto/psyche/v1.
+"""The protocol's messages as frozen dataclasses, one for each in proto/psyche/v1.
 
-Field names are those of the .proto files; field types say what the bytes must be (a BlobHash has
-32 of them, a PeerId travels as its public key). The codec turns one into the other.
+Field names are those of the .proto files, and field types constrain the bytes (a BlobHash has 32, a
+PeerId is sent as its public key). The codec converts between the two.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from psyche_p2p.version import PROTOCOL_VERSION
 
 
 class Role(IntEnum):
-    """What a member does."""
+    """A member's role in a run."""
 
     TRAINER = 1
     WITNESS = 2
 
 
 class Phase(IntEnum):
-    """Where a run is in its life."""
+    """The phase of the run's state machine."""
 
     WAITING_FOR_MEMBERS = 1
     WARMUP = 2
@@ -48,7 +48,7 @@ class Phase(IntEnum):
 
 
 class OwnerAction(IntEnum):
-    """What an owner can order."""
+    """The action of an owner's order."""
 
     PAUSE = 1
     RESUME = 2
@@ -72,14 +72,14 @@ class Denial(IntEnum):
 
 
 class VoteStep(IntEnum):
-    """Which of the two votes of a view this is."""
+    """The two voting steps of a view."""
 
     PREVOTE = 1
     PRECOMMIT = 2
 
 
 class BlobKind(IntEnum):
-    """What a blob's sections hold."""
+    """The type of a blob's content."""
 
     UPDATE = 1
     TEACHER_TARGETS = 2
@@ -89,7 +89,7 @@ class BlobKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Commitment:
-    """A trainer's promise: this blob, and no other, is my contribution for this batch."""
+    """A trainer's binding announcement of the one blob that is its contribution for a batch."""
 
     epoch: EpochIndex
     round: RoundIndex
@@ -99,12 +99,12 @@ class Commitment:
     payload_hash: BlobHash
     tokens_per_s: int
     needs_previous: bool = False
-    """It builds on its trainer's work of the round before, and is void if the log lacks that."""
+    """True if it builds on its trainer's previous round, and is void if the log lacks that."""
 
 
 @dataclass(frozen=True, slots=True)
 class SignedCommitment:
-    """The same with the proof that it was given."""
+    """A commitment with the signature of its envelope."""
 
     commitment: Commitment
     signature: Signature
@@ -112,9 +112,9 @@ class SignedCommitment:
 
 @dataclass(frozen=True, slots=True)
 class AttestedBlob:
-    """One blob a witness holds and found valid.
+    """A blob that a witness holds and has validated.
 
-    With its payload: or its trainer could commit to it again, with the payload of somebody else.
+    The payload hash is included, or the trainer could commit to the blob again with another's.
     """
 
     batch: BatchInterval
@@ -125,18 +125,16 @@ class AttestedBlob:
 
 @dataclass(frozen=True, slots=True)
 class Attestation:
-    """A witness's word for what it holds, and for the parameters it reached.
+    """A witness's statement of the blobs it holds and the param roots it has reached.
 
-    `blobs` stand by rising batch, then by hashes: only that order can be counted in a block.
-    `param_roots` go from the smallest tier's to that of the witness's own tier, the order in which
-    each contains the one before; a witness without a model names none.
-
-    `pace_ms` is how long the round takes if nobody waits for the slowest trainers, as many as may
-    lie: until the others' updates are here, and as long again as the last round then took to close.
-    0 while that is not known.
-
-    `transfer_percent` is how long updates take to come, of the time that a usual batch takes to
-    train; 0 while that is not known.
+    Attributes:
+        blobs: Sorted by batch, then by hashes; a block can encode only that order.
+        param_roots: From the smallest model's to that of the witness's tier; each covers the
+            previous one. Empty for a witness without a model.
+        pace_ms: The round's duration without its f slowest trainers: the time until the other
+            updates arrived, plus the time that the last round then took to close. 0 if unknown.
+        transfer_percent: The transfer time of updates, as a percentage of a usual batch's training
+            time. 0 if unknown.
     """
 
     epoch: EpochIndex
@@ -150,7 +148,7 @@ class Attestation:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A witness's word that a teacher's targets are not what the log says they must be."""
+    """A witness's statement that a teacher's targets are invalid for their slot."""
 
     epoch: EpochIndex
     round: RoundIndex
@@ -161,7 +159,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What came of repeating a trainer's audited rounds: its auditor's word, or a judge's."""
+    """An auditor's or judge's result of re-executing a trainer's audited rounds."""
 
     peer: PeerId
     first_round: RoundIndex
@@ -170,7 +168,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What a machine can do, in its own words."""
+    """A machine's self-reported throughput, memory and device."""
 
     tokens_per_s: int
     memory_bytes: int
@@ -213,7 +211,7 @@ class Revocation:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """A peer asks to take part."""
+    """A peer's request to join a run."""
 
     roles: tuple[Role, ...]
     tier: Tier
@@ -223,7 +221,7 @@ class Join:
     schema_hash: SchemaHash
     nonce: int
     name: str = ""
-    """What people call the peer; anybody may take any name."""
+    """A display name, neither unique nor authenticated."""
     protocol_version: int = PROTOCOL_VERSION
     """The version of the peer's software, never copied from the run's configuration."""
     ticket: Ticket | None = None
@@ -231,7 +229,7 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """A member leaves of its own will."""
+    """A member's notice that it leaves the run."""
 
     epoch: EpochIndex
     reason: str
@@ -240,7 +238,7 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class WarmupDone:
-    """A peer has the model that the next epoch begins with, or, with zeros, that of this one."""
+    """A peer's statement that it holds the epoch's initial weights; all zeros if mid-epoch."""
 
     epoch: EpochIndex
     param_round: RoundIndex
@@ -249,7 +247,7 @@ class WarmupDone:
 
 @dataclass(frozen=True, slots=True)
 class Recount:
-    """What the parameters come to, found by applying the last rounds again to those agreed on."""
+    """The param roots obtained by reapplying the last rounds to the last agreed weights."""
 
     epoch: EpochIndex
     param_round: RoundIndex
@@ -258,7 +256,7 @@ class Recount:
 
 @dataclass(frozen=True, slots=True)
 class OwnerOrder:
-    """The run's owner pauses or resumes it, or says who may take part."""
+    """The owner's order to pause or resume the run, or to ban or invite a peer."""
 
     action: OwnerAction
     nonce: int
@@ -267,7 +265,7 @@ class OwnerOrder:
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord:
-    """What a peer publishes about itself in the DHT."""
+    """A peer's roles, addresses and TLS certificate, as published in the DHT."""
 
     instance: int
     roles: tuple[Role, ...]
@@ -281,7 +279,7 @@ class PeerRecord:
 
 @dataclass(frozen=True, slots=True)
 class RunListing:
-    """Which run a peer is in, for those who look for one by name."""
+    """A DHT entry that maps a run's name to its id."""
 
     run_id: RunId
     name: str
@@ -311,7 +309,7 @@ class InviteCode:
     """A run's id, peers to bootstrap from, a trusted block, and perhaps the right to join."""
 
     run_id: RunId
-    doors: tuple[Endpoint, ...]
+    endpoints: tuple[Endpoint, ...]
     height: Height | None
     block_hash: BlockHash | None
     voucher: Voucher | None = None
@@ -321,14 +319,14 @@ class InviteCode:
 
 @dataclass(frozen=True, slots=True)
 class RelayListing:
-    """Where a relay listens that serves the runs of this network."""
+    """The address of a relay that serves the runs of this network."""
 
     address: str
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One entry of the run's log. Agreement does not look inside the commands."""
+    """One entry of the block log. Its commands are opaque to consensus."""
 
     height: Height
     prev_hash: BlockHash
@@ -353,7 +351,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A prevote or precommit, for a block or (None) for no block."""
+    """A prevote or precommit, for a block or for nil (None)."""
 
     height: Height
     view: View
@@ -381,7 +379,7 @@ class Certificate:
 
 @dataclass(frozen=True, slots=True)
 class DecidedBlock:
-    """How a decided block travels."""
+    """A block with its quorum certificate."""
 
     block: Block
     certificate: Certificate
@@ -389,7 +387,7 @@ class DecidedBlock:
 
 @dataclass(frozen=True, slots=True)
 class StoredStatement:
-    """A statement about to be sent, as the write-ahead log keeps it; never sent itself."""
+    """A write-ahead log record of a statement about to be sent; never sent itself."""
 
     height: Height
     own: bytes
@@ -407,7 +405,7 @@ class TensorEntry:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A stretch of the bytes that follow a blob's header."""
+    """A named byte range after a blob's header."""
 
     name: str
     size_bytes: int
@@ -415,7 +413,7 @@ class Section:
 
 @dataclass(frozen=True, slots=True)
 class CodecParameters:
-    """How a teacher's logits in compact form are written."""
+    """The encoding of a teacher's compact top-k logits."""
 
     name: str
     payload: str
@@ -428,7 +426,7 @@ MAX_DISTRUSTED = 32
 
 @dataclass(frozen=True, slots=True)
 class BlobHeader:
-    """Everything a reader must trust about a blob; the blob's hash covers it."""
+    """A blob's metadata, covered by the blob's hash."""
 
     version: int
     kind: BlobKind
@@ -445,16 +443,16 @@ class BlobHeader:
     tokens: int
     loss: float
     payload_hash: BlobHash
-    lesson: SignedCommitment | None = None
-    """To the teacher's targets that a student's update was made with."""
+    targets_commitment: SignedCommitment | None = None
+    """The teacher's commitment to the targets that a student's update was trained on."""
     base_precision: str = ""
-    """In which an update's trainer has the model, if it trains adapters beside it."""
+    """The precision of the frozen base model, for an update of LoRA adapters."""
     param_round: int = 0
-    """How many rounds the parameters had had that an update was trained from."""
+    """The number of rounds applied to the weights that an update was trained from."""
     is_fresh: bool = False
-    """Whether an update's trainer remembered nothing that it had not said yet."""
+    """True if the update's trainer began with an empty error-feedback residual."""
     distrusted: tuple[PeerId, ...] = ()
-    """Whose votes an update's trainer finds to lead uphill."""
+    """Peers whose updates the trainer finds anti-correlated with its own gradient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -478,7 +476,7 @@ class RoundDigest:
 
 @dataclass(frozen=True, slots=True)
 class AntiEntropyDigest:
-    """What two peers compare, so that each can ask for what it lacks."""
+    """A summary of a peer's statements, exchanged so that each side can pull what it lacks."""
 
     height: Height
     block_hash: BlockHash

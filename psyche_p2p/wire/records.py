@@ -1,4 +1,4 @@
-"""The parts of the replicated state as they are hashed, stored and handed to newcomers."""
+"""The records of the replicated state, as they are hashed, stored and sent to joining peers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from psyche_p2p.wire.messages import AttestedBlob, Join, Phase
 
 
 class MemberStatus(IntEnum):
-    """Whether a member still takes part, and if not, why."""
+    """A member's status: active, or the reason why it no longer is."""
 
     ACTIVE = 1
     WITHDRAWN = 2
@@ -32,7 +32,7 @@ class MemberStatus(IntEnum):
 
 
 class Trust(IntEnum):
-    """How far a run relies on a trainer (docs/protocol.md, "Untrusted keys")."""
+    """How far a run relies on a trainer (docs/reference/protocol.md, "Untrusted keys")."""
 
     TRUSTED = 1
     """Invited, or has voting rights."""
@@ -62,7 +62,7 @@ class Member:
     is_late: bool
     tokens_per_s: int
     has_voting_rights: bool
-    """Newcomers work first. With `committee.authorities` everyone's parameters count at once."""
+    """Earned by work first. With `committee.authorities`, every member's roots count at once."""
     turn_end_round: int = 0
     """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""
     probation_rounds: int = 0
@@ -71,7 +71,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What the ledger says of a peer that is in the run, worked for it, or was ejected."""
+    """The ledger entry of a peer that is in the run, worked for it, or was ejected."""
 
     peer: PeerId
     nonce: int
@@ -79,14 +79,14 @@ class Account:
     epoch_points: int
     is_banned: bool
     failed_round: RoundIndex | None = None
-    """From which round on a second failed audit ejects it; None if none has failed."""
+    """The round from which a second failed audit ejects it; None if none has failed."""
     false_accusations: int = 0
     is_invited: bool = False
     """True for a full member that the owner invited, by an invitation or by an order."""
     pardon_height: int = 0
-    """Its votes below this height prove nothing any more: the owner took a ban back."""
+    """Its votes below this height are no longer evidence: the owner lifted its ban."""
     pardon_round: int = 0
-    """Nor do its commitments before this round."""
+    """Its commitments before this round are no longer evidence."""
     principal: PeerId | None = None
     """Of a delegate, the full member whose vote, slot, points and faults it shares."""
     delegate_count: int = 0
@@ -124,7 +124,7 @@ class OpenRound:
     seed: BlobHash
     learning_rate_bits: int
     stretch: int
-    """How many times the usual samples and local steps it has."""
+    """The multiplier on the round's samples and local steps."""
     slots: tuple[Slot, ...]
     committee: tuple[PeerId, ...]
     fault_bound: int
@@ -141,14 +141,14 @@ class Delegation:
 
 @dataclass(frozen=True, slots=True)
 class ClosedRound:
-    """What is still needed of a settled round. Its update is the sum of what was accepted."""
+    """The retained record of a closed round. Its update aggregates the accepted blobs."""
 
     round: RoundIndex
     learning_rate_bits: int
     stretch: int
     accepted: tuple[AttestedBlob, ...]
     copies: tuple[AttestedBlob, ...] = ()
-    """Left out only for being equal to one of these, and perhaps the original."""
+    """Updates excluded only as duplicates of accepted ones; either may be the original."""
     fault_bound: int = 0
     """As recorded when the round opened: every replay aggregates with the same bound."""
     unproven: tuple[PeerId, ...] = ()
@@ -159,32 +159,32 @@ class ClosedRound:
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:
-        """What trainers may build on, and are audited for."""
+        """The updates that their trainers may build on, and may be audited for."""
         return (*self.accepted, *self.copies, *self.probation)
 
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """Rounds of a trainer that somebody is to repeat, until that is settled or too long ago."""
+    """An order to re-execute some of a trainer's rounds, kept until it is settled or expires."""
 
     peer: PeerId
     auditor: PeerId
     first_round: RoundIndex
     rounds: int
     seed: BlobHash
-    """Of the block that drew it: who judges follows from it, too."""
+    """The seed of the block that sampled it, which also selects the jury."""
     is_probation: bool = False
     """If True, the auditor's passing verdict ends the trainer's probation."""
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
-    """Somebody looks for the oddest trainer of a window of memory, and repeats a round of it."""
+class SuspectSearch:
+    """An order to find a window's most anomalous trainer, and re-execute one of its rounds."""
 
     auditor: PeerId
     first_round: RoundIndex
     seed: BlobHash
-    """Of the block that drew it."""
+    """The seed of the block that selected the auditor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,5 +224,5 @@ class StateRecord:
     genesis: BlockHash
     epoch_since_round: RoundIndex
     audits: tuple[Audit, ...]
-    searches: tuple[Search, ...]
+    searches: tuple[SuspectSearch, ...]
     invitations: tuple[InvitationRecord, ...]

@@ -1,6 +1,6 @@
-"""What two peers ask each other directly: over the bulk plane, through a relay, or to be dialled.
+"""Point-to-point requests and responses: the bulk plane, the relay, and dial-back.
 
-One message for each in proto/psyche/v1/bulk.proto, relay.proto and reachability.proto.
+One dataclass for each message in proto/psyche/v1/bulk.proto, relay.proto and reachability.proto.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
 
 
 class Topic(IntEnum):
-    """What a set of statements is about."""
+    """The kind of statements in a StatementSet."""
 
     COMMITMENTS = 1
     ATTESTATIONS = 2
@@ -25,21 +25,21 @@ class Topic(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BlobRequest:
-    """One blob."""
+    """A request for one blob's manifest."""
 
     blob_hash: BlobHash
 
 
 @dataclass(frozen=True, slots=True)
 class HaveRequest:
-    """What do you have of these blobs?"""
+    """A request for the chunks that a peer holds of these blobs."""
 
     blob_hashes: tuple[BlobHash, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What a peer has of one blob: a bit for each chunk, lowest bit first."""
+    """A bitmap of the chunks that a peer holds of one blob, lowest bit first."""
 
     chunk_count: int
     chunks: bytes
@@ -47,7 +47,7 @@ class Holding:
 
 @dataclass(frozen=True, slots=True)
 class HaveReply:
-    """A holding for each blob asked about, in that order."""
+    """One Holding per requested blob, in request order."""
 
     holdings: tuple[Holding, ...]
 
@@ -62,7 +62,7 @@ class ChunkRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkRequest:
-    """Some chunks of a blob, to be sent in this order."""
+    """A request for chunks of a blob, to be sent in this order."""
 
     blob_hash: BlobHash
     ranges: tuple[ChunkRange, ...]
@@ -70,7 +70,7 @@ class ChunkRequest:
 
 @dataclass(frozen=True, slots=True)
 class LogRequest:
-    """Decided blocks from a height on."""
+    """A request for decided blocks from a height on."""
 
     first_height: Height
     count: int
@@ -106,7 +106,7 @@ class AdmissionReply:
 
 @dataclass(frozen=True, slots=True)
 class DataRequest:
-    """A part of a run's token file or model, or the whole of what says which blocks there are."""
+    """A request for part of a run's token file or base model, or for a whole index of them."""
 
     run_id: RunId
     name: str
@@ -125,14 +125,14 @@ class StatementSet:
 
 @dataclass(frozen=True, slots=True)
 class PullRequest:
-    """What the sender has: the other hands over what is not in these sets."""
+    """The statements that the sender holds; the receiver returns those missing from these sets."""
 
     sets: tuple[StatementSet, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class PushReply:
-    """How many pushed statements were new and good, and how many were known or of no use."""
+    """The numbers of pushed statements that were accepted and ignored."""
 
     accepted: int
     ignored: int
@@ -140,7 +140,7 @@ class PushReply:
 
 @dataclass(frozen=True, slots=True)
 class DescribeRequest:
-    """What is the run of this id? With a tier, parameters of it are needed."""
+    """A request for a run's description; `tier` asks for weights of that tier as well."""
 
     run_id: RunId
     tier: Tier | None
@@ -148,7 +148,7 @@ class DescribeRequest:
 
 @dataclass(frozen=True, slots=True)
 class ParameterOffer:
-    """A blob that holds the model at a tier as it was after so many rounds (`param_round`)."""
+    """A blob with the weights of a tier after `param_round` rounds."""
 
     tier: Tier
     param_round: RoundIndex
@@ -158,7 +158,7 @@ class ParameterOffer:
 
 @dataclass(frozen=True, slots=True)
 class LossReport:
-    """The held-out loss of a tier after so many rounds; without a tier, the training loss."""
+    """A tier's held-out loss after `rounds` rounds; without a tier, the training loss."""
 
     tier: Tier | None
     rounds: RoundIndex
@@ -167,7 +167,7 @@ class LossReport:
 
 @dataclass(frozen=True, slots=True)
 class RunDescription:
-    """What a peer says of its run: `config` is canonical, `genesis` and `founding` are encoded."""
+    """A peer's description of its run: canonical config, encoded genesis and its certificate."""
 
     config: bytes
     genesis: bytes | None
@@ -181,7 +181,7 @@ class RunDescription:
 
 
 class RelayPurpose(IntEnum):
-    """What a ticket opens."""
+    """The operation that a relay ticket authorizes."""
 
     LISTEN = 1
     DIAL = 2
@@ -189,7 +189,7 @@ class RelayPurpose(IntEnum):
 
 
 class RelayService(IntEnum):
-    """What a dial is for."""
+    """The service that a relayed dial targets."""
 
     MEMBERS = 1
     JOINERS = 2
@@ -209,7 +209,7 @@ class RelayCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RelayHello:
-    """The relay's first words to every connection."""
+    """The relay's first message on every connection."""
 
     relay: PeerId
     challenge: BlobHash
@@ -217,7 +217,7 @@ class RelayHello:
 
 @dataclass(frozen=True, slots=True)
 class RelayTicket:
-    """A peer's right to one thing at one relay on one connection."""
+    """A peer's request for one operation, bound to one relay and one connection."""
 
     run_id: RunId
     peer: PeerId
@@ -240,14 +240,14 @@ class SignedRelayTicket:
 
 @dataclass(frozen=True, slots=True)
 class RelayAnswer:
-    """Whether the ticket was accepted."""
+    """The relay's response to a ticket."""
 
     code: RelayCode
 
 
 @dataclass(frozen=True, slots=True)
 class RelayCall:
-    """Someone waits for the listening peer."""
+    """A notification to a listening peer that a caller is waiting."""
 
     call: BlobHash
     caller: PeerId
@@ -258,7 +258,7 @@ class RelayCall:
 
 
 class DialOutcome(IntEnum):
-    """What a peer found when it dialled back."""
+    """The result of a dial-back."""
 
     REACHED = 1
     REFUSED = 2
@@ -269,7 +269,7 @@ class DialOutcome(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class DialBackRequest:
-    """Dial the address this comes from, on these ports, and look whose certificate is there."""
+    """A request to dial the sender's address on these ports and check its TLS certificate."""
 
     tls_fingerprint: BlobHash
     ports: tuple[int, ...]
@@ -277,7 +277,7 @@ class DialBackRequest:
 
 @dataclass(frozen=True, slots=True)
 class PortOutcome:
-    """What was found on one port."""
+    """The dial-back result for one port."""
 
     port: int
     outcome: DialOutcome
@@ -285,7 +285,7 @@ class PortOutcome:
 
 @dataclass(frozen=True, slots=True)
 class DialBackReport:
-    """From which address the request came, and what was found there."""
+    """The requester's observed address, and the dial-back result for each port."""
 
     observed_host: str
     outcomes: tuple[PortOutcome, ...]

@@ -2,7 +2,7 @@
 
     python -m tests.vectors.regenerate      # only when the protocol itself changes
 
-Each value follows from the inputs beside it by docs/protocol.md alone.
+Each value follows from the inputs beside it by docs/reference/protocol.md alone.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def _certificate(identity: Identity) -> dict[str, Any]:
 
 
 def _descriptions(identity: Identity) -> dict[str, Any]:
-    """Of a run that has not begun, and of one with a genesis, two offers and two losses."""
+    """Encode a run before genesis, and one with a genesis, two offers and two losses."""
     config = canonical_bytes(make_config())
     signature = identity.sign("envelope", b"not over this genesis")
     signatures = (wire.VoteSignature(identity.peer_id, signature),)

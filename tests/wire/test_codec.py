@@ -27,7 +27,7 @@ def code_of(message_type: type[Any], data: bytes) -> WireCode:
 
 
 @given(our.messages)
-def test_what_is_encoded_decodes_to_the_same(message: Any) -> None:
+def test_messages_round_trip(message: Any) -> None:
     assert wire.decode(type(message), wire.encode(message)) == message
 
 
@@ -141,7 +141,7 @@ def our_epoch(number: int) -> Any:
         ("block_hash", "h" * 32),
     ],
 )
-def test_what_may_not_be_sent_is_refused_before_it_is(field: str, value: Any) -> None:
+def test_invalid_field_is_refused_on_encoding(field: str, value: Any) -> None:
     with pytest.raises(ValueError, match=field):
         wire.encode(replace(VOTE, **{field: value}))
 
@@ -152,7 +152,7 @@ def test_a_loss_is_a_finite_float(loss: Any) -> None:
         wire.encode(header(loss=loss))
 
 
-def test_there_is_one_zero() -> None:
+def test_negative_zero_encodes_as_zero() -> None:
     assert wire.encode(header(loss=-0.0)) == wire.encode(header(loss=0.0))
 
 
@@ -162,7 +162,7 @@ def test_text_is_printable_and_bounded() -> None:
             wire.encode(wire.Withdraw(epoch=our_epoch(0), reason=reason, nonce=2))
 
 
-def test_a_peer_with_a_key_of_small_order_is_nobody() -> None:
+def test_public_key_of_small_order_is_refused() -> None:
     signature = wire.VoteSignature(voter=ALICE, signature=b"s" * 64)  # type: ignore[arg-type]
     certificate = wire.Certificate(1, 1, HASH, (signature,))  # type: ignore[arg-type]
     key = Identity.from_seed(b"a" * 32).public_key
@@ -189,7 +189,7 @@ def header(**changes: Any) -> wire.BlobHeader:
         **changes,
     }
     empty: dict[str, Any] = {"tensors": (), "sections": (), "base_precision": "", "is_fresh": False}
-    empty |= dict.fromkeys(("batch", "codec", "lesson")) | {"distrusted": ()}
+    empty |= dict.fromkeys(("batch", "codec", "targets_commitment")) | {"distrusted": ()}
     for field in fields(wire.BlobHeader):
         values.setdefault(field.name, empty.get(field.name, 0))
     return wire.BlobHeader(**values)

@@ -1,4 +1,4 @@
-"""The control socket's messages: the daemon's own numbers, and answers from anywhere."""
+"""The control socket's codec: the daemon's field numbers, and arbitrary responses."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ def test_peers_travel_as_multihashes(peer: str, addresses: list[bytes]) -> None:
     assert (request.connect.peer, list(request.connect.addresses)) == (raw, addresses)
 
 
-def test_an_answer_lists_our_kind_of_peers_and_says_what_failed() -> None:
+def test_response_lists_only_ed25519_peers_and_reports_errors() -> None:
     alice = peer_id_to_bytes(PeerId("12D3KooWMbbPVGsZYh3ChQjue712NHHGNybRRXwnuSpezYjGbCDS"))
     entries = [pb.PeerAddresses(peer=alice), pb.PeerAddresses(peer=b"\x12\x20" + bytes(32))]
-    answer = control.decode_answer(pb.ControlResponse(peers=entries).SerializeToString())
+    answer = control.decode_response(pb.ControlResponse(peers=entries).SerializeToString())
     assert (answer.error, answer.peers) == (None, (peer_id_from_bytes(alice),))
     failed = pb.ControlResponse(type=pb.ControlResponse.Type.ERROR)
-    assert control.decode_answer(failed.SerializeToString()).error == "no reason given"
+    assert control.decode_response(failed.SerializeToString()).error == "no reason given"
 
 
-@pytest.mark.parametrize("decode", [control.decode_answer, control.decode_gossip])
+@pytest.mark.parametrize("decode", [control.decode_response, control.decode_gossip])
 @given(data=st.binary(max_size=100))
 def test_junk_is_a_wire_error_or_an_answer(decode: Callable[[bytes], Any], data: bytes) -> None:
     with suppress(WireError):
         decode(data)
 
 
-def test_a_message_without_an_author_of_ours_is_refused() -> None:
+def test_gossip_without_an_ed25519_author_is_refused() -> None:
     with pytest.raises(WireError, match="not a gossip message"):
         control.decode_gossip(pb.GossipMessage(author=b"Qm", data=b"x").SerializeToString())

@@ -1,4 +1,4 @@
-"""The envelope: what was said is what is heard, and any other byte makes it worthless."""
+"""Signed envelopes round-trip, and any changed byte invalidates them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def changed(**fields: Any) -> bytes:
 
 
 @given(our.enveloped, our.identities)
-def test_what_is_sealed_opens(message: Any, identity: Identity) -> None:
+def test_sealed_envelope_round_trips(message: Any, identity: Identity) -> None:
     data = wire.seal(message, RUN, identity)
     envelope = wire.open_envelope(data, RUN)
     assert (envelope.message, envelope.sender) == (message, identity.peer_id)

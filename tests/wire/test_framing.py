@@ -1,4 +1,4 @@
-"""Frames: any cutting of the stream gives the same frames, and no length makes us allocate."""
+"""Framing: any chunking of a stream gives the same frames, and lengths allocate nothing."""
 
 from __future__ import annotations
 

@@ -16,14 +16,14 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_UNSPECIFIED: _ClassVar[CommandKind]
     COMMAND_KIND_ADMIT: _ClassVar[CommandKind]
     COMMAND_KIND_RELEASE: _ClassVar[CommandKind]
-    COMMAND_KIND_OBEY: _ClassVar[CommandKind]
+    COMMAND_KIND_OWNER_COMMAND: _ClassVar[CommandKind]
     COMMAND_KIND_OPEN_EPOCH: _ClassVar[CommandKind]
     COMMAND_KIND_BEGIN_TRAINING: _ClassVar[CommandKind]
     COMMAND_KIND_CLOSE_ROUND: _ClassVar[CommandKind]
     COMMAND_KIND_CLOSE_EPOCH: _ClassVar[CommandKind]
     COMMAND_KIND_EJECT_FOR_VOTES: _ClassVar[CommandKind]
     COMMAND_KIND_EJECT_FOR_COMMITMENTS: _ClassVar[CommandKind]
-    COMMAND_KIND_JUDGE: _ClassVar[CommandKind]
+    COMMAND_KIND_JURY_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
     COMMAND_KIND_END_PROBATION: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
@@ -45,14 +45,14 @@ class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 COMMAND_KIND_UNSPECIFIED: CommandKind
 COMMAND_KIND_ADMIT: CommandKind
 COMMAND_KIND_RELEASE: CommandKind
-COMMAND_KIND_OBEY: CommandKind
+COMMAND_KIND_OWNER_COMMAND: CommandKind
 COMMAND_KIND_OPEN_EPOCH: CommandKind
 COMMAND_KIND_BEGIN_TRAINING: CommandKind
 COMMAND_KIND_CLOSE_ROUND: CommandKind
 COMMAND_KIND_CLOSE_EPOCH: CommandKind
 COMMAND_KIND_EJECT_FOR_VOTES: CommandKind
 COMMAND_KIND_EJECT_FOR_COMMITMENTS: CommandKind
-COMMAND_KIND_JUDGE: CommandKind
+COMMAND_KIND_JURY_VERDICT: CommandKind
 COMMAND_KIND_ENTER: CommandKind
 COMMAND_KIND_END_PROBATION: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
@@ -268,7 +268,7 @@ class EjectForCommitments(_message.Message):
     second_signature: bytes
     def __init__(self, peer: _Optional[bytes] = ..., first: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., first_signature: _Optional[bytes] = ..., second: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., second_signature: _Optional[bytes] = ...) -> None: ...
 
-class Judge(_message.Message):
+class JuryVerdict(_message.Message):
     __slots__ = ("peer", "first_round", "accusation", "is_failed", "judges")
     PEER_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -446,7 +446,7 @@ class Audit(_message.Message):
     is_probation: bool
     def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., is_probation: _Optional[bool] = ...) -> None: ...
 
-class Search(_message.Message):
+class SuspectSearch(_message.Message):
     __slots__ = ("auditor", "first_round", "seed")
     AUDITOR_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +526,6 @@ class StateRecord(_message.Message):
     genesis: bytes
     epoch_since_round: int
     audits: _containers.RepeatedCompositeFieldContainer[Audit]
-    searches: _containers.RepeatedCompositeFieldContainer[Search]
+    searches: _containers.RepeatedCompositeFieldContainer[SuspectSearch]
     invitations: _containers.RepeatedCompositeFieldContainer[InvitationRecord]
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., searches: _Optional[_Iterable[_Union[Search, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., searches: _Optional[_Iterable[_Union[SuspectSearch, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ...) -> None: ...

@@ -58,20 +58,20 @@ class Voucher(_message.Message):
     def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class InviteCode(_message.Message):
-    __slots__ = ("run_id", "doors", "height", "block_hash", "voucher", "lan_token")
+    __slots__ = ("run_id", "endpoints", "height", "block_hash", "voucher", "lan_token")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
-    DOORS_FIELD_NUMBER: _ClassVar[int]
+    ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASH_FIELD_NUMBER: _ClassVar[int]
     VOUCHER_FIELD_NUMBER: _ClassVar[int]
     LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
-    doors: _containers.RepeatedCompositeFieldContainer[Endpoint]
+    endpoints: _containers.RepeatedCompositeFieldContainer[Endpoint]
     height: int
     block_hash: bytes
     voucher: Voucher
     lan_token: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., doors: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
 
 class RelayListing(_message.Message):
     __slots__ = ("address",)
