@@ -1,6 +1,6 @@
-"""Agreement on the next block of the run's log, without IO: see `agreement.Agreement`."""
+"""Sans-IO Tendermint-style BFT consensus on the run's block log: see `agreement.ConsensusCore`."""
 
-from psyche_p2p.consensus.agreement import Agreement
+from psyche_p2p.consensus.agreement import ConsensusCore
 from psyche_p2p.consensus.application import Application, Committee
 from psyche_p2p.consensus.certificates import InvalidChain, find_decided_fault, verify_chain
 from psyche_p2p.consensus.effects import (
@@ -15,22 +15,22 @@ from psyche_p2p.consensus.effects import (
     WalRecord,
 )
 from psyche_p2p.consensus.genesis import (
-    Founding,
-    find_founding_fault,
+    GenesisCeremony,
+    find_genesis_certificate_fault,
+    find_genesis_fault,
     find_needed_owner,
-    find_unfounded,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
 from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts
-from psyche_p2p.consensus.wal import Memory, decode_record, encode_record
+from psyche_p2p.consensus.wal import WalState, decode_record, encode_record
 
 __all__ = [
-    "Agreement",
+    "ConsensusCore",
     "Application",
     "Committee",
     "Timeouts",
     "DUPLICATE_MS",
-    "Memory",
+    "WalState",
     "Signer",
     "SignatureChecker",
     "IdentitySigner",
@@ -48,8 +48,8 @@ __all__ = [
     "verify_chain",
     "find_decided_fault",
     "InvalidChain",
-    "Founding",
-    "find_founding_fault",
+    "GenesisCeremony",
+    "find_genesis_certificate_fault",
     "find_needed_owner",
-    "find_unfounded",
+    "find_genesis_fault",
 ]

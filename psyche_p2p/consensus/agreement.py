@@ -1,8 +1,9 @@
-"""Agreement on the next block: the Tendermint-style core, without IO, clock or entropy.
+"""The Tendermint-style consensus core, without IO, clock or entropy.
 
-The driver hands in messages, time and the news that a block is due, and carries out the effects
-in order. The algorithm is that of arXiv 1807.04938; what is added to it (due-ness, repeating what
-may have been lost, skipping views, bounds on memory) is described in docs/protocol.md.
+The driver feeds in messages, timer events and the signal that a block is due, and performs the
+effects in order. The algorithm, and the line numbers cited here, are those of arXiv 1807.04938. The
+additions (blocks on demand, retransmission, view skipping, memory bounds) are described in
+docs/reference/protocol.md.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ from psyche_p2p.consensus.height import (
 )
 from psyche_p2p.consensus.signing import SignatureChecker, Signer
 from psyche_p2p.consensus.timeouts import Timeouts, TimerKind
-from psyche_p2p.consensus.wal import Memory
+from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from psyche_p2p.wire.envelope import Outcome
 
 
-class Agreement:
-    """One peer's part in deciding one block after the other."""
+class ConsensusCore:
+    """One peer's consensus state machine, which decides one height after another."""
 
     def __init__(
         self,
@@ -52,13 +53,13 @@ class Agreement:
         signer: Signer,
         checker: SignatureChecker,
         timeouts: Timeouts,
-        memory: Memory,
+        wal_state: WalState,
     ) -> None:
         self._app = app
         self._signer = signer
         self._checker = checker
         self._timeouts = timeouts
-        self._memory = memory
+        self._wal_state = wal_state
         self._effects: list[Effect] = []
         self._early = EarlyMessages()
         self._hinted: set[PeerId] = set()
@@ -67,17 +68,17 @@ class Agreement:
 
     @property
     def state(self) -> HeightState:
-        """The height being decided, to be looked at and not touched."""
+        """The state of the height being decided; callers must not modify it."""
         return self._state
 
     @property
     def is_voting(self) -> bool:
-        """Whether this peer may vote at this height: a member of its committee with its memory."""
+        """True if this peer is on the committee, not halted, and its WAL state lets it vote."""
         is_voter = self._signer.peer in self._state.committee.voters
-        return is_voter and not self._is_halted and self._memory.may_vote_at(self._state.height)
+        return is_voter and not self._is_halted and self._wal_state.may_vote_at(self._state.height)
 
     def next_deadline(self) -> int | None:
-        """When `on_timer` has something to do next."""
+        """Return the time at which `on_timer` must next be called."""
         return min(self._state.deadlines.values(), default=None)
 
     @property
@@ -85,17 +86,17 @@ class Agreement:
         return bool(self._effects)
 
     def take_effects(self) -> list[Effect]:
-        """What to carry out now, in this order."""
+        """Return and clear the pending effects, to be performed in order."""
         effects, self._effects = self._effects, []
         return effects
 
     def on_message(self, envelope: Envelope, now_ms: int) -> Verdict:
-        """Take in a proposal or vote whose envelope's signature has been checked."""
+        """Handle a proposal or vote whose envelope signature is already verified."""
         message = envelope.message
         if not isinstance(message, (Vote, Proposal)):
-            return reject("not a message of agreement")
+            return reject("not a consensus message")
         if message.height != self._state.height:
-            return self._judge_other_height(envelope)
+            return self._handle_other_height(envelope)
         if message.view > self._state.view + MAX_VIEWS_JUMPED:
             return ignore("a view too far ahead")
         verdict = take_in(self._state, envelope, self._app)
@@ -106,12 +107,12 @@ class Agreement:
         return verdict
 
     def on_due(self, now_ms: int) -> None:
-        """The next block is due: propose it, or wait for it with a deadline."""
+        """Start the height because a block is due: propose it, or await it with a timeout."""
         self._activate(now_ms)
         self._advance(now_ms)
 
     def on_timer(self, now_ms: int) -> None:
-        """Act on every deadline that has passed."""
+        """Handle every deadline that has passed."""
         state = self._state
         for kind in TimerKind:
             deadline = state.deadlines.get(kind)
@@ -121,7 +122,7 @@ class Agreement:
                 self._advance(now_ms)
 
     def on_decided(self, decided: DecidedBlock, now_ms: int) -> Verdict:
-        """Follow a decided block by its certificate, without having seen the votes."""
+        """Apply a decided block on its certificate alone, without having seen the votes."""
         if decided.block.height < self._state.height:
             return ignore("already decided")
         if decided.block.height > self._state.height:
@@ -129,27 +130,27 @@ class Agreement:
         fault = find_decided_fault(decided, self._app, self._checker)
         if fault is not None:
             return reject(fault)
-        self._conclude(decided, now_ms)
+        self._commit(decided, now_ms)
         return ACCEPTED
 
-    def on_heard(self, peer: PeerId, height: Height) -> None:
-        """A member told us itself, over a channel of its own, which height it is deciding."""
-        self._memory.hear(peer, height)
-        self._memory.settle(self._state.height, self._state.committee)
+    def on_peer_height(self, peer: PeerId, height: Height) -> None:
+        """Record the height that a member reported over its own authenticated channel."""
+        self._wal_state.record_height(peer, height)
+        self._wal_state.settle(self._state.height, self._state.committee)
 
     def restore(self, records: Sequence[WalRecord], now_ms: int) -> None:
-        """Take back what was written before a restart, so that nothing is said twice."""
+        """Replay the write-ahead log after a restart, so that this peer cannot equivocate."""
         if restore_statements(self._state, records, self._app):
             self._activate(now_ms)
             self._advance(now_ms)
             self._resend()
 
-    def _judge_other_height(self, envelope: Envelope) -> Verdict:
+    def _handle_other_height(self, envelope: Envelope) -> Verdict:
         height = envelope.message.height
         if height < self._state.height:
             return ignore("a height already decided")
         if not self._app.is_member(envelope.sender):
-            return ignore("a later height, from a stranger")
+            return ignore("a later height, from a non-member")
         self._hint(envelope.sender, height)
         if height == self._state.height + 1 and self._early.keep(envelope):
             return ignore("the next height: kept for later")
@@ -163,22 +164,22 @@ class Agreement:
             self._try_decide(now_ms)
             or self._try_skip_view(now_ms)
             or self._try_prevote(now_ms)
-            or self._try_adopt()
-            or self._try_precommit_nothing()
+            or self._try_lock()
+            or self._try_precommit_nil()
             or self._try_give_up_view(now_ms)
         ):
             pass
         self._start_vote_timers(now_ms)
 
     def _try_decide(self, now_ms: int) -> bool:
-        """Line 49: a quorum precommitted a block that we hold."""
+        """Line 49: decide a block that a quorum precommitted, if this peer has it."""
         state = self._state
         if state.decidable is None:
             return False
         view, block_hash = state.decidable
         held = state.find_block(block_hash)
         precommits = state.votes.tally(view, VoteStep.PRECOMMIT).votes_for(block_hash)
-        if len(precommits) < state.committee.quorum:  # a liar's vote gave way to its later ones
+        if len(precommits) < state.committee.quorum:  # a Byzantine voter's vote was evicted
             state.decidable = None
             return False
         if held is None:
@@ -190,13 +191,13 @@ class Agreement:
             self._effects.append(Halted(state.height, f"a quorum decided a block that {fault}"))
             return False
         certificate = build_certificate(precommits, state.committee.quorum)
-        self._conclude(DecidedBlock(held.block, certificate), now_ms)
+        self._commit(DecidedBlock(held.block, certificate), now_ms)
         return True
 
     def _try_skip_view(self, now_ms: int) -> bool:
-        """Line 55: at least one honest peer is in a later view."""
+        """Line 55: skip to a later view that f + 1 peers have reached."""
         state = self._state
-        reached = state.votes.view_reached_by(state.committee.honest_witness)
+        reached = state.votes.view_reached_by(state.committee.weak_quorum)
         if reached is None or reached <= state.view:
             if not state.is_active and reached is not None:
                 self._activate(now_ms)
@@ -205,7 +206,7 @@ class Agreement:
         return True
 
     def _try_prevote(self, now_ms: int) -> bool:
-        """Lines 22 and 28: the first vote on this view's proposal."""
+        """Lines 22 and 28: prevote on this view's proposal."""
         state = self._state
         held = state.proposals.get(state.view)
         if state.step is not Step.PROPOSE or held is None:
@@ -219,16 +220,16 @@ class Agreement:
         return True
 
     def _is_timely(self, held: HeldProposal, now_ms: int) -> bool:
-        """A block of another time waits, unless an honest peer has already voted for it."""
+        """Return True if a block's time is plausible, f + 1 prevoted it, or it is re-proposed."""
         state = self._state
         prevotes = state.votes.tally(state.view, VoteStep.PREVOTE)
-        if prevotes.count(held.block_hash) >= state.committee.honest_witness:
+        if prevotes.count(held.block_hash) >= state.committee.weak_quorum:
             return True
         is_repeated = held.proposal.valid_view is not None
         return is_repeated or self._app.find_untimely(held.block, now_ms) is None
 
-    def _try_adopt(self) -> bool:
-        """Line 36: a quorum prevoted this view's proposal: lock it, precommit it."""
+    def _try_lock(self) -> bool:
+        """Line 36: lock and precommit this view's proposal once a quorum has prevoted it."""
         state = self._state
         held = state.proposals.get(state.view)
         if held is None or state.step is Step.PROPOSE or state.valid_view == state.view:
@@ -243,8 +244,8 @@ class Agreement:
             self._cast(VoteStep.PRECOMMIT, held.block_hash)
         return True
 
-    def _try_precommit_nothing(self) -> bool:
-        """Line 44: a quorum prevoted for no block."""
+    def _try_precommit_nil(self) -> bool:
+        """Line 44: precommit nil once a quorum has prevoted nil."""
         state = self._state
         if state.step is not Step.PREVOTE:
             return False
@@ -254,21 +255,21 @@ class Agreement:
         return True
 
     def _try_give_up_view(self, now_ms: int) -> bool:
-        """A quorum precommitted nothing: this view decides no block, however long we wait.
+        """Enter the next view at once if a quorum precommitted nil.
 
-        So a proposer whose blocks are no good costs three messages and not a timer. Whoever is
-        bound to a block says why at once, because the next proposers have to repeat it.
+        So an invalid proposal costs three messages instead of a timeout. A peer with a valid block
+        rebroadcasts its proof at once, because the next proposers must re-propose it.
         """
         state = self._state
         if not state.has_quorum(state.view, VoteStep.PRECOMMIT, None):
             return False
         if state.valid_view == state.view:
-            self._repeat(state.list_proof())
+            self._rebroadcast(state.list_proof())
         self._enter_view(View(state.view + 1), now_ms)
         return True
 
     def _start_vote_timers(self, now_ms: int) -> None:
-        """Lines 34 and 47: a quorum voted but did not agree; wait a little for the rest."""
+        """Lines 34 and 47: start a timeout once a quorum has voted without agreeing."""
         state = self._state
         if state.step is Step.PREVOTE and state.has_any_quorum(state.view, VoteStep.PREVOTE):
             self._start_timer(TimerKind.PREVOTE, now_ms)
@@ -279,14 +280,14 @@ class Agreement:
             self._start_timer(TimerKind.PROOF, now_ms)
 
     def _on_timeout(self, kind: TimerKind, now_ms: int) -> None:
-        """Lines 57 to 67."""
+        """Lines 57 to 67: handle a timeout."""
         state = self._state
         if kind is TimerKind.PROPOSE and state.step is Step.PROPOSE:
             self._cast(VoteStep.PREVOTE, None)
         elif kind is TimerKind.PREVOTE and state.step is Step.PREVOTE:
             self._cast(VoteStep.PRECOMMIT, None)
         elif kind is TimerKind.PROOF and state.valid_view == state.view:
-            self._repeat(state.list_proof())
+            self._rebroadcast(state.list_proof())
         elif kind is TimerKind.PRECOMMIT:
             self._enter_view(View(state.view + 1), now_ms)
         elif kind is TimerKind.RESEND:
@@ -322,10 +323,10 @@ class Agreement:
         if kind not in state.deadlines and self.is_voting:
             state.deadlines[kind] = now_ms + self._timeouts.duration_ms(kind, state.view)
 
-    # Saying things
+    # Outgoing messages
 
     def _propose(self, now_ms: int) -> None:
-        """Line 14: repeat the valid block if there is one, or build a new one."""
+        """Line 14: re-propose the valid block if there is one, or build a new one."""
         state = self._state
         if not self.is_voting or state.view in state.proposals:
             return
@@ -334,11 +335,11 @@ class Agreement:
         if block is None:
             return
         proposal = Proposal(state.height, state.view, state.valid_view, block)
-        state.hold_proposal(self._say(proposal, proof))
-        self._repeat(proof[1:])
+        state.hold_proposal(self._sign_and_broadcast(proposal, proof))
+        self._rebroadcast(proof[1:])
 
     def _cast(self, step: VoteStep, block_hash: BlockHash | None) -> None:
-        """Vote once in this view and step; without the right to vote only take the step."""
+        """Vote once in this view and step; a non-voter only advances its step."""
         state = self._state
         state.step = Step.PREVOTE if step is VoteStep.PREVOTE else Step.PRECOMMIT
         if not self.is_voting or state.votes.find(self._signer.peer, state.view, step):
@@ -346,46 +347,48 @@ class Agreement:
         is_lock = step is VoteStep.PRECOMMIT and block_hash is not None
         reasons = state.list_proof() if is_lock else ()
         vote = Vote(state.height, state.view, step, block_hash)
-        take_vote(state, self._say(vote, reasons), vote)
+        take_vote(state, self._sign_and_broadcast(vote, reasons), vote)
 
-    def _say(self, message: Proposal | Vote, reasons: tuple[Envelope, ...]) -> Envelope:
+    def _sign_and_broadcast(
+        self, message: Proposal | Vote, reasons: tuple[Envelope, ...]
+    ) -> Envelope:
         envelope = self._signer.seal(message)
         self._effects.append(Persist(WalRecord(self._state.height, envelope, reasons)))
         self._effects.append(Broadcast(envelope, is_repeat=False))
         return envelope
 
-    def _repeat(self, envelopes: Iterable[Envelope]) -> None:
+    def _rebroadcast(self, envelopes: Iterable[Envelope]) -> None:
         self._effects += [Broadcast(envelope, is_repeat=True) for envelope in envelopes]
 
     def _resend(self) -> None:
-        """Say again whatever may be missing elsewhere for this view to end."""
+        """Retransmit the messages that other peers may need to finish this view."""
         state, me = self._state, self._signer.peer
         own = (state.votes.find(me, state.view, step) for step in VoteStep)
-        self._repeat(list_repeats(state, [vote for vote in own if vote is not None]))
+        self._rebroadcast(list_repeats(state, [vote for vote in own if vote is not None]))
 
     def _hint(self, peer: PeerId, height: Height) -> None:
         if peer not in self._hinted:
             self._hinted.add(peer)
             self._effects.append(FellBehind(peer, height))
 
-    # Moving on and coming back
+    # Advancing the height
 
-    def _conclude(self, decided: DecidedBlock, now_ms: int) -> None:
+    def _commit(self, decided: DecidedBlock, now_ms: int) -> None:
         self._effects.append(Decided(decided))
         self._app.apply_block(decided.block)
         self._hinted.clear()
         self._state = HeightState(self._app.height, self._app.committee())
-        self._memory.settle(self._state.height, self._state.committee)
+        self._wal_state.settle(self._state.height, self._state.committee)
         for envelope in self._early.take_all():
             self.on_message(envelope, now_ms)
 
 
-# What becomes of a message for the height being decided: cheapest checks first, and nothing is
-# stored before the last one has passed, so a refused message leaves no trace.
+# Validation of messages for the current height: cheapest checks first, and nothing is stored
+# until all have passed, so a rejected message leaves no trace.
 
 
 def take_in(state: HeightState, envelope: Envelope, app: Application) -> Verdict:
-    """Judge a proposal or vote of this height and keep it if it is of use."""
+    """Validate a proposal or vote of this height, and store it if it is useful."""
     if envelope.sender not in state.committee.voters:
         return reject("the sender is not in this height's committee")
     message: Vote | Proposal = envelope.message
@@ -395,10 +398,10 @@ def take_in(state: HeightState, envelope: Envelope, app: Application) -> Verdict
 
 
 def take_vote(state: HeightState, envelope: Envelope, vote: Vote) -> Verdict:
-    """Count a committee member's vote, once a value.
+    """Tally a committee member's vote, once per value.
 
-    A second value of one voter is evidence. It is counted all the same if it is one that a quorum
-    may stand behind: for no block, or for a block that we know, if only later.
+    A voter's second value is evidence of equivocation. It is still tallied if a quorum may back it:
+    if it is nil, or for a block that is known here or arrives later.
     """
     tally = state.votes.tally(vote.view, vote.step)
     if tally.has_counted(envelope.sender, vote.block_hash):
@@ -423,7 +426,7 @@ def _count(state: HeightState, envelope: Envelope, vote: Vote) -> None:
 
 
 def is_turning_point(state: HeightState, message: Vote | Proposal) -> bool:
-    """Whether a message just taken in can have made any rule apply; most votes cannot."""
+    """Return True if a message just accepted may have enabled a rule; most votes cannot."""
     if isinstance(message, Proposal) or not state.is_active or message.view > state.view:
         return True
     if state.step is Step.PROPOSE and message.step is VoteStep.PREVOTE:
@@ -450,7 +453,7 @@ def _take_proposal(
 
 
 def _accuse(state: HeightState, known: Envelope, envelope: Envelope) -> Verdict:
-    """Refuse a contradiction, with the proof of it the first time at this height."""
+    """Reject an equivocation, with evidence the first time per peer and height."""
     reason = "contradicts an earlier statement of the same peer"
     if envelope.sender in state.accused:
         return reject(reason)
@@ -458,23 +461,23 @@ def _accuse(state: HeightState, known: Envelope, envelope: Envelope) -> Verdict:
     return reject(reason, EvidenceFound(envelope.sender, known, envelope))
 
 
-# After a restart: stand again where the write-ahead log says we stood, bound to what we said.
+# Crash recovery: restore view, step and lock from the write-ahead log.
 
 
 def restore_statements(state: HeightState, records: Sequence[WalRecord], app: Application) -> bool:
-    """Replay the records of this height into a fresh state; whether there were any."""
+    """Replay this height's WAL records into a fresh state. Return True if there were any."""
     relevant = [record for record in records if record.height == state.height]
     for record in relevant:
         view = record.own.message.view
-        if view > state.view:  # first, or our own proposal may seem too far ahead to be kept
+        if view > state.view:  # first, or our own proposal may be dropped as too far ahead
             state.view, state.step = view, Step.PROPOSE
         for envelope in (*record.reasons, record.own):
             take_in(state, envelope, app)
-        _rebind(state, record.own)
+        _restore_step_and_lock(state, record.own)
     return bool(relevant)
 
 
-def _rebind(state: HeightState, own: Envelope) -> None:
+def _restore_step_and_lock(state: HeightState, own: Envelope) -> None:
     message = own.message
     if not isinstance(message, Vote):
         return
@@ -486,10 +489,10 @@ def _rebind(state: HeightState, own: Envelope) -> None:
 
 
 def list_repeats(state: HeightState, own_votes: Sequence[Envelope]) -> list[Envelope]:
-    """Whatever may be missing elsewhere for this view to end, each statement once.
+    """Return the messages to retransmit so that this view can end, without duplicates.
 
-    The proposal and our votes for those who missed them; what makes our block valid for those bound
-    to another; the precommits that ended the view before for those who are still in it.
+    They are the proposal and this peer's votes; the proof of its valid block, for peers locked on
+    another; and the previous view's precommits, for peers that are still in that view.
     """
     held = state.proposals.get(state.view)
     proposal = [held.envelope] if held is not None else []

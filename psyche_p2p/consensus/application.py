@@ -1,4 +1,4 @@
-"""What agreement asks of the thing agreed on: a few pure questions about the head of the log."""
+"""The interface between consensus and the replicated state machine, like Tendermint's ABCI."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from psyche_p2p.wire import Block
 
 @dataclass(frozen=True)
 class Committee:
-    """Who votes at a height, in proposer-independent order, and how many votes decide."""
+    """The voters of a height, in proposer-independent order, and their quorum."""
 
     members: tuple[PeerId, ...]
     quorum: int
@@ -22,29 +22,30 @@ class Committee:
         return frozenset(self.members)
 
     @cached_property
-    def honest_witness(self) -> int:
-        """So many members say only what at least one honest member says too (f + 1)."""
-        return self.most_liars + 1
+    def weak_quorum(self) -> int:
+        """f + 1: the fewest members that are sure to include an honest one."""
+        return self.fault_bound + 1
 
     @cached_property
-    def most_liars(self) -> int:
-        """How many members may lie (f)."""
+    def fault_bound(self) -> int:
+        """f: the number of Byzantine members tolerated."""
         return (len(self.members) - 1) // 3
 
     @cached_property
-    def answers_for_memory(self) -> int:
-        """So many others include an honest voter for any block that a quorum decided.
+    def recovery_quorum(self) -> int:
+        """The height reports that a peer needs before it votes again after losing its WAL.
 
-        A quorum less the one who asks, and these, among the others: more than f are in both.
+        Any set of this many other members shares more than f with any quorum less the asking peer,
+        so it includes an honest voter of every decided block.
         """
-        return len(self.members) - self.quorum + self.most_liars + 1
+        return len(self.members) - self.quorum + self.fault_bound + 1
 
 
 class Application(Protocol):
-    """The replicated state at the head of the log, with the blocks it would accept next.
+    """The replicated state at the head of the log, and the validation of its next block.
 
-    Every answer but `build_block` and `find_untimely` depends on the decided blocks alone, so all
-    honest peers at the same height give the same one.
+    Every method but `build_block` and `find_untimely` depends only on the decided blocks, so all
+    honest peers at the same height get the same result.
     """
 
     @property
@@ -56,22 +57,22 @@ class Application(Protocol):
         """The hash of the last decided block."""
 
     def committee(self) -> Committee:
-        """Who votes on the next block."""
+        """Return the committee that votes on the next block."""
 
     def proposer(self, view: View) -> PeerId:
-        """Who proposes in a view of this height."""
+        """Return the proposer of a view at this height."""
 
     def is_member(self, peer: PeerId) -> bool:
-        """Whether this peer may be in the committee of a height soon to come."""
+        """Return True if this peer may be on the committee of an upcoming height."""
 
     def build_block(self, view: View, now_ms: int) -> Block | None:
-        """Our own block for this view, or None when there is nothing to decide."""
+        """Build this peer's block for a view; None if there is nothing to decide."""
 
     def find_fault(self, block: Block) -> str | None:
-        """Why no honest peer may accept the block; None if it is valid."""
+        """Return why the block is invalid, or None if it is valid."""
 
     def find_untimely(self, block: Block, now_ms: int) -> str | None:
-        """Why this peer, by its own clock and eyes, would not vote for the block yet."""
+        """Return why the block's time is implausible by this peer's clock, or None."""
 
     def apply_block(self, block: Block) -> None:
         """Move the head past a decided block."""

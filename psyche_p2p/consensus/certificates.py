@@ -1,7 +1,7 @@
-"""Certificates: proof that a quorum decided a block, and following a log by them alone.
+"""Quorum certificates: proof that a block was decided, and verification of a log by them alone.
 
-A certificate holds a quorum's precommits with everything they share said once. Each block is
-proven by the committee that the one before it left, through every change of membership.
+A certificate holds a quorum's precommit signatures, with their common fields stored once. Each
+block is certified by the committee that its predecessor determined, across membership changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from psyche_p2p.wire import Certificate, DecidedBlock, Envelope, Vote, VoteSigna
 
 
 def build_certificate(precommits: Sequence[Envelope], quorum: int) -> Certificate:
-    """The certificate of precommits for one block in one view, voters in rising order."""
+    """Build a certificate from precommits for one block in one view, sorted by voter."""
     vote: Vote = precommits[0].message
     assert vote.block_hash is not None
     assert len(precommits) >= quorum
@@ -32,15 +32,15 @@ def build_certificate(precommits: Sequence[Envelope], quorum: int) -> Certificat
 def find_certificate_fault(
     certificate: Certificate, committee: Committee, checker: SignatureChecker
 ) -> str | None:
-    """Why this certificate proves nothing to this committee; None if a quorum signed."""
+    """Return why a certificate is invalid for this committee, or None if a quorum signed it."""
     voters = [signature.voter for signature in certificate.signatures]
     if len(voters) < committee.quorum:
         return f"{len(voters)} signatures, a quorum is {committee.quorum}"
     if any(earlier >= later for earlier, later in pairwise(voters)):
-        return "voters are not in strictly rising order"
-    strangers = [voter for voter in voters if voter not in committee.voters]
-    if strangers:
-        return f"{strangers[0]} is not in the committee"
+        return "voters are not in strictly ascending order"
+    outsiders = [voter for voter in voters if voter not in committee.voters]
+    if outsiders:
+        return f"{outsiders[0]} is not in the committee"
     vote = Vote(certificate.height, certificate.view, VoteStep.PRECOMMIT, certificate.block_hash)
     for signature in certificate.signatures:
         if not checker.is_signed(vote, signature.voter, signature.signature):
@@ -60,9 +60,10 @@ class InvalidChain(RemoteError):
 def verify_chain(
     genesis: Application, blocks: Iterable[DecidedBlock], checker: SignatureChecker
 ) -> None:
-    """Move `genesis` through decided blocks, each proven by the committee that the last one left.
+    """Verify decided blocks in order, and apply them to `genesis`.
 
-    InvalidChain names the first block that is not proven; the application then stands before it.
+    Raises:
+        InvalidChain: At the first invalid block. All blocks before it have been applied.
     """
     for decided in blocks:
         fault = find_decided_fault(decided, genesis, checker)
@@ -74,7 +75,7 @@ def verify_chain(
 def find_decided_fault(
     decided: DecidedBlock, app: Application, checker: SignatureChecker
 ) -> str | None:
-    """Why this decided block does not follow the head; None if a quorum decided it."""
+    """Return why a decided block cannot extend the head, or None if it is certified and valid."""
     block, certificate = decided.block, decided.certificate
     fault = find_block_fault(block, app)
     if fault is not None:

@@ -1,7 +1,7 @@
-"""What comes out of the core: the driver carries these out in order, one after the other.
+"""Effects of the consensus core, which the driver performs strictly in order.
 
-The order is the safety argument: a `Persist` stands before the `Broadcast` it covers, so a driver
-that dies between the two has promised less than it wrote down, never more.
+Safety depends on that order: a `Persist` precedes the `Broadcast` it covers (write-ahead), so a
+driver that crashes between them has never sent more than it persisted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from psyche_p2p.wire.envelope import Outcome
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a message deserves and why; for a contradiction also the proof."""
+    """The validation result of a message, with its reason and any evidence of equivocation."""
 
     outcome: Outcome
     reason: str
@@ -27,7 +27,7 @@ class Verdict:
 ACCEPTED = Verdict(Outcome.ACCEPT, "")
 
 
-@lru_cache(maxsize=64)  # the same few reasons, for most of all messages
+@lru_cache(maxsize=64)  # most messages are ignored, for a few reasons
 def ignore(reason: str) -> Verdict:
     return Verdict(Outcome.IGNORE, reason)
 
@@ -38,7 +38,7 @@ def reject(reason: str, evidence: EvidenceFound | None = None) -> Verdict:
 
 @dataclass(frozen=True, slots=True)
 class WalRecord:
-    """A statement of ours about to be sent, with the statements of others that justified it."""
+    """A vote or proposal about to be sent, with the other peers' messages that justify it."""
 
     height: Height
     own: Envelope
@@ -47,14 +47,14 @@ class WalRecord:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Write this to stable storage before carrying out anything that follows."""
+    """Write this record to stable storage before performing any later effect."""
 
     record: WalRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """Send this envelope to the height's committee; `is_repeat` marks what was sent before."""
+    """Send this envelope to the height's committee; `is_repeat` marks a retransmission."""
 
     envelope: Envelope
     is_repeat: bool
@@ -62,14 +62,14 @@ class Broadcast:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """A block is final; to be stored with its certificate before anything that follows."""
+    """A block is final; store it with its certificate before performing any later effect."""
 
     decided: DecidedBlock
 
 
 @dataclass(frozen=True, slots=True)
 class EvidenceFound:
-    """Two signed statements of one peer that contradict each other: see `make_ejection`."""
+    """Two conflicting signed statements of one peer: see `make_ejection`."""
 
     offender: PeerId
     first: Envelope
@@ -78,7 +78,7 @@ class EvidenceFound:
 
 @dataclass(frozen=True, slots=True)
 class FellBehind:
-    """This peer says that it is at a later height: ask it for the decided blocks between."""
+    """Another peer is at a later height: request the missing blocks from it."""
 
     peer: PeerId
     height: Height
@@ -86,7 +86,7 @@ class FellBehind:
 
 @dataclass(frozen=True, slots=True)
 class Halted:
-    """A quorum decided what this peer cannot accept; it stops voting and must resynchronise."""
+    """A quorum decided a block that is invalid here; this peer stops voting and must resync."""
 
     height: Height
     reason: str

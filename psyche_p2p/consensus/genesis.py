@@ -1,17 +1,17 @@
-"""How a run without authorities begins: everyone who is ready signs the same founding document.
+"""Genesis of a run without authorities: all ready peers sign the same genesis document.
 
-There is no committee yet, so nothing less than all founders' signatures starts the run. A founder
-signs at most one document an attempt and begins a new attempt only when the last one failed, or to
-sign the same document where another founder has signed it: one liar that is always ahead would
-else lure each of them into an attempt of its own. From the third on an attempt is among those who
-signed the one before: whoever says that it is ready and signs nothing, or something else, holds the
-others up twice and no longer.
+There is no committee yet, so it takes every founder's signature. A founder signs at most one
+document per attempt. It begins a new attempt only when the last one failed, or to sign the same
+document in an attempt where another founder has: otherwise a Byzantine peer that is always ahead
+could lure each founder into a different attempt. From the third attempt on, only signers of the
+previous one take part, so a peer that signs nothing, or another document, delays genesis at most
+twice.
 
-In a run that has an owner, the owner signs as well. So no other peer founds it first, however many
-keys or invitations it has, and what the owner signed settles who is left out.
+If the run has an owner, the owner signs too. So no other peer can start the run first, however many
+keys or invitations it has, and the owner's signature decides which peers are left out.
 
-Two sets of peers that never met may still found two runs of one configuration: these never merge by
-themselves (docs/assumptions.md, "Agreement").
+Two sets of peers that never met may still start two runs of one configuration, which never merge by
+themselves (docs/concepts/threat-model.md, "Consensus").
 """
 
 from __future__ import annotations
@@ -37,59 +37,59 @@ from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Certificate, Envelope, Vote, VoteStep
 
 GENESIS_HEIGHT = Height(0)
-_PATIENCE = View(2)
-"""Attempts among everyone that is ready, before those who do not sign are left out."""
+_OPEN_ATTEMPTS = View(2)
+"""Attempts among all ready peers, before those that do not sign are left out."""
 _KEPT_ATTEMPTS = 8
 
 
-class Founding:
-    """One peer's part in founding a run: it offers the document it sees, and counts who agrees."""
+class GenesisCeremony:
+    """One peer's side of genesis: it signs the document it sees, and collects matching votes."""
 
     def __init__(self, signer: Signer, attempt_ms: int, owner: PeerId | None = None) -> None:
-        """`owner`: whose signature it takes besides the founders' (`find_needed_owner`)."""
+        """`owner` must sign in addition to the founders (see `find_needed_owner`)."""
         self._signer = signer
         self._attempt_ms = attempt_ms
         self._owner = owner
         self._founders: frozenset[PeerId] = frozenset()
-        """Who has to sign, the owner included."""
+        """The required signers, including the owner."""
         self._document: BlockHash | None = None
         self._attempt = View(0)
         self._latest = View(0)
-        """The latest attempt that anybody was heard in."""
+        """The highest attempt seen in any founder's vote."""
         self._deadline: int | None = None
         self._votes = VoteBook()
         self._signed: dict[View, tuple[BlockHash, frozenset[PeerId]]] = {}
-        """What we signed in our last attempts, and who has to."""
+        """The document signed in each recent attempt, and its required signers."""
         self._followed: set[PeerId] = set()
-        """Whom we went after since our last deadline: each once, or one could keep us signing."""
+        """Founders followed since the last deadline: once each, to bound the signing."""
         self._effects: list[Effect] = []
         self._certificate: Certificate | None = None
 
     @property
     def certificate(self) -> Certificate | None:
-        """Every founder's signature over the document, once they are all there."""
+        """The genesis certificate, once every founder has signed."""
         return self._certificate
 
     def next_deadline(self) -> int | None:
-        """When `on_timer` has something to do."""
+        """Return the time at which `on_timer` must next be called."""
         return self._deadline
 
     def take_effects(self) -> list[Effect]:
-        """What to carry out now, in this order."""
+        """Return and clear the pending effects, to be performed in order."""
         effects, self._effects = self._effects, []
         return effects
 
     def get_documents(self) -> frozenset[BlockHash]:
-        """What we signed lately: everyone's signatures may still come together."""
+        """Return the recently signed documents, any of which may still get all signatures."""
         return frozenset(document for document, _ in self._signed.values())
 
     def get_signers(self) -> frozenset[PeerId]:
-        """Who signed what most founders signed in this attempt: the next one can do with them.
+        """Return the signers of this attempt's leading document, to limit the next attempt to.
 
-        Nobody, while patience lasts or where no document has more than half of the founders, or the
-        owner: peers that do not see each other yet must not part ways for that.
+        The set is empty during the first attempts, and if no document has the owner's signature or,
+        without an owner, a majority: peers that have not met yet must not split the run.
         """
-        if self._attempt + 1 < _PATIENCE or self._attempt not in self._signed:
+        if self._attempt + 1 < _OPEN_ATTEMPTS or self._attempt not in self._signed:
             return frozenset()
         _, founders = self._signed[self._attempt]
         tally = self._votes.tally(self._attempt, VoteStep.PRECOMMIT)
@@ -101,9 +101,9 @@ class Founding:
         return frozenset()
 
     def on_ready(self, document: BlockHash, founders: frozenset[PeerId], now_ms: int) -> None:
-        """These peers are ready, and this is the genesis that names exactly them.
+        """Set the ready peers, and the hash of the genesis that lists exactly them.
 
-        While an attempt runs, a new view of who is ready waits for the next one.
+        During an attempt, the change takes effect with the next one.
         """
         self._document = document
         self._founders = founders if self._owner is None else founders | {self._owner}
@@ -111,19 +111,19 @@ class Founding:
             self._sign(now_ms)
 
     def on_message(self, envelope: Envelope) -> Verdict:
-        """A signature over somebody's genesis."""
+        """Validate and tally a founder's signature over a genesis."""
         vote = envelope.message
         if not isinstance(vote, Vote) or vote.height != GENESIS_HEIGHT:
             return ignore("not about genesis")
         if vote.step is not VoteStep.PRECOMMIT or vote.block_hash is None:
-            return reject("a genesis is signed, or it is not")
+            return reject("a genesis vote must be a precommit for a document")
         known = self._votes.find(envelope.sender, vote.view, vote.step)
         if known is not None and known.message == vote:
             return ignore("known")
         if known is not None:
             return reject("signed two documents in one attempt")
         if envelope.sender not in self._founders:
-            return ignore("not among those we see ready")
+            return ignore("the sender is not a known founder")
         if vote.view > self._attempt + MAX_VIEWS_JUMPED:
             return ignore("an attempt too far ahead")
         if not self._votes.has_room(envelope.sender, vote.view, self._attempt):
@@ -135,10 +135,10 @@ class Founding:
         return ACCEPTED
 
     def on_timer(self, now_ms: int) -> None:
-        """The attempt failed: sign what is seen now, in the next one.
+        """Begin the next attempt, with the current document, if this one has timed out.
 
-        Attempts must be the same to meet, so it is at least the latest that others are in. Who
-        signed something else is not followed before: one who hurries ahead would leave nobody time.
+        Signatures match only within an attempt, so this jumps to the latest one seen. A signer of
+        another document is not followed earlier: by racing ahead it could leave the others no time.
         """
         if self._deadline is None or now_ms < self._deadline or self._certificate is not None:
             return
@@ -146,7 +146,7 @@ class Founding:
         self._sign(now_ms)
 
     def restore(self, records: list[WalRecord]) -> None:
-        """Never sign again in an attempt signed before a restart."""
+        """Replay the write-ahead log, so that no attempt is signed twice across a restart."""
         for record in records:
             if record.height == GENESIS_HEIGHT:
                 self._votes.add(record.own, self._attempt)
@@ -163,7 +163,7 @@ class Founding:
         self._try_conclude(self._attempt)
 
     def _follow(self, founder: PeerId, vote: Vote) -> None:
-        """Sign in a later attempt what we signed in ours, if another founder did."""
+        """Re-sign the current document in a later attempt in which another founder signed it."""
         if self._certificate is not None or self._attempt not in self._signed:
             return
         document, founders = self._signed[self._attempt]
@@ -184,7 +184,7 @@ class Founding:
             del self._signed[min(self._signed)]
 
     def _try_conclude(self, attempt: View) -> None:
-        """Whether everyone signed what we signed in this attempt, be it over for us or not."""
+        """Build the certificate if all founders signed our document in this or a past attempt."""
         if attempt not in self._signed or self._certificate is not None:
             return
         document, founders = self._signed[attempt]
@@ -195,31 +195,32 @@ class Founding:
             self._deadline = None
 
 
-def find_founding_fault(
+def find_genesis_certificate_fault(
     certificate: Certificate,
     document: BlockHash,
     signers: tuple[PeerId, ...],
     checker: SignatureChecker,
 ) -> str | None:
-    """Why this certificate does not found the run of this document; None if all of them signed."""
+    """Return why a certificate is invalid for this genesis, or None if all `signers` signed."""
     if certificate.height != GENESIS_HEIGHT or certificate.block_hash != document:
         return "the certificate is of another genesis"
     return find_certificate_fault(certificate, Committee(signers, len(signers)), checker)
 
 
 def find_needed_owner(config: RunConfig) -> PeerId | None:
-    """The owner, if the run cannot be founded without it.
+    """Return the owner if genesis needs its signature, else None.
 
-    Where the configuration names authorities, the first of them founds it alone.
+    In a run with authorities, the first of them creates the genesis alone.
     """
     owner = config.run.owner
     return PeerId(owner) if owner and not config.committee.authorities else None
 
 
-def find_unfounded(head: LogHead, checker: SignatureChecker) -> str | None:
-    """Why nobody founded what a log begins with; None if all who have to have signed it.
+def find_genesis_fault(head: LogHead, checker: SignatureChecker) -> str | None:
+    """Return why a log's genesis is not certified, or None if all required peers signed it.
 
-    Authorities are named in the configuration, and what they decide names the genesis.
+    A run with authorities needs no certificate: the configuration names them, and the blocks they
+    decide commit to the genesis.
     """
     if head.config.committee.authorities:
         return None
@@ -230,7 +231,11 @@ def find_unfounded(head: LogHead, checker: SignatureChecker) -> str | None:
     if head.founding is None:
         return "its founders have not signed the genesis"
     owner = find_needed_owner(head.config)
-    if owner is not None and owner not in {one.voter for one in head.founding.signatures}:
+    if owner is not None and owner not in {
+        signature.voter for signature in head.founding.signatures
+    }:
         return f"the run's owner, {owner}, has not signed the genesis"
     signers = founders if owner is None else tuple({*founders, owner})
-    return find_founding_fault(head.founding, genesis_hash(head.genesis), signers, checker)
+    return find_genesis_certificate_fault(
+        head.founding, genesis_hash(head.genesis), signers, checker
+    )

@@ -1,6 +1,6 @@
-"""What a peer knows at the height being decided: where it is, what binds it, what it heard.
+"""Per-height consensus state: view, step, lock, and the received proposals and votes.
 
-Everything heard is bounded a sender, so that no liar fills the memory or takes the others' room.
+Storage is bounded per sender, so a Byzantine peer can neither exhaust memory nor evict others.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Block, Envelope, Proposal, Vote, VoteStep
 
 MAX_VIEWS_AHEAD = 4
-"""Views beyond our own for which one voter's votes are kept: its latest ones."""
+"""Future views for which one voter's votes are kept; the highest win."""
 MAX_VIEWS_BEHIND = 64
-"""Views up to our own for which one voter's votes are kept: again its latest."""
+"""Current and past views for which one voter's votes are kept; the highest win."""
 MAX_VIEWS_JUMPED = 1 << 20
-"""Nobody is followed further at once: one vote must not take us to the last view there is."""
+"""Largest single view jump: one vote must not exhaust the range of view numbers."""
 MAX_PROPOSAL_VIEWS_AHEAD = 8
-"""Proposals of later views are kept this far ahead: a block is large, and a view has one."""
+"""Future views whose proposals are kept: few, since blocks are large."""
 MAX_PROPOSAL_VIEWS_BEHIND = 16
 MAX_UNPLACED_VOTES = 64
-"""Of one voter that contradicted itself, for blocks that we do not know: its latest ones."""
+"""Votes for unknown blocks that are kept per equivocating voter; the latest win."""
 MAX_EARLY_VOTES = 6
 MAX_EARLY_PROPOSALS = 1
 _FIRST_VIEW = View(0)
@@ -33,18 +33,18 @@ _FIRST_VIEW = View(0)
 
 @dataclass(slots=True)
 class Tally:
-    """One step of one view: who voted, and who for what.
+    """The votes of one step of one view, by voter and by value.
 
-    A liar that votes for two values stands under both, once each: another peer may have seen only
-    the one, and its quorum must be a quorum here too. Two quorums still share an honest voter.
+    An equivocating voter counts once under each value: another peer may have seen only one of them,
+    and its quorum must be a quorum here too. Two quorums still share an honest voter.
     """
 
     voters: dict[PeerId, Envelope] = field(default_factory=dict)
-    """What each voter said first."""
+    """Each voter's first vote."""
     by_value: dict[BlockHash | None, dict[PeerId, Envelope]] = field(default_factory=dict)
 
     def count(self, block_hash: BlockHash | None) -> int:
-        """How many voted for exactly this."""
+        """Return the number of votes for this block, or for nil."""
         return len(self.by_value.get(block_hash, ()))
 
     def has_counted(self, voter: PeerId, block_hash: BlockHash | None) -> bool:
@@ -60,12 +60,12 @@ class Tally:
             votes.pop(voter, None)
 
     def votes_for(self, block_hash: BlockHash | None) -> tuple[Envelope, ...]:
-        """Every vote for this block, voters in rising order."""
+        """Return the votes for this block, sorted by voter."""
         votes = self.by_value.get(block_hash, {})
         return tuple(votes[voter] for voter in sorted(votes))
 
 
-_NOTHING = Tally()
+_EMPTY_TALLY = Tally()
 
 
 class VoteBook:
@@ -77,15 +77,15 @@ class VoteBook:
         self._highest: dict[PeerId, View] = {}
 
     def tally(self, view: View, step: VoteStep) -> Tally:
-        """The votes of one step; not to be changed by the caller."""
-        return self._tallies.get((view, step), _NOTHING)
+        """Return the votes of one step; callers must not modify them."""
+        return self._tallies.get((view, step), _EMPTY_TALLY)
 
     def find(self, voter: PeerId, view: View, step: VoteStep) -> Envelope | None:
-        """What this peer said first in this step, if anything."""
+        """Return a voter's first vote in this step, if any."""
         return self.tally(view, step).voters.get(voter)
 
     def has_room(self, voter: PeerId, view: View, current: View) -> bool:
-        """Whether a vote of this view may be kept without keeping too much of one voter."""
+        """Return True if a vote of this view fits within the voter's storage bound."""
         views = self._views.get(voter, ())
         if view in views:
             return True
@@ -94,7 +94,7 @@ class VoteBook:
         return len(same_side) < limit or view > min(same_side)
 
     def add(self, envelope: Envelope, current: View) -> Tally:
-        """Count a vote that has not been counted and for which there is room."""
+        """Tally a new vote; the caller has checked `has_room`."""
         vote: Vote = envelope.message
         voter = envelope.sender
         views = self._views.setdefault(voter, set())
@@ -107,21 +107,21 @@ class VoteBook:
         return tally
 
     def note_view(self, sender: PeerId, view: View) -> None:
-        """A peer was heard in this view, if not by a vote then by a proposal."""
+        """Record that a peer has reached this view, as shown by its proposal."""
         self._highest[sender] = max(view, self._highest.get(sender, View(0)))
 
-    def has_heard(self, peer: PeerId) -> bool:
-        """Whether a vote or proposal of this peer has come."""
+    def has_message_from(self, peer: PeerId) -> bool:
+        """Return True if a vote or proposal from this peer has arrived."""
         return peer in self._highest
 
     def view_reached_by(self, count: int) -> View | None:
-        """The highest view that so many peers have reached."""
+        """Return the highest view that `count` peers have reached."""
         if len(self._highest) < count:
             return None
         return sorted(self._highest.values(), reverse=True)[count - 1]
 
     def precommits_before(self, view: View) -> Iterator[Envelope]:
-        """What ended the view before this one."""
+        """Yield the precommits of the previous view."""
         if view > 0:
             yield from self.tally(View(view - 1), VoteStep.PRECOMMIT).voters.values()
 
@@ -133,7 +133,7 @@ class VoteBook:
         oldest = min(same_side)
         views.discard(oldest)
         for step in VoteStep:
-            tally = self._tallies.get((oldest, step), _NOTHING)
+            tally = self._tallies.get((oldest, step), _EMPTY_TALLY)
             tally.remove(voter)
             if not tally.voters:
                 self._tallies.pop((oldest, step), None)
@@ -157,14 +157,14 @@ class EarlyMessages:
         return True
 
     def take_all(self) -> list[Envelope]:
-        """Everything kept, which is then kept no longer."""
+        """Return and clear all buffered messages."""
         kept = [envelope for envelopes in self._kept.values() for envelope in envelopes]
         self._kept = {}
         return kept
 
 
 class Step(IntEnum):
-    """How far into a view a peer is."""
+    """A peer's step within a view."""
 
     PROPOSE = 1
     PREVOTE = 2
@@ -173,7 +173,7 @@ class Step(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class HeldProposal:
-    """A proposal whose sender and shape were checked, its block hashed."""
+    """A proposal with a validated sender and shape, and the hash of its block."""
 
     envelope: Envelope
     block_hash: BlockHash
@@ -190,14 +190,14 @@ class HeldProposal:
 
 @dataclass(slots=True)
 class HeightState:
-    """Locks and valid values are those of arXiv 1807.04938; a fresh height has neither."""
+    """The consensus state of one height; locked and valid values are as in arXiv 1807.04938."""
 
     height: Height
     committee: Committee
     view: View = _FIRST_VIEW
     step: Step = Step.PROPOSE
     is_active: bool = False
-    """The block is due, or others act as if it were: timers run."""
+    """True once timers run: a block is due, or other peers act as if it were."""
     locked_view: View | None = None
     locked_hash: BlockHash | None = None
     valid_view: View | None = None
@@ -205,12 +205,12 @@ class HeightState:
     votes: VoteBook = field(default_factory=VoteBook)
     proposals: dict[View, HeldProposal] = field(default_factory=dict)
     faults: dict[BlockHash, str | None] = field(default_factory=dict)
-    """What the application said about a block, asked once."""
+    """Cached results of the application's block validation."""
     unplaced: dict[PeerId, list[Envelope]] = field(default_factory=dict)
-    """A voter's further votes for blocks that we do not know: others may be bound by them."""
+    """Equivocating voters' extra votes for unknown blocks: others may be locked by them."""
     deadlines: dict[TimerKind, int] = field(default_factory=dict)
     accused: set[PeerId] = field(default_factory=set)
-    """Peers caught in a contradiction at this height; one proof each is enough."""
+    """Peers caught equivocating at this height; one proof each is enough."""
     decidable: tuple[View, BlockHash] | None = None
     """A quorum has precommitted this block; it may still have to be fetched."""
 
@@ -226,37 +226,37 @@ class HeightState:
         return held
 
     def keep_unplaced(self, envelope: Envelope) -> None:
-        """Keep a vote until its block is known: gossip brings nothing twice."""
+        """Buffer a vote until its block is known: gossip does not deliver it again."""
         kept = self.unplaced.setdefault(envelope.sender, [])
-        if all(one.id != envelope.id for one in kept):
+        if all(known.id != envelope.id for known in kept):
             kept.append(envelope)
             del kept[:-MAX_UNPLACED_VOTES]
 
     def take_unplaced(self, block_hash: BlockHash) -> list[Envelope]:
-        """The votes that waited for this block."""
-        found = []
+        """Return and remove the buffered votes for this block."""
+        votes = []
         for sender, kept in self.unplaced.items():
-            found += [one for one in kept if one.message.block_hash == block_hash]
-            self.unplaced[sender] = [one for one in kept if one.message.block_hash != block_hash]
-        return found
+            votes += [vote for vote in kept if vote.message.block_hash == block_hash]
+            self.unplaced[sender] = [vote for vote in kept if vote.message.block_hash != block_hash]
+        return votes
 
     def find_block(self, block_hash: BlockHash) -> HeldProposal | None:
-        """A proposal of this block, whatever its view."""
+        """Return a proposal of this block from any view, if there is one."""
         if self.valid is not None and self.valid.block_hash == block_hash:
             return self.valid
         matching = (held for held in self.proposals.values() if held.block_hash == block_hash)
         return next(matching, None)
 
     def has_quorum(self, view: View, step: VoteStep, block_hash: BlockHash | None) -> bool:
-        """Whether a quorum voted for exactly this."""
+        """Return True if a quorum voted for this block, or for nil."""
         return self.votes.tally(view, step).count(block_hash) >= self.committee.quorum
 
     def has_any_quorum(self, view: View, step: VoteStep) -> bool:
-        """Whether a quorum voted, for whatever."""
+        """Return True if a quorum voted in this step, for any mix of values."""
         return len(self.votes.tally(view, step).voters) >= self.committee.quorum
 
     def list_proof(self) -> tuple[Envelope, ...]:
-        """The proposal and prevotes that made our valid block valid, for whoever missed them."""
+        """Return the proposal and prevotes that justify the valid block, for retransmission."""
         if self.valid is None or self.valid_view is None:
             return ()
         tally = self.votes.tally(self.valid_view, VoteStep.PREVOTE)

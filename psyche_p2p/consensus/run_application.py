@@ -1,4 +1,4 @@
-"""The run itself as something to agree on: the replicated state behind agreement's questions."""
+"""The adapter that presents the run's replicated state to consensus as an `Application`."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Block
 
 MAX_CLOCK_AHEAD_MS = 500
-"""A block stamped further ahead of our clock than this waits until it no longer is."""
+"""A block dated further ahead of the local clock gets no vote until the clock catches up."""
 MAX_CLOCK_BEHIND_MS = 5000
-"""A new block this much older gets no vote: it would make the round after it seem as much older.
+"""A new block older than this gets no vote: back-dating would shorten the next round.
 
-So much again with each view: where messages take long, these grow longer, too.
+The limit grows by this much per view, because views lengthen on a slow network.
 """
 
 Apply: TypeAlias = Callable[[State, Block], State]
 
 
 class RunApplication:
-    """One peer's view of the run: the state at the head, and what it heard since."""
+    """One peer's view of the run: the state at the head of the log, and its mempool."""
 
     def __init__(
         self,
@@ -87,37 +87,37 @@ class RunApplication:
         return self._proposers[view % len(self._proposers)]
 
     def is_member(self, peer: PeerId) -> bool:
-        """Who only waits to be let in is none: anybody can wait, under any number of names."""
+        """Return True for voters, members and entrants; mere applicants may be Sybils."""
         if not self._members:
-            members = {one.peer for one in self._state.members}
-            entrants = {one.peer for one in self._state.entrants}
+            members = {member.peer for member in self._state.members}
+            entrants = {entrant.peer for entrant in self._state.entrants}
             self._members = self.committee().voters.union(members, entrants)
         return peer in self._members
 
     def wall_ms(self, now_ms: int) -> int:
-        """What this machine's clock says."""
+        """Convert the driver's monotonic time to wall-clock time."""
         return now_ms + self._clock_offset_ms
 
     def follow_clock(self, now_ms: int) -> None:
-        """Go by the log's time where this machine's clock is behind it.
+        """Advance the local clock offset if the clock is behind the log's time.
 
-        A quorum found no block much too early. And what a slow clock says of a round's end would
-        make the round after it seem older than it is.
+        A quorum has checked that no block is dated far ahead. And a slow clock would back-date the
+        end of a round, which shortens the next.
         """
         behind_ms = self._state.time_ms - MAX_CLOCK_AHEAD_MS - self.wall_ms(now_ms)
         self._clock_offset_ms += max(0, behind_ms)
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether there is something to decide, as far as this peer has heard."""
+        """Return True if a block is due, given the local mempool."""
         return bool(self._due_commands(now_ms))
 
     def next_due_ms(self, now_ms: int) -> int | None:
-        """When, by this machine's deadlines, the passing of time alone may make a block due."""
+        """Return the next monotonic time at which a block may become due by timeout."""
         times = (time_ms - self._clock_offset_ms for time_ms in due_times_ms(self._state))
         return next((time_ms for time_ms in times if time_ms > now_ms), None)
 
     def build_block(self, view: View, now_ms: int) -> Block | None:
-        """None also if what others said misled us about what applies: that costs only our turn."""
+        """Build the due block; None if none is due or it is invalid, which costs only this turn."""
         commands = self._due_commands(now_ms)
         if not commands:
             return None
@@ -150,7 +150,7 @@ class RunApplication:
         self._checked = self._due = None
 
     def _due_commands(self, now_ms: int) -> tuple[AnyCommand, ...]:
-        """What is due now; asked twice at one moment (is it due? build it!), answered once."""
+        """Return the due commands, cached for `is_due` and `build_block` at the same instant."""
         if self._due is None or self._due[0] != now_ms:
             commands = due_commands(self._state, self._get_statements(), self.wall_ms(now_ms))
             self._due = (now_ms, commands)

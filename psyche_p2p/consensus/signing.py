@@ -1,4 +1,4 @@
-"""Who signs and who checks: behind small interfaces, so that a large simulation may only count."""
+"""Small interfaces for signing and verifying, which large simulations replace with stubs."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
 
 
 class Signer(Protocol):
-    """One peer's voice."""
+    """A peer's ability to sign envelopes."""
 
     @property
     def peer(self) -> PeerId:
-        """Who speaks."""
+        """The signing peer's id."""
 
     def seal(self, message: Any) -> Envelope:
-        """The message as a signed envelope of ours."""
+        """Wrap a message in a signed envelope."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,14 +31,14 @@ class IdentitySigner:
     identity: Identity
     run_id: RunId
     genesis: BlockHash | None = None
-    """None until the run is founded."""
+    """None before genesis."""
 
     @property
     def peer(self) -> PeerId:
         return self.identity.peer_id
 
     def sign(self, context: str, message: bytes) -> Signature:
-        """A signature for what is not an envelope."""
+        """Sign raw bytes in a context, outside any envelope."""
         return self.identity.sign(context, message)
 
     def seal(self, message: Any) -> Envelope:
@@ -51,10 +51,10 @@ class SignatureChecker:
     """Checks the signatures that certificates carry without their envelopes."""
 
     scope: RunId | BlockHash
-    """The genesis' hash; the run's id for the signatures that found it."""
+    """The genesis hash, or the run id for the signatures over the genesis itself."""
     verify: Verify = verify_signature
 
     def is_signed(self, vote: Vote, voter: PeerId, signature: bytes) -> bool:
-        """Whether the voter signed the envelope of this vote."""
+        """Return True if the voter signed the envelope of this vote."""
         signed = bytes_to_sign(vote, self.scope, voter)
         return self.verify(voter, ENVELOPE_CONTEXT, signed, signature)

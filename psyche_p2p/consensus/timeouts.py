@@ -1,4 +1,4 @@
-"""How long a view waits, and what it waits for; later views wait longer."""
+"""Consensus timeouts, which grow with the view number."""
 
 from __future__ import annotations
 
@@ -8,31 +8,32 @@ from enum import Enum
 from psyche_p2p.ids import View
 
 DUPLICATE_MS = 500
-"""Gossip hands on the same bytes again after so long: less than `resend_ms`, for what is repeated
-may be of use to a peer that had none for it before."""
+"""Gossip's deduplication window. It is below `resend_ms`, so that a retransmission reaches a
+peer that could not use the message before.
+"""
 
 
 class TimerKind(Enum):
-    """What a deadline of the core is for."""
+    """The timers of the consensus core, each described by its action on expiry."""
 
     PROPOSE = "propose"
-    """Without a proposal by then: prevote for nothing."""
+    """No proposal arrived: prevote nil."""
     PREVOTE = "prevote"
-    """Prevotes do not agree by then: precommit nothing."""
+    """The prevotes do not agree: precommit nil."""
     PROOF = "proof"
-    """Half of the wait for a decision is over: say what binds us, for the next view's proposer."""
+    """Half of the precommit timeout: rebroadcast the valid block's proof for the next proposer."""
     PRECOMMIT = "precommit"
-    """No decision by then: the next view."""
+    """No block was decided: enter the next view."""
     RESEND = "resend"
-    """Still nothing: say again what was said, in case it was lost."""
+    """No progress: retransmit, in case messages were lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """Milliseconds; every step of view v waits `base + v * growth`, at most `maximum`.
+    """Timeouts in milliseconds: a step of view v waits `min(base + v * growth, maximum)`.
 
-    For progress a view must outlast a few message delays (docs/protocol.md, "Bounds"); growth finds
-    that length when the base was set too low.
+    For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
+    the growth reaches that length if the base is too low.
     """
 
     propose_ms: int = 1000
@@ -42,7 +43,7 @@ class Timeouts:
     resend_ms: int = 1000
 
     def duration_ms(self, kind: TimerKind, view: View) -> int:
-        """How long to wait in this view for this step."""
+        """Return the timeout of this timer in this view."""
         if kind is TimerKind.RESEND:
             return self.resend_ms
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms

@@ -1,15 +1,15 @@
-"""The write-ahead log: what a peer must remember so that it never says two things.
+"""The write-ahead log (WAL), which keeps a restarted peer from equivocating.
 
-A record is written before the statement in it is sent. Where records live is the driver's business
-(a file in the node, a list in the simulator); the core says what to write and, after a restart,
-takes back what was written. Decided blocks make the records of their height worthless.
+A record is persisted before its statement is sent. Storage is up to the driver (a file in the node,
+a list in the simulator); the core emits the records and replays them after a restart. A decided
+block makes the records of its height obsolete.
 
-A peer that lost its log must not vote yet: it may have voted at the height the others were deciding
-when it stopped. It asks the members of the committee, each over its own authenticated channel so
-that nothing old can be played back, which height they are deciding. Among enough answers, whichever
-they are, there is an honest peer that voted for the last block which this peer can have seen
-decided, so this peer voted at most one height above the highest of them: it votes again two heights
-above. Of more answers the lowest are enough: the highest may be made up, and never be reached.
+A peer that lost its WAL must not vote yet: it may have voted at the height being decided when it
+stopped. It asks the committee members for their heights, each over an authenticated channel to rule
+out replays. Any `recovery_quorum` of responses includes an honest voter of the last block that this
+peer can have seen decided. So this peer voted at most one height above the highest of them, and
+resumes two above. Of more responses the lowest are used: the highest may be false, and never be
+reached.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from psyche_p2p.wire import StoredStatement, decode, encode, open_envelope
 
 
 def encode_record(record: WalRecord) -> bytes:
-    """The record as bytes for a file."""
+    """Serialize a WAL record."""
     reasons = tuple(reason.raw for reason in record.reasons)
     return encode(StoredStatement(record.height, record.own.raw, reasons))
 
 
 def decode_record(data: bytes, run_id: RunId) -> WalRecord:
-    """The record in bytes read back; StorageError if they are not what was written."""
+    """Parse a WAL record. Raises StorageError if it is corrupted or from another run."""
     try:
         stored = decode(StoredStatement, data)
         own = open_envelope(stored.own, run_id)
@@ -41,31 +41,31 @@ def decode_record(data: bytes, run_id: RunId) -> WalRecord:
     return WalRecord(stored.height, own, reasons)
 
 
-class Memory:
-    """Whether a peer remembers what it said, and from which height on it may therefore vote."""
+class WalState:
+    """Tracks from which height a peer may vote, given that its WAL is complete or lost."""
 
     def __init__(self, is_complete: bool) -> None:
-        self._votes_from = Height(0) if is_complete else None  # None while it cannot know
-        self._heard: dict[PeerId, Height] = {}
+        self._votes_from = Height(0) if is_complete else None  # None while unknown
+        self._reported: dict[PeerId, Height] = {}
 
     def may_vote_at(self, height: Height) -> bool:
-        """Whether nothing forgotten can be contradicted at this height."""
+        """Return True if a vote at this height cannot conflict with a lost one."""
         return self._votes_from is not None and height >= self._votes_from
 
-    def hear(self, peer: PeerId, height: Height) -> None:
-        """Note what a peer says of itself; `settle` keeps only members of the committee."""
+    def record_height(self, peer: PeerId, height: Height) -> None:
+        """Record a peer's reported height; `settle` keeps only those of committee members."""
         if self._votes_from is None:
-            self._heard[peer] = max(height, self._heard.get(peer, Height(0)))
+            self._reported[peer] = max(height, self._reported.get(peer, Height(0)))
 
     def settle(self, height: Height, committee: Committee) -> None:
-        """Once enough members have answered and we are as far as they, decide when to vote."""
+        """Fix the first voting height once enough members have reported and we have caught up."""
         if self._votes_from is not None:
             return
-        answers = {peer: h for peer, h in self._heard.items() if peer in committee.voters}
-        self._heard = answers
-        enough = committee.answers_for_memory
-        if len(answers) < enough:
+        reported = {peer: h for peer, h in self._reported.items() if peer in committee.voters}
+        self._reported = reported
+        enough = committee.recovery_quorum
+        if len(reported) < enough:
             return
-        highest = sorted(answers.values())[enough - 1]
+        highest = sorted(reported.values())[enough - 1]
         if height >= highest:
             self._votes_from = Height(highest + 2)

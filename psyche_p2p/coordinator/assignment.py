@@ -1,9 +1,9 @@
-"""Opening rounds: how large they are, who trains which samples, who teaches and who witnesses.
+"""Opening rounds: their size, and the assignment of batches, teachers and witnesses.
 
-Every choice follows from the round's seed and the members at the moment the round opens
-(docs/protocol.md, "Assignment"). Batches are neighbouring intervals in rendezvous order, so
-together they cover the round's samples once. Untrusted trainers take turns in a few further slots,
-whose samples come on top: Sybil keys take no work from trusted trainers.
+Every choice is a function of the round's seed and the members at the time it opens
+(docs/reference/protocol.md, "Assignment"). Batches are adjacent intervals in rendezvous order, so
+they partition the round's samples. Untrusted trainers take turns in a few extra slots with
+additional samples, so Sybil keys take no work from trusted trainers.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot
 
 MAX_STRETCH = 16
-"""How many times the usual samples and local steps a round may have at the most."""
+"""Maximum multiplier on a round's samples and local steps."""
 _CLIP = 4  # a trainer gets at least a quarter of the median's share and at most four times it
 
 
 def first_round_count(state: State) -> int:
-    """How many rounds open when training begins: one more than the pipeline is deep."""
+    """Return how many rounds open when training begins: the pipeline depth plus one."""
     return min(1 + state.rules.pipeline_depth, rounds_left(state))
 
 
 def rounds_left(state: State) -> int:
-    """How many rounds the run has not opened yet."""
+    """Return the number of rounds that the run has not opened yet."""
     return state.rules.total_rounds - state.next_round
 
 
 def learning_rates(state: State, count: int) -> tuple[int, ...]:
-    """The bits for the next so many rounds."""
+    """Return the learning rate bits of the next `count` rounds."""
     return tuple(
         compute_learning_rate_bits(state.rules, state.next_round + index, state.cold_since_round)
         for index in range(count)
@@ -52,23 +52,23 @@ def learning_rates(state: State, count: int) -> tuple[int, ...]:
 
 
 def require_learning_rates(state: State, bits: Sequence[int]) -> None:
-    """Rejected unless these are the learning rates of the first rounds of an epoch."""
+    """Raise Rejected unless these are the learning rates of an epoch's first rounds."""
     _require_near(bits, learning_rates(state, first_round_count(state)))
 
 
 def require_next_learning_rate(state: State, bits: int | None) -> None:
-    """Rejected unless this is the learning rate of the run's next round, if it has one."""
+    """Raise Rejected unless this is the next round's learning rate (None after the last)."""
     given = () if bits is None else (bits,)
     _require_near(given, learning_rates(state, min(1, rounds_left(state))))
 
 
 def choose_stretch(state: State, transfer_percent: int | None) -> int:
-    """How large the next round is, said when the oldest one is about to be closed.
+    """Choose the next round's size multiplier (adaptive local steps) as the oldest one closes.
 
-    Twice as large where updates take half as long again to come as the next round to train: below
-    that larger ones save little waiting, and cost more learning. Half as large where updates would
-    come in time all the same. Once a window, so that what witnesses say is of rounds as they are
-    now; but at once after a round that did not end before its deadline.
+    It doubles if transferring updates takes over 1.5 times as long as training a round: below that,
+    larger rounds save little waiting and cost more in convergence. It halves if updates would still
+    arrive in time. It changes once per optimizer window, so that the witnesses' measurements
+    reflect the current size, but halves at once after a round that hit its deadline.
     """
     stretch, less = state.stretch, max(1, state.stretch // 2)
     if state.time_ms - state.head_since_ms >= state.rules.max_round_ms:
@@ -81,9 +81,9 @@ def choose_stretch(state: State, transfer_percent: int | None) -> int:
 
 
 def _may_grow(state: State) -> bool:
-    """Whether a larger round helps, and leaves stragglers their time before its deadline.
+    """Return True if a larger round helps and still leaves stragglers time before the deadline.
 
-    Teachers' targets grow with the samples: where there are any, it would not help.
+    With distillation it does not help, because teacher targets grow with the samples.
     """
     rules = state.rules
     is_in_time = 2 * _lengthen(state.usual_round_ms) <= rules.max_round_ms
@@ -91,16 +91,16 @@ def _may_grow(state: State) -> bool:
 
 
 def _lengthen(usual_round_ms: int) -> int:
-    """What a round of twice the size takes: transfers, most of the time, take no longer."""
+    """Estimate the duration of a round of twice the size; the dominant transfers do not grow."""
     return 3 * usual_round_ms // 2
 
 
 def open_rounds(state: State, bits: Sequence[int], stretch: int) -> State:
-    """Open a round for each learning rate, all of one size."""
-    if stretch > state.stretch:  # or slower trainers would miss the first ones
+    """Open one round per learning rate, all with the same stretch."""
+    if stretch > state.stretch:  # otherwise slow trainers would miss the first larger rounds
         state = replace(state, usual_round_ms=_lengthen(state.usual_round_ms))
-    for one in bits:
-        state = _open_round(state, one, stretch)
+    for rate_bits in bits:
+        state = _open_round(state, rate_bits, stretch)
     return state
 
 
@@ -227,7 +227,7 @@ def trainers_of(members: Sequence[Member]) -> tuple[Member, ...]:
 
 
 def compute_batch_sizes(total: int, speeds: Sequence[int], *, is_equal: bool) -> list[int]:
-    """How many of `total` samples each trainer gets: at least one, the rest by speed."""
+    """Split `total` samples among trainers: one each, and the rest by throughput."""
     weights = [1] * len(speeds) if is_equal else clip_speeds(speeds)
     if is_equal:
         share, extra = divmod(total, len(weights))
@@ -236,9 +236,9 @@ def compute_batch_sizes(total: int, speeds: Sequence[int], *, is_equal: bool) ->
 
 
 def clip_speeds(speeds: Sequence[int]) -> list[int]:
-    """Speeds times four, within a quarter and four times the median; unknown ones are the median.
+    """Clip speeds to [median / 4, 4 * median], scaled by 4 to stay integral.
 
-    Times four, so that a quarter of the median is a whole number.
+    An unknown speed (0) counts as the median.
     """
     known = sorted(speed for speed in speeds if speed > 0)
     if not known:
@@ -248,7 +248,7 @@ def clip_speeds(speeds: Sequence[int]) -> list[int]:
 
 
 def apportion(total: int, weights: Sequence[int]) -> list[int]:
-    """Whole shares of `total` in proportion to the weights, by the largest remainders."""
+    """Split `total` into integer shares proportional to the weights (largest remainder method)."""
     weight_sum = sum(weights)
     shares = [total * weight // weight_sum for weight in weights]
     by_remainder = sorted(
@@ -262,9 +262,10 @@ def apportion(total: int, weights: Sequence[int]) -> list[int]:
 def _select_teacher(
     rules: Rules, members: Sequence[Member], student: Member, seed: bytes
 ) -> PeerId | None:
-    """The tier-0 trainer that computes a student's targets, if the run distils.
+    """Select the tier-0 trainer that computes a student's targets, if the run distills.
 
-    Where some have models of their own, it is one of these, and teaches every other tier 0 as well.
+    If the run names teachers with their own models, one of them is selected, and the other tier-0
+    trainers are students too.
     """
     is_taught = student.peer not in rules.teachers if rules.teachers else student.join.tier > 0
     if not rules.has_teachers or not is_taught:

@@ -1,12 +1,12 @@
-"""Audits: whose work somebody does again, who judges an accusation, and what follows from it.
+"""Audits: sampling work to re-execute, selecting juries, and applying their verdicts.
 
-What an honest trainer says follows from the log, window after window of its memory, so that anybody
-who was there can do its work again. Whose is done again is drawn after the work (docs/protocol.md,
-"Audits"). An accusation proves nothing by itself: others repeat the same work, and only a quorum of
-all who can proves it.
+An honest trainer's updates are a function of the log within each optimizer window, so any peer that
+followed the run can re-execute them. Audits are sampled after the work is done
+(docs/reference/protocol.md, "Audits"). An accusation alone proves nothing: a jury re-executes the
+same work, and only a quorum of it convicts.
 
-Probation turns the burden of proof around: a new key's window is always audited, and its updates
-stay out of the model until the auditor's passing verdict is in the log.
+Probation reverses the burden of proof: a new key's window is always audited, and its updates stay
+out of the model until the auditor's passing verdict is in the log.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
-from psyche_p2p.wire.commands import EndProbation, Judge, PeerSignature
+from psyche_p2p.wire.commands import EndProbation, JuryVerdict, PeerSignature
 from psyche_p2p.wire.messages import Role, Verdict
-from psyche_p2p.wire.records import Audit, Member, MemberStatus, Search
+from psyche_p2p.wire.records import Audit, Member, MemberStatus, SuspectSearch
 
 MIN_JUDGES = 4
-"""Fewer cannot tell a liar among them: then the log settles nothing."""
+"""Smallest jury that tolerates a Byzantine judge; a smaller one settles nothing in the log."""
 AUDIT_WINDOWS = 5
-"""How old, in windows of memory, work may get until it is judged. Trainers keep what that takes."""
+"""Optimizer windows for which an audit stays open. Trainers keep that much history."""
 MAX_FALSE_ACCUSATIONS = 2
 _ALWAYS = 1000
 
 
-# Whose work, and by whom
+# Sampling audits and auditors
 
 
 def draw_audits(state: State) -> State:
-    """Call when a round was settled: one later than a window's last, it draws who is audited.
+    """Sample a window's audits when the round after it closes; call after every closed round.
 
-    Nobody knew this block's seed before the window's last round was settled.
+    This block's seed was unpredictable until the window's last round had closed.
     """
     window, last = state.rules.reset_interval_rounds, state.closed_count - 1
     if last % window or last <= state.epoch_since_round:
@@ -53,42 +53,45 @@ def draw_audits(state: State) -> State:
     return replace(
         state,
         audits=(
-            *(one for one in state.audits if one.first_round >= oldest),
+            *(audit for audit in state.audits if audit.first_round >= oldest),
             *_draw(state, first, last - first, trusted),
         ),
         searches=(
-            *(one for one in state.searches if one.first_round >= oldest),
+            *(search for search in state.searches if search.first_round >= oldest),
             *_draw_search(state, first, trusted),
         ),
     )
 
 
 def _draw(state: State, first: RoundIndex, most: int, trusted: Sequence[Member]) -> Iterator[Audit]:
-    """Half of all audits repeat one round, a quarter two, and so on.
+    """Yield the sampled audits of a window, all with one geometrically distributed length.
 
-    Whoever always lies is found out by the shortest, and yet no round is safe. Rounds wait for the
-    busiest auditor, so there is one lot for all, and each audits its neighbour in a drawn circle.
+    A short audit catches a peer that always cheats, yet no round is safe from a long one. Rounds
+    wait for the busiest auditor, so one random value decides for all members, and each audits its
+    neighbor in a random ring.
     """
-    lot = hash_parts("audit", state.seed)
-    chance, length = (int.from_bytes(lot[at : at + 8], "little") for at in (0, 8))
+    randomness = hash_parts("audit", state.seed)
+    chance, length = (int.from_bytes(randomness[at : at + 8], "little") for at in (0, 8))
     rounds = min(most, length & -length or most)
     members = _list_auditable(state)
-    drawn = [
-        member for member in members if chance % _ALWAYS < _count_chances(state, member, first)
+    sampled = [
+        member
+        for member in members
+        if chance % _ALWAYS < _compute_audit_permille(state, member, first)
     ]
-    for peer, auditor in _pair_with_auditors(state, drawn, trusted):
+    for peer, auditor in _pair_with_auditors(state, sampled, trusted):
         yield Audit(peer, auditor, first, rounds, state.seed)
 
 
 def _pair_with_auditors(
     state: State, audited: Iterable[Member], auditors: Sequence[Member]
 ) -> Iterator[tuple[PeerId, PeerId]]:
-    """Pair each member with the next auditor in the drawn circle that holds its tier, if any."""
-    circle = rank((member.peer for member in state.members), state.seed, "audit")
+    """Pair each member with the next auditor in a random ring that holds its tier, if any."""
+    ring = rank((member.peer for member in state.members), state.seed, "audit")
     for member in audited:
         if able := set(_select_others(state, auditors, member)):
-            place = circle.index(member.peer)
-            auditor = next(peer for peer in circle[place:] + circle[:place] if peer in able)
+            place = ring.index(member.peer)
+            auditor = next(peer for peer in ring[place:] + ring[:place] if peer in able)
             yield member.peer, auditor
 
 
@@ -131,20 +134,23 @@ def has_auditor(state: State, member: Member) -> bool:
     )
 
 
-def _draw_search(state: State, first: RoundIndex, trusted: Sequence[Member]) -> tuple[Search, ...]:
-    """In each window one of those who hold the largest model looks at whoever seems odd."""
-    largest = min((one.join.tier for one in trusted), default=None)
+def _draw_search(
+    state: State, first: RoundIndex, trusted: Sequence[Member]
+) -> tuple[SuspectSearch, ...]:
+    """Select a trainer of the largest model to search this window for the top suspect."""
+    largest = min((auditor.join.tier for auditor in trusted), default=None)
     if largest is None or state.rules.audit_permille == 0:
         return ()
-    holders = (one.peer for one in trusted if one.join.tier == largest)
-    return (Search(rank(holders, state.seed, "search")[0], first, state.seed),)
+    holders = (auditor.peer for auditor in trusted if auditor.join.tier == largest)
+    return (SuspectSearch(rank(holders, state.seed, "search")[0], first, state.seed),)
 
 
-def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
-    """Of a thousand: so that all audits together take the run's share of all trainers' time.
+def _compute_audit_permille(state: State, member: Member, first: RoundIndex) -> int:
+    """Return a member's audit probability in permille.
 
-    Newcomers are drawn twice as often. Whoever was found out is drawn always, but for work that it
-    had begun by then: what failed once may have gone on failing.
+    It is scaled so that audits take `audit_fraction` of all trainers' time, and doubled for members
+    without voting rights. A member that has failed an audit is always audited, except for windows
+    begun before its conviction, in which the same fault may have persisted.
     """
     share, window = state.rules.audit_permille, state.rules.reset_interval_rounds
     account = state.find_account(state.principal_of(member.peer))
@@ -155,9 +161,9 @@ def _count_chances(state: State, member: Member, first: RoundIndex) -> int:
 
 
 def _list_auditable(state: State) -> list[Member]:
-    """Also who left or was dropped since: or a liar would go whenever somebody is drawn.
+    """Return the trainers subject to random audits; those on probation have their own.
 
-    Trainers on probation have audits of their own.
+    Members that withdrew or were dropped are included, or a cheater could leave to evade an audit.
     """
     return [
         member
@@ -176,7 +182,7 @@ def _is_distrusted(state: State, member: Member) -> bool:
 
 
 def _list_trainers(members: Iterable[Member]) -> list[Member]:
-    return [one for one in members if Role.TRAINER in one.join.roles]
+    return [member for member in members if Role.TRAINER in member.join.roles]
 
 
 def _select_others(state: State, trainers: Iterable[Member], member: Member) -> list[PeerId]:
@@ -187,61 +193,72 @@ def _select_others(state: State, trainers: Iterable[Member], member: Member) -> 
 
 
 def count_past_rounds(rules: Rules) -> int:
-    """How far back a trainer may have to go to repeat others' work."""
+    """Return how many rounds of history a trainer needs for audits."""
     return (AUDIT_WINDOWS + 1) * rules.reset_interval_rounds if rules.audit_permille > 0 else 0
 
 
-# What they find
+# Verdicts
 
 
 def find_audit(state: State, peer: PeerId, first_round: RoundIndex) -> Audit | None:
-    """The audit of a trainer's rounds from this one on, if it is not settled or forgotten.
+    """Return the open audit of a peer's rounds from `first_round`, or None.
 
-    It was drawn, or a search may find this trainer.
+    It was either sampled, or follows from a search in which the peer is a suspect.
     """
     about = (peer, first_round)
-    drawn = next((one for one in state.audits if (one.peer, one.first_round) == about), None)
-    if drawn is not None:
-        return drawn
-    searches = (one for one in state.searches if one.first_round == first_round)
-    return next((_follow(one, peer) for one in searches if peer in list_suspects(state, one)), None)
+    sampled = next(
+        (audit for audit in state.audits if (audit.peer, audit.first_round) == about), None
+    )
+    if sampled is not None:
+        return sampled
+    searches = (search for search in state.searches if search.first_round == first_round)
+    return next(
+        (
+            _audit_of_search(search, peer)
+            for search in searches
+            if peer in list_suspects(state, search)
+        ),
+        None,
+    )
 
 
-def list_suspects(state: State, search: Search) -> frozenset[PeerId]:
-    """Whom a search may find: trainers whose work its auditor can repeat, and nobody else does.
+def list_suspects(state: State, search: SuspectSearch) -> frozenset[PeerId]:
+    """Return the trainers that a search's auditor can re-execute and no other audit covers.
 
-    Of whoever was found out what it had begun by then is forgiven, as always.
+    A convicted trainer is exempt for windows begun before its conviction.
     """
     auditor, first = state.find_member(search.auditor), search.first_round
     if auditor is None:
         return frozenset()
-    drawn = {one.peer for one in state.audits if one.first_round == first}
-    accounts = {one.peer: state.find_account(state.principal_of(one.peer)) for one in state.members}
+    sampled = {audit.peer for audit in state.audits if audit.first_round == first}
+    accounts = {
+        member.peer: state.find_account(state.principal_of(member.peer)) for member in state.members
+    }
     return frozenset(
-        one.peer
-        for one in _list_auditable(state)
-        if one.join.tier >= auditor.join.tier
-        and state.principal_of(one.peer) != state.principal_of(search.auditor)
-        and one.peer not in drawn
-        and (found := accounts[one.peer]) is not None
-        and (found.failed_round is None or found.failed_round <= first)
+        member.peer
+        for member in _list_auditable(state)
+        if member.join.tier >= auditor.join.tier
+        and state.principal_of(member.peer) != state.principal_of(search.auditor)
+        and member.peer not in sampled
+        and (account := accounts[member.peer]) is not None
+        and (account.failed_round is None or account.failed_round <= first)
     )
 
 
-def _follow(search: Search, peer: PeerId) -> Audit:
-    """What a search becomes that finds this trainer: one round is enough for who always lies."""
+def _audit_of_search(search: SuspectSearch, peer: PeerId) -> Audit:
+    """Return the audit that a search turns into: one round exposes a peer that always cheats."""
     return Audit(peer, search.auditor, search.first_round, 1, search.seed)
 
 
 def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
-    """Who looks into an accusation: the auditor, and by lot others who can repeat the work.
+    """Return an audit's jury: the auditor and a sample of the voters that can re-execute it.
 
-    Also if they are too few to convict: each then stops trusting whom it finds guilty.
+    A jury too small to convict still judges: each judge stops trusting a peer it finds guilty.
     """
     able = _list_able(state, audit)
     if audit.auditor not in able:
         return frozenset()
-    others = rank((one for one in able if one != audit.auditor), audit.seed, "judge")
+    others = rank((peer for peer in able if peer != audit.auditor), audit.seed, "judge")
     return frozenset((audit.auditor, *others[: MAX_COMMITTEE - 1]))
 
 
@@ -253,103 +270,109 @@ def _list_able(state: State, audit: Audit) -> list[PeerId]:
 
 
 def has_jury(state: State, audit: Audit) -> bool:
-    """Whether liars cannot convict an honest trainer, though all who may lie can do its work.
+    """Return True if Byzantine judges cannot convict an honest trainer.
 
-    They are a part of all voters, and only some of these may hold its tier. Where the judges are a
-    sample, more of them lie at times than by their share.
+    All f Byzantine voters may be among the few that hold the trainer's tier. And where the jury is
+    a sample, it may by chance contain more than their share of them.
     """
     judges, able = len(list_judges(state, audit)), len(_list_able(state, audit))
-    liars = max_faulty(len(state.voters))
-    return judges >= MIN_JUDGES and (compute_quorum(judges) > liars or 5 * liars <= 2 * able)
+    faulty = max_faulty(len(state.voters))
+    return judges >= MIN_JUDGES and (compute_quorum(judges) > faulty or 5 * faulty <= 2 * able)
 
 
 def require_audit(state: State, verdict: Verdict) -> Audit:
-    """The audit that a verdict is about; Rejected unless one is still open."""
+    """Return the audit that a verdict refers to. Raises Rejected unless it is open."""
     audit = find_audit(state, verdict.peer, verdict.first_round)
     if audit is None:
         what = f"the work of {short_id(verdict.peer)} from round {verdict.first_round} on"
-        raise Rejected(f"{what} was not drawn to be audited, or is settled, or too old")
+        raise Rejected(f"{what} has no open audit: it was not sampled, is settled, or expired")
     return audit
 
 
 def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
-    """Whether a block or another judge may need this verdict."""
+    """Return True if this verdict comes from a judge of an open audit."""
     audit = find_audit(state, verdict.peer, verdict.first_round)
     return audit is not None and judge in list_judges(state, audit)
 
 
-def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[Judge | EndProbation]:
-    """The commands that these verdicts prove, one an audit."""
-    for about in sorted({(one.message.peer, one.message.first_round) for one in verdicts}):
-        audit = find_audit(state, *about)
+def make_judgements(
+    state: State, verdicts: Collection[Signed]
+) -> Iterator[JuryVerdict | EndProbation]:
+    """Yield the commands that these verdicts justify, one per audit."""
+    for audit_key in sorted(
+        {(signed.message.peer, signed.message.first_round) for signed in verdicts}
+    ):
+        audit = find_audit(state, *audit_key)
         if audit is None:
             continue
-        said = {
-            one.sender: one
-            for one in verdicts
-            if (one.message.peer, one.message.first_round) == about
+        by_judge = {
+            signed.sender: signed
+            for signed in verdicts
+            if (signed.message.peer, signed.message.first_round) == audit_key
         }
-        accusation = said.pop(audit.auditor, None)
+        accusation = by_judge.pop(audit.auditor, None)
         if accusation is None:
             continue
         if not accusation.message.is_failed:
             if audit.is_probation and audit.auditor in list_judges(state, audit):
-                yield EndProbation(*about, accusation.signature)
+                yield EndProbation(*audit_key, accusation.signature)
             continue
         for is_failed in (True, False):
             judges = list_judges(state, audit).intersection(
-                peer for peer, one in said.items() if one.message.is_failed is is_failed
+                peer for peer, signed in by_judge.items() if signed.message.is_failed is is_failed
             )
-            signatures = (PeerSignature(one, said[one].signature) for one in sorted(judges))
-            command = Judge(*about, accusation.signature, is_failed, tuple(signatures))
-            if find_doubt(state, audit, command) is None:
+            signatures = (PeerSignature(peer, by_judge[peer].signature) for peer in sorted(judges))
+            command = JuryVerdict(*audit_key, accusation.signature, is_failed, tuple(signatures))
+            if _find_shortfall(state, audit, command) is None:
                 yield command
 
 
-def find_doubt(state: State, audit: Audit, command: Judge) -> str | None:
-    """Why so many verdicts settle nothing yet; None if they do.
+def _find_shortfall(state: State, audit: Audit, command: JuryVerdict) -> str | None:
+    """Return why these verdicts do not settle the audit yet, or None if they do.
 
-    Guilty are those of whom a quorum of all judges says so. Cleared is who cannot be found guilty
-    any more: more judges than may lie beside a guilty one say that it did its work.
+    A conviction takes a quorum of the jury. An acquittal takes enough passing verdicts to make that
+    quorum impossible.
     """
     if not has_jury(state, audit):
-        return "too few can judge this work"
+        return "too few voters can judge this audit"
     count = len(list_judges(state, audit))
-    guilty = compute_quorum(count) - 1  # the accusation is one
+    guilty = compute_quorum(count) - 1  # the accusation counts as one
     needed = guilty if command.is_failed else count - guilty
-    said = len(command.judges)
-    return f"{said} of {needed} verdicts beside the accusation" if said < needed else None
+    given = len(command.judges)
+    return f"{given} of {needed} verdicts in addition to the accusation" if given < needed else None
 
 
-# What follows
+# Consequences
 
 
-def apply_judge(state: State, command: Judge, verify: Verify) -> State:
-    """Settle an accusation.
+def apply_jury_verdict(state: State, command: JuryVerdict, verify: Verify) -> State:
+    """Settle an accusation by its jury's verdict.
 
-    A first failure costs what the trainer earned in this epoch: memory may fail once. The second
-    ejects it. Whoever accuses falsely twice audits no more.
+    A first failed audit forfeits the trainer's points of this epoch, since hardware may fail once.
+    The second ejects it. An auditor with two false accusations audits no more.
     """
     accusation = Verdict(command.peer, command.first_round, is_failed=True)
     audit = require_audit(state, accusation)
-    doubt = find_doubt(state, audit, command)
-    if doubt:
-        raise Rejected(doubt)
-    require_rising([one.peer for one in command.judges], "judges")
-    if any(one.peer == audit.auditor for one in command.judges):
+    shortfall = _find_shortfall(state, audit, command)
+    if shortfall:
+        raise Rejected(shortfall)
+    require_rising([judge.peer for judge in command.judges], "judges")
+    if any(judge.peer == audit.auditor for judge in command.judges):
         raise Rejected(f"{short_id(audit.auditor)} accuses, and cannot judge as well")
     verdict = replace(accusation, is_failed=command.is_failed)
-    said = [(audit.auditor, accusation, command.accusation)]
-    said += [(one.peer, verdict, one.signature) for one in command.judges]
+    statements = [(audit.auditor, accusation, command.accusation)]
+    statements += [(judge.peer, verdict, judge.signature) for judge in command.judges]
     judges = list_judges(state, audit)
-    for peer, message, signature in said:
+    for peer, message, signature in statements:
         if peer not in judges:
             raise Rejected(f"{short_id(peer)} does not judge {short_id(audit.peer)}'s work")
         require_signed(verify, state.genesis, peer, message, signature)
     settled = replace(
         state,
-        audits=tuple(one for one in state.audits if one != audit),
-        searches=tuple(one for one in state.searches if _follow(one, audit.peer) != audit),
+        audits=tuple(other for other in state.audits if other != audit),
+        searches=tuple(
+            search for search in state.searches if _audit_of_search(search, audit.peer) != audit
+        ),
     )
     if command.is_failed:
         return _punish(settled, audit.peer)
@@ -357,7 +380,7 @@ def apply_judge(state: State, command: Judge, verify: Verify) -> State:
 
 
 def apply_end_probation(state: State, command: EndProbation, verify: Verify) -> State:
-    """End a trainer's probation on the passing verdict of the auditor that was drawn for it."""
+    """End a trainer's probation on the passing verdict of the auditor selected for it."""
     verdict = Verdict(command.peer, command.first_round, is_failed=False)
     audit = require_audit(state, verdict)
     if not audit.is_probation:

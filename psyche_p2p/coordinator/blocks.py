@@ -1,7 +1,7 @@
-"""Blocks of the run's log: their hash, the seed each one draws from the last, the commands inside.
+"""Blocks of the log: their hash, the random beacon, and the encoding of their commands.
 
-The seed of a height is blake3 over the seed before it and the proposer's random value for that
-(`vrf.py`): nobody knows it before the proposer speaks, and the proposer cannot choose it.
+The seed of a height is BLAKE3 over the previous seed and the proposer's VRF output for it
+(`vrf.py`): no other peer knows it before the proposal, and the proposer cannot choose it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AnyCommand: TypeAlias = (
     | wire.CloseEpoch
     | wire.EjectForVotes
     | wire.EjectForCommitments
-    | wire.Judge
+    | wire.JuryVerdict
     | wire.Enter
     | wire.EndProbation
     | wire.Revoke
@@ -37,14 +37,14 @@ AnyCommand: TypeAlias = (
 _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.ADMIT: wire.Admit,
     CommandKind.RELEASE: wire.Release,
-    CommandKind.OBEY: wire.OwnerCommand,
+    CommandKind.OWNER_COMMAND: wire.OwnerCommand,
     CommandKind.OPEN_EPOCH: wire.OpenEpoch,
     CommandKind.BEGIN_TRAINING: wire.BeginTraining,
     CommandKind.CLOSE_ROUND: wire.CloseRound,
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
     CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
-    CommandKind.JUDGE: wire.Judge,
+    CommandKind.JURY_VERDICT: wire.JuryVerdict,
     CommandKind.ENTER: wire.Enter,
     CommandKind.END_PROBATION: wire.EndProbation,
     CommandKind.REVOKE: wire.Revoke,
@@ -52,29 +52,29 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
 _KINDS = {command_type: kind for kind, command_type in _TYPES.items()}
 
 
-@lru_cache(maxsize=64)  # a block is named in every vote on it; few, for they may be large
+@lru_cache(maxsize=64)  # needed for every vote on a block; small, as blocks may be large
 def compute_block_hash(block: Block) -> BlockHash:
-    """What votes name a block by, and its successor points back to."""
+    """Return the hash by which votes and the next block refer to a block."""
     return BlockHash(hash_parts("block", encode(block)))
 
 
 def seed_message(run_id: RunId, height: Height, previous_seed: BlobHash) -> bytes:
-    """What the proposer of the block at `height` signs in the context "seed"."""
+    """Return the VRF input of the proposer at `height`, signed in the context "seed"."""
     return run_id + height.to_bytes(8, "little") + previous_seed
 
 
 def next_seed(previous_seed: BlobHash, signature: SeedSignature) -> BlobHash:
-    """The seed of the block that carries this signature."""
+    """Derive a block's seed from the previous seed and its VRF proof."""
     return BlobHash(hash_parts("seed", previous_seed, vrf.read_value(signature)))
 
 
 def encode_command(command: AnyCommand) -> bytes:
-    """A command as a block carries it; ValueError if it holds what may not be sent."""
+    """Encode a command for a block. Raises ValueError if a field is invalid."""
     return encode(wire.Command(_KINDS[type(command)], encode(command)))
 
 
 def decode_command(data: bytes) -> AnyCommand:
-    """The command in a block's bytes; Rejected for anything but a canonical one."""
+    """Decode a block's command. Raises Rejected unless its encoding is canonical."""
     try:
         outer = decode(wire.Command, data)
         return decode(_TYPES[outer.kind], outer.body)

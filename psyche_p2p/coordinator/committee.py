@@ -1,8 +1,8 @@
-"""Who witnesses, votes and proposes at a height (docs/protocol.md, "Committees").
+"""Selection of committees and proposers (docs/reference/protocol.md, "Committees").
 
-Every choice among members is "the first k in the order of this seed and purpose": rendezvous
-hashing, an order that losing one of them does not change for the others (D. Thaler and
-C. Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996).
+Every selection takes the first k members by rendezvous hashing of a seed and a purpose, so removing
+one member does not reorder the others (D. Thaler and C. Ravishankar, "A Name-Based Mapping Scheme
+for Rendezvous", 1996).
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from psyche_p2p.wire.records import Member
 MAX_COMMITTEE = 32
 
 
-@lru_cache(maxsize=1 << 10)  # the same few are asked for wherever a height's committee counts
+@lru_cache(maxsize=1 << 10)  # every use of a height's committee needs the same scores
 def score(seed: bytes, purpose: str, peer: PeerId, subject: bytes = b"") -> bytes:
-    """Where a peer stands for a purpose: the lowest comes first."""
+    """Return a peer's rendezvous hash for a purpose; the lowest ranks first."""
     key = public_key_from_peer_id(peer)
     return hash_parts("rendezvous", seed, purpose.encode(), key, subject)
 
 
 def rank(peers: Iterable[PeerId], seed: bytes, purpose: str, subject: bytes = b"") -> list[PeerId]:
-    """The peers in the order of this seed, purpose and subject."""
+    """Sort peers by their rendezvous hash for this seed, purpose and subject."""
     return sorted(peers, key=lambda peer: score(seed, purpose, peer, subject))
 
 
-@cached_by_identity(maxsize=64)  # both are asked for again and again at every height
+@cached_by_identity(maxsize=64)  # this and proposer_order are queried often at each height
 def committee_at(state: State) -> tuple[PeerId, ...]:
-    """The voters on the block that follows this state."""
+    """Return the committee that votes on the next block."""
     return select_committee(state.rules, state.voters, state.seed)
 
 
 @cached_by_identity(maxsize=64)
 def proposer_order(state: State) -> tuple[PeerId, ...]:
-    """The committee in the order in which its members propose, one a view, then again.
+    """Return the committee in round-robin proposer order, one proposer per view.
 
-    Members that were passed over or silent, and have not been heard of since, come last: a dead one
-    costs one view change at most, and not one in every turn of its own.
+    Members that were skipped or silent, and have not been seen since, come last. So a dead member
+    costs at most one view change, instead of one per turn.
     """
-    late = {one.peer for one in state.members if one.is_late or one.silent_rounds > 0}
+    late = {member.peer for member in state.members if member.is_late or member.silent_rounds > 0}
     return tuple(
         sorted(
             committee_at(state),
@@ -57,17 +57,16 @@ def proposer_order(state: State) -> tuple[PeerId, ...]:
 
 
 def proposer_at(state: State, view: View) -> PeerId:
-    """Who may propose the block that follows this state in this view."""
+    """Return the proposer of the next block in this view."""
     order = proposer_order(state)
     return order[view % len(order)]
 
 
 def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tuple[PeerId, ...]:
-    """The members of a committee: those with the witness role first, then by rendezvous.
+    """Select a committee: members with the witness role first, then by rendezvous hash.
 
-    Where not all members find a seat, as many as may lie in a committee of its size, and at least
-    one, are kept for the trainers of the lowest tiers: somebody must know every tier's parameters,
-    and those with the witness role still decide alone.
+    If not all members fit, max(1, f) seats are reserved for the trainers of the lowest tiers. So
+    some member knows every tier's root, while those with the witness role still form a quorum.
     """
     if rules.authorities:
         return rules.authorities
@@ -80,15 +79,15 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
         ),
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
-    kept = sorted(trainers, key=lambda one: one.join.tier)[: max(1, max_faulty(size))]
-    seated = {one.peer for one in kept}
+    kept = sorted(trainers, key=lambda trainer: trainer.join.tier)[: max(1, max_faulty(size))]
+    seated = {trainer.peer for trainer in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
     seated.update(others[: size - len(kept)])
     return tuple(member.peer for member in ranked if member.peer in seated)
 
 
 def get_present(state: State, peers: Iterable[PeerId]) -> frozenset[PeerId]:
-    """Those of a committee whose word still counts: authorities, and voters."""
+    """Return the committee members whose signatures still count: authorities or voters."""
     if state.rules.authorities:
         return frozenset(peers)
     return frozenset(peers).intersection(member.peer for member in state.voters)

@@ -1,7 +1,7 @@
-"""The life of an epoch: who enters, when training begins, and how it ends.
+"""Membership epochs: selecting entrants, beginning training, and closing the epoch.
 
-Whoever is warm works; voting rights come after probation, and to few at once. Trainers may also
-come while an epoch lasts, and then wait for the next one only to vote.
+An entrant trains once it has warmed up. Voting rights come after probation, and to a few members at
+a time. Trainers may also enter mid-epoch; only their voting rights wait for the next one.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from psyche_p2p.coordinator.assignment import open_rounds, require_learning_rate
 from psyche_p2p.coordinator.committee import score, select_committee
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
-    forget_strangers,
     list_earned,
+    prune_accounts,
     settle_points,
     with_applicants,
 )
@@ -35,17 +35,17 @@ from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
 from psyche_p2p.wire.messages import Phase, Role, WarmupDone
 from psyche_p2p.wire.records import Applicant, Member, MemberStatus
 
-_MOST_LATE = 8
-"""So many enter with one block at the most."""
+_MAX_LATE_PER_BLOCK = 8
+"""Maximum number of trainers that enter mid-epoch in one block."""
 _SPEED_WITHOUT_WORK = 1
-"""Of who came during the epoch, until something of it is delivered."""
+"""Assumed throughput of a mid-epoch entrant until it delivers an update."""
 
 
 def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State:
     """WAITING_FOR_MEMBERS -> WARMUP: applicants become entrants, up to the run's limit.
 
-    Strangers for whom there was no room must ask again, as whoever is still there does at once. Or
-    hundreds of keys that asked once would be in the way until they were drawn, a few an epoch.
+    Unknown keys that found no room must join again, which a live peer does at once. Otherwise
+    hundreds of keys that joined once would clog the queue until selected, a few per epoch.
     """
     require_phase(state, Phase.WAITING_FOR_MEMBERS)
     require_epoch(state, command.epoch)
@@ -54,21 +54,23 @@ def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State
         ready = len(state.applicants)
         tier = state.largest_known_tier
         raise Rejected(
-            f"{ready} peers are ready, {enough} with a trainer are needed that holds tier {tier}",
+            f"{ready} peers are ready, {enough} are needed, including a trainer of tier {tier}",
             "a member must hold all of the model that is still known",
         )
     require_elapsed(
         state, state.enough_since_ms, state.rules.waiting_extra_ms, "more members may come"
     )
     entrants = _select_entrants(state)
-    chosen = {one.peer for one in entrants}
-    left = (one for one in state.applicants if one.peer not in chosen)
+    chosen = {entrant.peer for entrant in entrants}
+    left = (applicant for applicant in state.applicants if applicant.peer not in chosen)
     return replace(
         state,
         phase=Phase.WARMUP,
         phase_since_ms=state.time_ms,
         entrants=entrants,
-        applicants=tuple(one for one in left if not state.is_stranger(one.peer)),
+        applicants=tuple(
+            applicant for applicant in left if not state.is_unknown_key(applicant.peer)
+        ),
     )
 
 
@@ -98,54 +100,56 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
 
 
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:
-    """TRAIN: trainers that came during the epoch get work from the next round on.
+    """TRAIN: give trainers that joined mid-epoch work from the next round on.
 
-    A key costs nothing, so until they have delivered something nobody waits for them, and their
-    batches are as small as batches are. Who is back is waited for, once for each stay with work.
+    Keys are free, so until they deliver an update no round waits for them, and they get the
+    smallest batches. A returning trainer is waited for, once per stay in which it delivered.
     """
     require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
     if state.is_ending:
         raise Rejected("this epoch opens no more rounds")
-    peers = [one.peer for one in command.ready]
+    peers = [ready.peer for ready in command.ready]
     require_rising(peers, "ready peers")
     able, room = list_late(state), count_late_places(state, peers)
     if not 0 < len(peers) <= room:
         raise Rejected(f"{len(peers)} enter, there is room for {room}")
     entering = {}
-    for one in command.ready:
-        if one.peer not in able:
-            raise Rejected(f"{short_id(one.peer)} is no trainer that waits for work")
-        require_signed(verify, state.genesis, one.peer, ready_statement(state), one.signature)
-        entering[one.peer] = _make_late(state, able[one.peer])
-    members = {one.peer: one for one in _list_memorable(state)} | entering
+    for ready in command.ready:
+        if ready.peer not in able:
+            raise Rejected(f"{short_id(ready.peer)} is not a waiting trainer")
+        require_signed(verify, state.genesis, ready.peer, ready_statement(state), ready.signature)
+        entering[ready.peer] = _make_late(state, able[ready.peer])
+    members = {member.peer: member for member in _list_retained(state)} | entering
     return replace(
         state,
         members=tuple(member for _, member in sorted(members.items())),
-        applicants=tuple(one for one in state.applicants if one.peer not in entering),
+        applicants=tuple(
+            applicant for applicant in state.applicants if applicant.peer not in entering
+        ),
     )
 
 
-def _list_memorable(state: State) -> Iterator[Member]:
-    """The members without those that are gone and never did anything.
+def _list_retained(state: State) -> Iterator[Member]:
+    """Yield the members, except those that left without doing any work.
 
-    Or somebody could enter and leave with one key after the other, until the epoch ends.
+    Otherwise an attacker could grow the state by entering and leaving with one key after another.
     """
     slots = [slot for opened in state.open_rounds for slot in opened.slots]
     awaited = {slot.trainer for slot in slots} | {slot.teacher for slot in slots}
-    for one in state.members:
-        is_here = one.status is MemberStatus.ACTIVE or one.has_voting_rights
-        if is_here or one.peer in awaited or state.has_worked(one.peer):
-            yield one
+    for member in state.members:
+        is_here = member.status is MemberStatus.ACTIVE or member.has_voting_rights
+        if is_here or member.peer in awaited or state.has_worked(member.peer):
+            yield member
 
 
 def list_late(state: State) -> dict[PeerId, Applicant]:
-    """The trainers that wait and could work in this epoch."""
-    active = {one.peer for one in state.active_members}
+    """Return the waiting trainers that could enter this epoch."""
+    active = {member.peer for member in state.active_members}
     return {
-        one.peer: one
-        for one in state.applicants
-        if Role.TRAINER in one.join.roles and one.peer not in active
+        applicant.peer: applicant
+        for applicant in state.applicants
+        if Role.TRAINER in applicant.join.roles and applicant.peer not in active
     }
 
 
@@ -158,21 +162,26 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     if all(map(state.is_trusted, entering)):
         active = [member for member in active if state.is_trusted(member.peer)]
     unproven = sum(
-        one.silent_rounds > 0 and not one.has_voting_rights and one.peer not in state.rules.teachers
-        for one in active
+        member.silent_rounds > 0
+        and not member.has_voting_rights
+        and member.peer not in state.rules.teachers
+        for member in active
     )
     places = _count_places(state, len(active) - unproven) - len(active)
     free = min(places, state.rules.max_members - len(state.active_members))
-    return max(0, min(max(1, len(active) // 3) - unproven, free, _MOST_LATE))
+    return max(0, min(max(1, len(active) // 3) - unproven, free, _MAX_LATE_PER_BLOCK))
 
 
 def ready_statement(state: State) -> WarmupDone:
-    """What they sign: that they follow the run's parameters, which move with every round."""
+    """Return the statement that a mid-epoch entrant signs once it follows the weights.
+
+    It contains no root, because the weights change with every round.
+    """
     return WarmupDone(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)))
 
 
 def _make_late(state: State, applicant: Applicant) -> Member:
-    """Who voted goes on voting; others have no vote before the next epoch."""
+    """Make a mid-epoch entrant a member; it has voting rights only if it had them before."""
     before = state.find_member(applicant.peer)
     has_delivered = before is not None and before.tokens_per_s > _SPEED_WITHOUT_WORK
     return replace(
@@ -194,12 +203,12 @@ def enter_cooldown(state: State) -> State:
 
 
 def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> State:
-    """COOLDOWN -> waiting, paused or finished, with the parameters that quorums reached."""
+    """COOLDOWN -> waiting, paused or finished, with the agreed final param roots."""
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
-    stay = tuple(Applicant(one.peer, one.join) for one in state.active_members)
+    stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     closed = replace(
         settle_points(state),
         phase=_phase_after_epoch(state),
@@ -214,47 +223,47 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         audits=tuple(audit for audit in state.audits if audit.is_probation),
         searches=(),
     )
-    return forget_strangers(closed)
+    return prune_accounts(closed)
 
 
 def warm_statement(state: State) -> WarmupDone:
-    """What entrants sign in WARMUP: they hold the parameters that the epoch begins with."""
+    """Return the statement that entrants sign in WARMUP: they hold the epoch's initial weights."""
     return WarmupDone(state.epoch, state.param_round, state.param_root)
 
 
 def _select_entrants(state: State) -> tuple[Applicant, ...]:
-    """Everyone if there is room; else voters and teachers first, then who has done work, then by
-    rendezvous.
+    """Select the applicants that fit: voters and teachers, then by trust, work and rendezvous.
 
-    Voters that did not ask to work keep their places. One entrant must hold all of the model that
-    is known: where there is no room for any, the first of them is one too many.
+    Voters that did not apply keep their places. One entrant must hold the largest known model: if
+    none of those fits, the first is admitted beyond the limit.
     """
     voters, earned = {member.peer for member in state.voters}, list_earned(state)
-    idle = len(voters - {one.peer for one in state.applicants})
-    proven = sum(one.peer in voters or one.peer in earned for one in state.applicants)
+    idle = len(voters - {applicant.peer for applicant in state.applicants})
+    proven = sum(
+        applicant.peer in voters or applicant.peer in earned for applicant in state.applicants
+    )
     room = min(state.rules.max_members - idle, _count_places(state, proven))
     ranked = sorted(
         state.applicants,
-        key=lambda one: (
-            one.peer not in voters and one.peer not in state.rules.teachers,
-            state.trust_of(one.peer),
-            state.is_delegate(one.peer),
-            one.peer not in earned and not state.is_invited(one.peer),
-            score(state.seed, "entrant", one.peer),
+        key=lambda applicant: (
+            applicant.peer not in voters and applicant.peer not in state.rules.teachers,
+            state.trust_of(applicant.peer),
+            state.is_delegate(applicant.peer),
+            applicant.peer not in earned and not state.is_invited(applicant.peer),
+            score(state.seed, "entrant", applicant.peer),
         ),
     )
     chosen = ranked[: max(1, room)]
-    if not any(state.is_keeper(one.join) for one in chosen):
-        chosen.append(next(one for one in ranked if state.is_keeper(one.join)))
+    if not any(state.is_keeper(applicant.join) for applicant in chosen):
+        chosen.append(next(applicant for applicant in ranked if state.is_keeper(applicant.join)))
     return with_applicants((), tuple(chosen))
 
 
 def _count_places(state: State, proven: int) -> int:
-    """How many may enter an open run, of whom so many have a vote or have done accepted work.
+    """Return how many peers may enter, given that `proven` have voting rights or accepted work.
 
-    As many as a round has samples for, so that everyone gets work in every round, and whoever does
-    none is soon dropped. Or hundreds of keys without machines would hold up an epoch from its first
-    round to its last.
+    An open run takes as many as a round has samples, so that every member gets work in every round
+    and idle ones are soon dropped. Otherwise hundreds of Sybil keys could stall a whole epoch.
     """
     rules = state.rules
     if not rules.is_open:
@@ -264,21 +273,22 @@ def _count_places(state: State, proven: int) -> int:
 
 
 def _require_warm(state: State, command: BeginTraining, verify: Verify) -> tuple[Applicant, ...]:
-    entrants = {one.peer: one for one in state.entrants}
-    peers = [one.peer for one in command.warm]
+    entrants = {entrant.peer: entrant for entrant in state.entrants}
+    peers = [warm.peer for warm in command.warm]
     require_rising(peers, "warm peers")
     statement = warm_statement(state)
-    for one in command.warm:
-        if one.peer not in entrants:
-            raise Rejected(f"{short_id(one.peer)} is not entering this epoch")
-        require_signed(verify, state.genesis, one.peer, statement, one.signature)
+    for warm in command.warm:
+        if warm.peer not in entrants:
+            raise Rejected(f"{short_id(warm.peer)} is not entering this epoch")
+        require_signed(verify, state.genesis, warm.peer, statement, warm.signature)
     return tuple(entrants[peer] for peer in peers)
 
 
 def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]:
-    """Who is warm works, at the speed that was measured where one was; who voted goes on voting.
+    """Return the new epoch's members: warm entrants, at their measured throughput if known.
 
-    An epoch that began without some voters would leave the liars among the others too much.
+    Voters that are not warm keep their voting rights, or the Byzantine share of the rest would
+    grow.
     """
     known = {member.peer: member.tokens_per_s for member in state.members}
     voters = _select_voters(state, warm)
@@ -288,7 +298,7 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
             tokens_per_s=known.get(member.peer, member.tokens_per_s),
             has_voting_rights=member.peer in voters,
         )
-        for member in (new_member(one.peer, one.join) for one in warm)
+        for member in (new_member(entrant.peer, entrant.join) for entrant in warm)
     }
     idle = {
         member.peer: replace(
@@ -301,51 +311,53 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
 
 
 def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerId]:
-    """Who votes in the new epoch: everyone who did, and a few who have passed probation.
+    """Select the new epoch's voters: all previous ones, and a few that have passed probation.
 
-    To be warm takes no machine, only a key. And so few at once that those who voted before are
-    still a quorum without them; a single voter takes a second, or no run would grow. Who had left
-    and is back is no newcomer.
+    Warming up takes only a key, not a machine. So few are added that the previous voters still form
+    a quorum without them, but at least one, so that a run can grow. A returning voter is not new.
 
     Invited members vote at once: the owner trusts them as a whole, and the fewer of them vote, the
     more a Byzantine one counts. A member and its delegates share one vote.
     """
-    entering = frozenset(one.peer for one in warm)
-    returning = entering.intersection(one.peer for one in state.members if one.has_voting_rights)
+    entering = frozenset(entrant.peer for entrant in warm)
+    returning = entering.intersection(
+        member.peer for member in state.members if member.has_voting_rights
+    )
     before = returning.union(member.peer for member in state.voters)
     represented = {state.principal_of(peer) for peer in before}
     candidates = (
         entrant for entrant in warm if state.principal_of(entrant.peer) not in represented
     )
-    newcomers = frozenset(entrant.peer for entrant in state.select_representatives(candidates))
-    invited = frozenset(filter(state.is_invited, newcomers))
+    unseated = frozenset(entrant.peer for entrant in state.select_representatives(candidates))
+    invited = frozenset(filter(state.is_invited, unseated))
     earned = list_earned(state)
-    able = [peer for peer in newcomers - invited if not state.is_on_probation(peer)]
+    able = [peer for peer in unseated - invited if not state.is_on_probation(peer)]
     able.sort(key=lambda peer: (-earned.get(peer, 0), score(state.seed, "vote", peer)))
     return before.union(invited, able[: max(1, (len(before) - 1) // 2)])
 
 
 def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
-    """Whether these may take the log over: enough, a keeper, and a quorum of today's voters.
+    """Return True if these members may take over the log.
 
-    Without the last rule a proposer that leaves out what others said could begin alone.
+    They must be enough, hold the largest known model, and include a quorum of the current voters.
+    Without the last rule a proposer could censor the others' statements and begin alone.
     """
-    working = [one for one in members if one.status is MemberStatus.ACTIVE]
-    entering = {one.peer for one in state.entrants}
-    incumbents = entering.intersection(one.peer for one in state.active_voters)
-    staying = incumbents.intersection(one.peer for one in working)
+    working = [member for member in members if member.status is MemberStatus.ACTIVE]
+    entering = {entrant.peer for entrant in state.entrants}
+    incumbents = entering.intersection(voter.peer for voter in state.active_voters)
+    staying = incumbents.intersection(member.peer for member in working)
     return (
         len(working) >= state.rules.min_members
-        and any(state.is_keeper(one.join) for one in working)
+        and any(state.is_keeper(member.join) for member in working)
         and any(trainer.has_voting_rights for trainer in trainers_of(working))
         and (not incumbents or len(staying) >= compute_quorum(len(incumbents)))
     )
 
 
 def _abandon_epoch(state: State, warm: tuple[Applicant, ...]) -> State:
-    """WARMUP -> WAITING_FOR_MEMBERS: newcomers who were not warm must ask again."""
-    voters = {one.peer for one in state.active_voters}
-    staying = tuple(one for one in state.entrants if one.peer in voters)
+    """WARMUP -> WAITING_FOR_MEMBERS: non-voters that did not warm up must join again."""
+    voters = {voter.peer for voter in state.active_voters}
+    staying = tuple(entrant for entrant in state.entrants if entrant.peer in voters)
     return replace(
         state,
         phase=Phase.WAITING_FOR_MEMBERS,

@@ -1,12 +1,11 @@
-"""The parameters that an epoch ends with: who may name them, and what settles a dispute.
+"""Agreement on an epoch's final param roots, and the recount that settles a dispute.
 
-The end needs a quorum of the closing committee, and each tier's root a quorum of those who hold
-that tier: of the closing committee, or of all voters where no one of the committee does, or of
-those who did accepted work where no voter does.
+Closing needs a quorum of the closing committee, and each tier's root needs a quorum of its holders:
+those on the committee, else all voters that hold it, else the holders with accepted work.
 
-Where holders contradict each other or fall silent, everyone applies the last rounds again to the
-parameters last agreed on, which gives all the same. Of more voters than may lie one is honest, so
-their word decides, whatever the holders say.
+If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
+agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
+the holders.
 """
 
 from __future__ import annotations
@@ -33,56 +32,58 @@ from psyche_p2p.wire.messages import Attestation, Recount
 
 
 def final_attestation(state: State, param_roots: tuple[ParamRoot, ...]) -> Attestation:
-    """What members sign in COOLDOWN: the parameters after every settled round.
+    """Return the attestation that members sign in COOLDOWN, after applying every closed round.
 
-    `param_roots` are the signer's own: from the smallest tier's to its tier's.
+    `param_roots` are the signer's own, from the smallest model's to that of its tier.
     """
     return Attestation(state.epoch, state.next_round, (), state.closed_count, param_roots, 0, 0)
 
 
 def recount_statement(state: State, param_roots: tuple[ParamRoot, ...]) -> Recount:
-    """What a voter signs that applied the last rounds again.
+    """Return the statement that a voter signs after reapplying the last rounds.
 
-    `param_roots` are those of the largest model that is known, and of every smaller one.
+    `param_roots` cover the largest known model and all smaller ones.
     """
     unheld = (UNHELD,) * (state.rules.max_tier + 1 - len(param_roots))
     return Recount(state.epoch, state.closed_count, param_roots + unheld)
 
 
 def closing_voters(state: State) -> frozenset[PeerId]:
-    """Everyone whose final attestation the end of this epoch can use."""
-    return list_closers(state).union(*_juries(state))
+    """Return the peers whose final attestations count toward closing this epoch."""
+    return list_closers(state).union(*_list_holders(state))
 
 
 def make_close_epoch(
     state: State, attestations: Iterable[Signed], recounts: Iterable[Signed]
 ) -> CloseEpoch | None:
-    """The CloseEpoch that was said often enough; None as long as none was."""
+    """Build a CloseEpoch from final attestations or recounts; None while they are too few."""
     return _close_as_reached(state, attestations) or _close_as_recounted(state, recounts)
 
 
 def _close_as_reached(state: State, attestations: Iterable[Signed]) -> CloseEpoch | None:
-    """With what quorums say that their parameters are."""
+    """Build a CloseEpoch from the roots that quorums attested, or return None."""
     counts = {peer: state.root_count_of(peer) for peer in closing_voters(state)}
-    said = latest_by_sender(
-        one for one in attestations if _is_final(state, one.message, counts.get(one.sender))
+    by_sender = latest_by_sender(
+        signed
+        for signed in attestations
+        if _is_final(state, signed.message, counts.get(signed.sender))
     )
-    vectors = {peer: signed.message.param_roots for peer, signed in said.items()}
-    agreed = find_agreed(vectors, _juries(state))
+    vectors = {peer: signed.message.param_roots for peer, signed in by_sender.items()}
+    agreed = find_agreed(vectors, _list_holders(state))
     if agreed is None:
         return None
     signatures = tuple(
-        PeerSignature(peer, said[peer].signature)
-        for peer in sorted(said)
+        PeerSignature(peer, by_sender[peer].signature)
+        for peer in sorted(by_sender)
         if vectors[peer] == agreed[: len(vectors[peer])]
     )
     return CloseEpoch(state.epoch, agreed, signatures)
 
 
 def require_final_roots(state: State, command: CloseEpoch, verify: Verify) -> None:
-    """Rejected unless this is how the epoch's parameters ended, by the rules above."""
+    """Raise Rejected unless the command proves its roots by attestations or by a recount."""
     require_whole_vector(state.rules, command.param_roots)
-    require_rising([one.peer for one in command.signatures], "witnesses")
+    require_rising([signer.peer for signer in command.signatures], "witnesses")
     if command.is_recounted:
         _require_recounted(state, command, verify)
     else:
@@ -95,92 +96,93 @@ def _require_reached(state: State, command: CloseEpoch, verify: Verify) -> None:
         final_attestation(state, command.param_roots[:count])
         for count in range(len(command.param_roots) + 1)
     ]
-    for one in command.signatures:
-        if one.peer not in voters:
-            raise Rejected(f"{short_id(one.peer)} is not on the committee of this epoch's end")
-        statement = statements[root_counts.get(one.peer, 0)]
-        require_signed(verify, state.genesis, one.peer, statement, one.signature)
-    signers = frozenset(one.peer for one in command.signatures)
+    for signer in command.signatures:
+        if signer.peer not in voters:
+            raise Rejected(f"{short_id(signer.peer)} is not on the committee of this epoch's end")
+        statement = statements[root_counts.get(signer.peer, 0)]
+        require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
+    signers = frozenset(signer.peer for signer in command.signatures)
     _require_quorum(signers, list_closers(state), "witnesses reached these roots")
-    for place, holders in enumerate(_juries(state)):
+    for place, holders in enumerate(_list_holders(state)):
         tier = state.rules.max_tier - place
         if holders:
             _require_quorum(signers, holders, f"holders of tier {tier} reached its root")
         elif command.param_roots[place] != UNHELD:
-            raise Rejected(f"a root of tier {tier}, which nobody holds any more")
+            raise Rejected(f"a root of tier {tier}, which no member holds any more")
 
 
 def _close_as_recounted(state: State, recounts: Iterable[Signed]) -> CloseEpoch | None:
-    """With what more voters than may lie found."""
+    """Build a CloseEpoch from f + 1 matching recounts, or return None."""
     able = list_closers(state)
-    said = latest_by_sender(
-        one
-        for one in recounts
-        if one.sender in able and one.message == recount_statement(state, one.message.param_roots)
+    by_sender = latest_by_sender(
+        signed
+        for signed in recounts
+        if signed.sender in able
+        and signed.message == recount_statement(state, signed.message.param_roots)
     )
-    found = Counter(one.message.param_roots for one in said.values())
-    roots, count = max(found.items(), key=lambda one: (one[1], one[0]), default=((), 0))
-    if count < _count_believed(state):
+    support = Counter(signed.message.param_roots for signed in by_sender.values())
+    roots, count = max(support.items(), key=lambda entry: (entry[1], entry[0]), default=((), 0))
+    if count < _count_needed_recounts(state):
         return None
     signatures = tuple(
-        PeerSignature(peer, said[peer].signature)
-        for peer in sorted(said)
-        if said[peer].message.param_roots == roots
+        PeerSignature(peer, by_sender[peer].signature)
+        for peer in sorted(by_sender)
+        if by_sender[peer].message.param_roots == roots
     )
     return CloseEpoch(state.epoch, roots, signatures, is_recounted=True)
 
 
 def _require_recounted(state: State, command: CloseEpoch, verify: Verify) -> None:
     able, statement = list_closers(state), recount_statement(state, command.param_roots)
-    for one in command.signatures:
-        if one.peer not in able:
-            raise Rejected(f"{short_id(one.peer)} has no part in this epoch's recount")
-        require_signed(verify, state.genesis, one.peer, statement, one.signature)
-    count, needed = len(command.signatures), _count_believed(state)
+    for signer in command.signatures:
+        if signer.peer not in able:
+            raise Rejected(f"{short_id(signer.peer)} has no part in this epoch's recount")
+        require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
+    count, needed = len(command.signatures), _count_needed_recounts(state)
     if count < needed:
         raise Rejected(f"{count} of {needed} voters recounted these roots")
 
 
-def _count_believed(state: State) -> int:
-    """How many must have found the same: one more than may lie, and two where there are two."""
+def _count_needed_recounts(state: State) -> int:
+    """Return the matching recounts needed: f + 1, and at least two if there are two closers."""
     closers = len(list_closers(state))
     return min(closers, max(2, max_faulty(closers) + 1))
 
 
 def list_closers(state: State) -> frozenset[PeerId]:
-    """Who says that the epoch ends so: the closing committee, or all if none of it is left."""
-    return get_present(state, state.closing_committee) or _everyone(state)
+    """Return the closing committee's remaining members, or all vouchers if none remains."""
+    return get_present(state, state.closing_committee) or _list_vouchers(state)
 
 
-def _juries(state: State) -> list[frozenset[PeerId]]:
-    """By place in the vector of roots, those who may name it.
+def _list_holders(state: State) -> list[frozenset[PeerId]]:
+    """For each index of the root vector, return the peers that may attest it.
 
-    Newcomers without a vote may keep a part of the model that no voter holds, if they have done
-    accepted work. They bring back none that was lost: whoever does that has to have a vote.
+    Members without voting rights may keep alive a tier that no voter holds, if they have accepted
+    work. Only a voter can restore a tier that was lost.
     """
     seated = state.holders_among(list_closers(state))
-    everyone = state.holders_among(_everyone(state))
-    newcomers = state.holders_among(_working_newcomers(state))
+    vouchers = state.holders_among(_list_vouchers(state))
+    non_voters = state.holders_among(_list_working_non_voters(state))
     known = count_known(state.param_roots)
     return [
-        seated[place] or everyone[place] or (newcomers[place] if place < known else frozenset())
+        seated[place] or vouchers[place] or (non_voters[place] if place < known else frozenset())
         for place in range(len(state.param_roots))
     ]
 
 
-def _everyone(state: State) -> frozenset[PeerId]:
+def _list_vouchers(state: State) -> frozenset[PeerId]:
     return frozenset(member.peer for member in state.vouchers)
 
 
-def _working_newcomers(state: State) -> frozenset[PeerId]:
-    newcomers = (one.peer for one in state.active_members if not one.has_voting_rights)
-    return frozenset(newcomers).intersection(list_earned(state))
+def _list_working_non_voters(state: State) -> frozenset[PeerId]:
+    non_voters = (member.peer for member in state.active_members if not member.has_voting_rights)
+    return frozenset(non_voters).intersection(list_earned(state))
 
 
-def _is_final(state: State, said: Attestation, root_count: int | None) -> bool:
-    """Whether this is a final attestation, whatever parameters its voter reached."""
-    return len(said.param_roots) == root_count and said == final_attestation(
-        state, said.param_roots
+def _is_final(state: State, attestation: Attestation, root_count: int | None) -> bool:
+    """Return True for a final attestation of this epoch, whichever roots it contains."""
+    return len(attestation.param_roots) == root_count and attestation == final_attestation(
+        state, attestation.param_roots
     )
 
 

@@ -1,9 +1,9 @@
-"""The run's log as bytes: what a run begins with, then every decided block, each in a frame.
+"""The block log's file format: a head, then one frame per decided block.
 
 frame 1   "psyche-p2p log 1"
 frame 2   the run's configuration, canonical
 frame 3   Genesis
-frame 4   the founders' Certificate over the genesis; empty where authorities decide
+frame 4   the founders' Certificate over the genesis; empty in a run with authorities
 frame 5.. DecidedBlock, from height 1 on without gaps
 """
 
@@ -27,7 +27,7 @@ MAX_LOG_FRAME_BYTES = max_encoded_bytes(Genesis)
 
 
 class BrokenLog(RemoteError):
-    """A log that does not hold what it should, from some height on."""
+    """A log that is invalid from some height on."""
 
     def __init__(self, height: int, reason: str) -> None:
         super().__init__(f"the log breaks at height {height}: {reason}", "fetch it again")
@@ -37,7 +37,7 @@ class BrokenLog(RemoteError):
 
 @dataclass(frozen=True, slots=True)
 class LogHead:
-    """What a log begins with."""
+    """The start of a log: configuration, genesis and genesis certificate."""
 
     config: RunConfig
     genesis: Genesis
@@ -45,21 +45,23 @@ class LogHead:
 
 
 def encode_log_head(head: LogHead) -> bytes:
-    """The frames that a log begins with."""
+    """Encode the first four frames of a log."""
     founding = b"" if head.founding is None else encode(head.founding)
     parts = (LOG_MAGIC, canonical_bytes(head.config), encode(head.genesis), founding)
     return b"".join(encode_frame(part) for part in parts)
 
 
 def encode_log_entry(decided: DecidedBlock) -> bytes:
-    """The frame that a decided block adds to a log."""
+    """Encode a decided block as a log frame."""
     return encode_frame(encode(decided))
 
 
 def decode_log_head(frames: Iterator[bytes]) -> LogHead:
-    """What the first frames say; BrokenLog if they are not the beginning of a log.
+    """Consume and decode the first four frames of a log.
 
-    Raises VersionError for the log of another protocol version.
+    Raises:
+        BrokenLog: They are not a log head.
+        VersionError: The log belongs to another protocol version.
     """
     try:
         if next(frames, b"") != LOG_MAGIC:
@@ -75,7 +77,7 @@ def decode_log_head(frames: Iterator[bytes]) -> LogHead:
 
 
 def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock]:
-    """The decided blocks in the remaining frames; BrokenLog at one that is none, or at a gap."""
+    """Yield the blocks in the remaining frames. Raises BrokenLog at a bad frame or a gap."""
     height = 0
     frames = iter(frames)
     while True:
@@ -88,12 +90,12 @@ def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock]:
         except WireError as error:
             raise BrokenLog(height, error.cause) from error
         if decided.block.height != height:
-            raise BrokenLog(height, f"height {decided.block.height} stands in its place")
+            raise BrokenLog(height, f"height {decided.block.height} was found instead")
         yield decided
 
 
 def begin_log(head: LogHead, verify: Verify = verify_signature) -> State:
-    """The state that a log begins with."""
+    """Return a log's genesis state. Raises BrokenLog if the genesis is invalid."""
     try:
         return genesis_state(head.config, head.genesis, verify)
     except Rejected as rejected:

@@ -1,10 +1,10 @@
 """Members and their accounts: joins, withdrawals, ejection, and points for accepted work.
 
-Identities are free, so a peer that comes and goes without work leaves no account. Its last one is
-kept only until nobody could use its old joins any more.
+Identities are free, so a peer that leaves without doing work keeps its account only until its old
+joins can no longer be replayed.
 
-Points are whole numbers. Those of an epoch are pending until it closes, and lost by ejection. At
-any moment `points_issued == sum(points + epoch_points) + points_forfeited`.
+Points are integers. An epoch's points are pending until it closes, and forfeited on ejection.
+Invariant: `points_issued == sum(points + epoch_points) + points_forfeited`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _LIVING = tuple(phase for phase in Phase if phase is not Phase.FINISHED)
 
 
 def apply_admit(state: State, command: Admit, verify: Verify) -> State:
-    """Put a peer, or its newer join, among those who will be in the next epoch."""
+    """Add a peer to the applicants, or replace its join with a newer one."""
     require_may_join(state, command, verify)
     roster = state.roster.redeem(command.peer, command.join.ticket, state.time_ms)
     state = replace(state, accounts=roster.accounts, invitations=roster.invitations)
@@ -56,35 +56,38 @@ def apply_admit(state: State, command: Admit, verify: Verify) -> State:
 
 
 def _make_room(state: State, command: Admit) -> tuple[Applicant, ...]:
-    """Who goes on waiting when this peer comes: the stranger that asked first gives way.
+    """Return the applicants that stay when this peer joins; a full queue evicts an unknown key.
 
-    So nobody can shut the door by joining once with many keys, and never to who has worked here.
+    The oldest goes first. So Sybil keys that join once cannot block the queue, and never against a
+    peer with accepted work.
     """
     waiting = state.applicants
-    if len(waiting) < MAX_APPLICANTS or any(one.peer == command.peer for one in waiting):
+    if len(waiting) < MAX_APPLICANTS or any(
+        applicant.peer == command.peer for applicant in waiting
+    ):
         return waiting
-    by_age = sorted(waiting, key=lambda one: one.join.nonce)
-    oldest = next((one for one in by_age if state.is_stranger(one.peer)), None)
+    by_age = sorted(waiting, key=lambda applicant: applicant.join.nonce)
+    oldest = next((applicant for applicant in by_age if state.is_unknown_key(applicant.peer)), None)
     is_older = oldest is not None and command.join.nonce <= oldest.join.nonce
-    if oldest is None or (is_older and state.is_stranger(command.peer)):
+    if oldest is None or (is_older and state.is_unknown_key(command.peer)):
         raise Rejected(f"{MAX_APPLICANTS} peers are waiting already")
-    return tuple(one for one in waiting if one is not oldest)
+    return tuple(applicant for applicant in waiting if applicant is not oldest)
 
 
-def is_anybody_new(state: State, joining: Iterable[AnyCommand]) -> bool:
-    """Whether these joins bring somebody for whom there is a place, or who has worked here.
+def has_new_applicant(state: State, joining: Iterable[AnyCommand]) -> bool:
+    """Return True if these joins add a peer that fits in the queue or is known to the run.
 
-    Strangers that renew their joins, or take each other's places in a full waiting room, have no
-    end: with a block for each, they would fill every disk while a run is paused.
+    Unknown keys can renew their joins or evict each other without end: with a block for each, they
+    would fill every disk while a run is paused.
     """
-    waiting = {one.peer for one in state.applicants}
-    coming = {one.peer for one in joining if isinstance(one, Admit)} - waiting
+    waiting = {applicant.peer for applicant in state.applicants}
+    coming = {command.peer for command in joining if isinstance(command, Admit)} - waiting
     has_room = len(waiting) < MAX_APPLICANTS
-    return any(has_room or not state.is_stranger(peer) for peer in coming)
+    return any(has_room or not state.is_unknown_key(peer) for peer in coming)
 
 
 def require_may_join(state: State, command: Admit, verify: Verify) -> None:
-    """Rejected, with the reason, if this join of a peer cannot be accepted."""
+    """Raise Rejected, with the reason, if this join cannot be accepted."""
     require_phase(state, *_LIVING)
     require_timely(command.join.nonce, state.time_ms)
     state.roster.require_welcome(command.peer, command.join.ticket, state.time_ms)
@@ -116,10 +119,10 @@ def apply_revoke(state: State, command: Revoke, verify: Verify) -> State:
 
 
 def apply_release(state: State, command: Release, verify: Verify) -> State:
-    """Let a peer go that asked to."""
+    """Remove a peer that has signed a withdrawal."""
     require_phase(state, *_LIVING)
     require_epoch(state, command.withdraw.epoch)
-    is_participant = any(one.peer == command.peer for one in state.participants)
+    is_participant = any(member.peer == command.peer for member in state.participants)
     if not is_participant and not _is_waiting(state, command.peer):
         raise Rejected(f"{short_id(command.peer)} does not take part")
     if is_participant:
@@ -133,16 +136,16 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
 
 
 def eject(state: State, peer: PeerId) -> State:
-    """Ban a convicted peer for good, and forfeit what it earned in this epoch.
+    """Ban a convicted peer permanently, and forfeit its points of this epoch.
 
-    A member answers for its delegates, or it could misbehave with one key after another. What a
-    stranger says counts for nothing, and bans of strangers would fill the ledger.
+    A member answers for its delegates, or it could misbehave with one key after another. Unknown
+    keys are not banned: their statements count for nothing, and their bans would fill the ledger.
     """
     require_account(state, peer)
-    if state.is_stranger(peer):
+    if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
     require_other_voter(state, peer)
-    return _turn_out(state, _list_keys(state, state.principal_of(peer)))
+    return _ban_keys(state, _list_keys(state, state.principal_of(peer)))
 
 
 def ban(state: State, peer: PeerId) -> State:
@@ -150,7 +153,7 @@ def ban(state: State, peer: PeerId) -> State:
     opened, _ = _open_account(state, peer)
     require_account(opened, peer)
     require_other_voter(opened, peer)
-    return _turn_out(opened, _list_keys(opened, peer))
+    return _ban_keys(opened, _list_keys(opened, peer))
 
 
 def invite(state: State, peer: PeerId) -> State:
@@ -171,7 +174,7 @@ def _list_keys(state: State, peer: PeerId) -> list[PeerId]:
     return [peer, *(other.peer for other in candidates if other.principal == peer)]
 
 
-def _turn_out(state: State, peers: Iterable[PeerId]) -> State:
+def _ban_keys(state: State, peers: Iterable[PeerId]) -> State:
     """Ban these keys, but for the run's last voter, and revoke the invitations that admitted them.
 
     Otherwise a banned peer would return under a new key with the same invite code.
@@ -192,12 +195,12 @@ def _turn_out(state: State, peers: Iterable[PeerId]) -> State:
 def with_applicants(
     applicants: tuple[Applicant, ...], more: tuple[Applicant, ...]
 ) -> tuple[Applicant, ...]:
-    """Both, by rising public key; of two joins of one peer the newer."""
+    """Merge two lists of applicants, sorted by public key, keeping each peer's newer join."""
     newest: dict[PeerId, Applicant] = {}
-    for one in (*applicants, *more):
-        known = newest.get(one.peer)
-        if known is None or one.join.nonce >= known.join.nonce:
-            newest[one.peer] = one
+    for applicant in (*applicants, *more):
+        known = newest.get(applicant.peer)
+        if known is None or applicant.join.nonce >= known.join.nonce:
+            newest[applicant.peer] = applicant
     return tuple(newest[peer] for peer in sorted(newest))
 
 
@@ -207,7 +210,7 @@ def with_members(state: State, updated: Mapping[PeerId, Member]) -> State:
 
 
 def _is_waiting(state: State, peer: PeerId) -> bool:
-    return any(one.peer == peer for one in (*state.applicants, *state.entrants))
+    return any(applicant.peer == peer for applicant in (*state.applicants, *state.entrants))
 
 
 def _remove(state: State, peer: PeerId, status: MemberStatus) -> State:
@@ -215,8 +218,8 @@ def _remove(state: State, peer: PeerId, status: MemberStatus) -> State:
     left = with_members(state, {peer: replace(member, status=status)}) if member else state
     return replace(
         left,
-        applicants=tuple(one for one in state.applicants if one.peer != peer),
-        entrants=tuple(one for one in state.entrants if one.peer != peer),
+        applicants=tuple(applicant for applicant in state.applicants if applicant.peer != peer),
+        entrants=tuple(entrant for entrant in state.entrants if entrant.peer != peer),
     )
 
 
@@ -224,13 +227,13 @@ def _remove(state: State, peer: PeerId, status: MemberStatus) -> State:
 
 
 def contribution_points(rules: Rules, samples: int, tier: Tier) -> int:
-    """Points for a batch: tokens times the parameters a trainer of this tier works with."""
+    """Return the points for a batch, proportional to tokens times the tier's active parameters."""
     work = samples * rules.sequence_length * rules.active_parameters[tier]
     return max(1, work // _WORK_PER_POINT)
 
 
 def note_nonce(state: State, peer: PeerId, nonce: int) -> State:
-    """Remember the newest join or withdrawal of a peer, in an account of its own."""
+    """Record the nonce of a peer's newest join or withdrawal, opening an account if needed."""
     opened, account = _open_account(state, peer)
     updated = replace(account, nonce=nonce)
     return replace(opened, accounts=opened.accounts.updated({peer: updated}))
@@ -241,28 +244,32 @@ def _open_account(state: State, peer: PeerId) -> tuple[State, Account]:
     if known is not None:
         return state, known
     if len(state.accounts) >= MAX_ACCOUNTS:
-        state = forget_strangers(state)
+        state = prune_accounts(state)
         if len(state.accounts) >= MAX_ACCOUNTS:
             raise Rejected(f"the run's ledger is full ({MAX_ACCOUNTS} accounts)")
     new = new_account(peer)
     return replace(state, accounts=state.accounts.updated({peer: new})), new
 
 
-def forget_strangers(state: State) -> State:
-    """Close the accounts of those who are gone, and of whom there is nothing to remember.
+def prune_accounts(state: State) -> State:
+    """Delete the accounts of absent peers that have no points, faults or invitations.
 
-    Nor did any accepted work. Not before their last join or withdrawal has grown too old: any older
-    join could come back.
+    An account stays until its last join or withdrawal has expired, or an older join could be
+    replayed.
     """
-    here = {one.peer for one in (*state.applicants, *state.entrants)}
-    here.update(one.peer for one in state.members)
+    here = {applicant.peer for applicant in (*state.applicants, *state.entrants)}
+    here.update(member.peer for member in state.members)
     oldest = state.time_ms - JOIN_LIFE_MS
-    idle = (one for one in state.accounts if not _is_memorable(one))
-    gone = {one.peer: None for one in idle if one.nonce < oldest and one.peer not in here}
+    idle = (account for account in state.accounts if not _has_history(account))
+    gone = {
+        account.peer: None
+        for account in idle
+        if account.nonce < oldest and account.peer not in here
+    }
     return replace(state, accounts=state.accounts.updated(gone))
 
 
-def _is_memorable(account: Account) -> bool:
+def _has_history(account: Account) -> bool:
     has_worked = account.points or account.epoch_points
     is_known = account.is_banned or account.is_invited or account.false_accusations
     is_related = account.principal is not None or account.delegate_count
@@ -274,10 +281,10 @@ def credit(state: State, earned: Mapping[PeerId, int]) -> State:
     by_principal: Counter[PeerId] = Counter()
     for peer, points in earned.items():
         by_principal[state.principal_of(peer)] += points
-    found = [(state.find_account(peer), points) for peer, points in by_principal.items()]
+    credited = [(state.find_account(peer), points) for peer, points in by_principal.items()]
     updated = {
         account.peer: replace(account, epoch_points=account.epoch_points + points)
-        for account, points in found
+        for account, points in credited
         if account is not None
     }
     issued = sum(by_principal[peer] for peer in updated)
@@ -289,7 +296,7 @@ def credit(state: State, earned: Mapping[PeerId, int]) -> State:
 
 
 def list_earned(state: State) -> dict[PeerId, int]:
-    """The points of everyone whose work was ever accepted, pending ones included."""
+    """Return the points, including pending ones, of every peer that has any."""
     earned = {account.peer: account.points + account.epoch_points for account in state.accounts}
     return {peer: points for peer, points in earned.items() if points}
 
@@ -305,7 +312,7 @@ def settle_points(state: State) -> State:
 
 
 def forfeit(state: State, account: Account) -> State:
-    """Note an account as it is now, but for its pending points: these are lost."""
+    """Store an account with its pending points forfeited."""
     left = replace(account, epoch_points=0)
     return replace(
         state,

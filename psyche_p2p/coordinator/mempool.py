@@ -1,7 +1,7 @@
-"""The mempool: signed statements that a block could use, kept until the log has no use for them.
+"""The mempool: signed statements that a block could use, kept until the log makes them obsolete.
 
-Bounded a sender and a kind, so that no stranger fills it. Blocks are built of `Statements`, what it
-holds at one moment.
+It is bounded per sender and kind, so that non-members cannot fill it. Blocks are built from
+`Statements`, a snapshot of it.
 """
 
 from __future__ import annotations
@@ -34,42 +34,42 @@ from psyche_p2p.wire.messages import (
     WarmupDone,
     Withdraw,
 )
-from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, Search
+from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, SuspectSearch
 
-_ROUNDS_AHEAD = 4  # of what this peer knows to be open: others may be a few blocks further
-_MAX_EARLY = 64  # of one peer's commitments to rounds that this peer does not know yet
-_MAX_SENDERS = 512  # of statements of one kind that strangers may make; the oldest give way
-_MAX_REFUSALS = 256  # of one witness, in all open rounds
-_MAX_REFUSED_JOINS = 64  # told of: strangers have no end of names, and would fill the log
-_MAX_CONTRADICTIONS = 32  # as many as a committee has witnesses, each of whom may hold another one
+_ROUNDS_AHEAD = 4  # beyond the rounds known to be open: other peers may be a few blocks ahead
+_MAX_EARLY = 64  # commitments per sender for rounds that are not open here yet
+_MAX_SENDERS = 512  # per kind of statement that non-members may send; the oldest is evicted
+_MAX_REFUSALS = 256  # per witness, over all open rounds
+_MAX_REFUSED_JOINS = 64  # peers reported per epoch: Sybil keys would flood the event log
+_MAX_CONTRADICTIONS = 32  # per batch: each witness of a committee may hold a different one
 
 _Place: TypeAlias = tuple[PeerId, BatchInterval]
-_Promise: TypeAlias = tuple[PeerId, EpochIndex, RoundIndex, BatchInterval]
-"""What somebody can commit to once: two commitments to it eject their author."""
+_CommitmentKey: TypeAlias = tuple[PeerId, EpochIndex, RoundIndex, BatchInterval]
+"""The subject of a commitment: two different commitments to it are equivocation."""
 HeldBlob: TypeAlias = tuple[int, int, PeerId, BlobHash, BlobHash]
-"""An AttestedBlob as plain values, quickly compared: its batch's ends, its trainer, its hashes.
+"""An AttestedBlob as a tuple that compares quickly: batch bounds, trainer and hashes.
 
-In the order of these stand the contributions of a block, too.
+A block sorts its contributions in the same order.
 """
 
 
 def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
-    """What a witness says it holds; None if not in the order in which a block would say it."""
+    """Return an attestation's blobs, or None if they are not in canonical order."""
     blobs = [
-        (one.batch.start, one.batch.end, one.trainer, one.blob_hash, one.payload_hash)
-        for one in attestation.blobs
+        (blob.batch.start, blob.batch.end, blob.trainer, blob.blob_hash, blob.payload_hash)
+        for blob in attestation.blobs
     ]
     held = frozenset(blobs)
     return held if sorted(held) == blobs else None
 
 
 list_held_blobs = cached_by_identity(maxsize=512)(_list_held_blobs)
-"""For blocks, which are built again and again; what is only heard must not stay in memory."""
+"""Cached for block building, which repeats; merely received attestations are not cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class Statements:
-    """What a block may be built of, in any order; the envelopes' signatures have been checked."""
+    """An unordered snapshot of the mempool. Envelope signatures are already verified."""
 
     joins: tuple[Signed, ...] = ()
     withdrawals: tuple[Signed, ...] = ()
@@ -85,34 +85,34 @@ class Statements:
 
 
 class RefusedJoins:
-    """Whom the rules keep out, for whoever watches this peer: the same of a peer is said once."""
+    """Pending events about refused joins, deduplicated by peer and reason."""
 
     def __init__(self) -> None:
         self._reasons: dict[PeerId, str] = {}
-        self._untold: list[JoinRefused] = []
+        self._pending: list[JoinRefused] = []
 
     def note(self, peer: PeerId, reason: str) -> None:
-        """A join was refused for this reason."""
+        """Record that a peer's join was refused."""
         is_room = peer in self._reasons or len(self._reasons) < _MAX_REFUSED_JOINS
         if is_room and self._reasons.get(peer) != reason:
             self._reasons[peer] = reason
-            self._untold.append(JoinRefused(peer, reason))
+            self._pending.append(JoinRefused(peer, reason))
 
     def take(self) -> list[JoinRefused]:
-        """What has not been told yet."""
-        untold, self._untold = self._untold, []
-        return untold
+        """Return and clear the pending events."""
+        pending, self._pending = self._pending, []
+        return pending
 
     def forget(self) -> None:
-        """From now on everything may be said again."""
+        """Reset the deduplication, so that every refusal is reported again."""
         self._reasons.clear()
 
 
 class Mempool:
-    """Statements by kind, judged when they come by the rules that blocks apply.
+    """Statements by kind, validated on arrival by the rules that blocks apply.
 
-    Of one sender about one thing the last is kept. Of commitments to one batch all are: together
-    they eject their author, and a block needs each of them to count the witnesses who hold it.
+    The latest statement per sender and subject is kept. Conflicting commitments to one batch are
+    all kept: they prove equivocation, and a block needs each to count the witnesses that hold it.
     """
 
     def __init__(self, state: State) -> None:
@@ -121,28 +121,28 @@ class Mempool:
         self._orders: dict[PeerId, Signed] = {}
         self._revocations: dict[PeerId, Signed] = {}
         self._warm: dict[PeerId, Signed] = {}
-        self._commitments: dict[_Promise, list[Signed]] = {}
+        self._commitments: dict[_CommitmentKey, list[Signed]] = {}
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._recounts: dict[PeerId, Signed] = {}
         self._refusals: dict[PeerId, dict[Refusal, Signed]] = {}
         self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
-        """By judge and audit: each judges once."""
+        """Keyed by judge and audit: each judge has one verdict."""
         self._is_settled = False
-        """Whether verdicts settle an audit."""
+        """True if the verdicts suffice to settle an audit."""
         self._evidence: dict[PeerId, AnyCommand] = {}
         self.refused_joins = RefusedJoins()
-        """Told again in every epoch."""
+        """Reset in every epoch."""
         self._state = state
         self.time_ms = state.time_ms
-        """The wall clock, set by the owner: while the run waits, no block says how late it is."""
+        """The wall clock, set by the caller: an idle run has no blocks to advance its time."""
         self._places: dict[RoundIndex, frozenset[_Place]] = {}
-        """Who has something to commit to in each open round: trainers, and teachers."""
+        """The (peer, batch) pairs, of trainers and teachers, that may commit in each open round."""
         self._witnesses: dict[RoundIndex, frozenset[PeerId]] = {}
-        """Who has something to attest in each open round."""
+        """The committee of each open round."""
         self._ejected: frozenset[PeerId] = frozenset()
         self.witness_counts: dict[RoundIndex, int] = {}
         self._holder_counts: dict[RoundIndex, Counter[HeldBlob]] = {}
-        """How many witnesses say that they hold a contribution."""
+        """The number of witnesses that attest each contribution, by round."""
         self.forget_before(state)
 
     @property
@@ -151,33 +151,35 @@ class Mempool:
 
     @property
     def has_urgent(self) -> bool:
-        """Something that does not wait for the end of a round."""
+        """True if a statement should get a block without waiting for a round to close."""
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
         return bool(is_any) or self._is_settled
 
     @property
     def has_joins(self) -> bool:
-        """Somebody who may make a block due: see `due_commands`."""
+        """True if a join is pending, which may make a block due (see `due_commands`)."""
         return bool(self._joins)
 
     def statements(self) -> Statements:
-        """Everything heard, as it is now."""
+        """Return a snapshot of all statements."""
         return Statements(
             joins=tuple(self._joins.values()),
             withdrawals=tuple(self._withdrawals.values()),
             orders=tuple(self._orders.values()),
             revocations=tuple(self._revocations.values()),
             warm=tuple(self._warm.values()),
-            commitments=tuple(one for several in self._commitments.values() for one in several),
+            commitments=tuple(signed for stored in self._commitments.values() for signed in stored),
             attestations=tuple(self._attestations.values()),
             recounts=tuple(self._recounts.values()),
-            refusals=tuple(one for several in self._refusals.values() for one in several.values()),
+            refusals=tuple(
+                signed for stored in self._refusals.values() for signed in stored.values()
+            ),
             verdicts=tuple(self._verdicts.values()),
             evidence=tuple(self._evidence.values()),
         )
 
     def take(self, envelope: Envelope) -> bool:
-        """Keep a statement; whether it said anything new."""
+        """Validate and store a statement. Return True if it was accepted and is new."""
         message: Any = envelope.message
         match message:
             case Commitment():
@@ -204,51 +206,51 @@ class Mempool:
                 return False
 
     def accuse(self, peer: PeerId, command: EjectForVotes | EjectForCommitments) -> None:
-        """Keep the proof that ejects a peer; a stranger has nothing to be ejected from."""
+        """Store a proof of equivocation, unless the peer is unknown, banned or pardoned."""
         is_settled = self._is_banned(peer) or is_pardoned(self._state, command)
-        if not self._state.is_stranger(peer) and not is_settled:
+        if not self._state.is_unknown_key(peer) and not is_settled:
             self._evidence.setdefault(peer, command)
 
     def is_convicted(self, peer: PeerId) -> bool:
-        """Whether no work of a peer counts any more: it is ejected, or we hold the proof for it."""
+        """Return True if a peer is ejected, or the proof that will eject it is here."""
         return peer in self._evidence or self._is_banned(peer)
 
     def joins(self) -> dict[PeerId, Signed]:
-        """The latest join of everyone who asked."""
+        """Return the latest join of each peer."""
         return dict(self._joins)
 
     def commitments_of(self, round_index: RoundIndex) -> Iterable[Signed]:
-        """The first commitment of every trainer and batch of a round."""
-        for (_, _, about, _), several in self._commitments.items():
+        """Yield the first commitment of each sender and batch in a round."""
+        for (_, _, about, _), stored in self._commitments.items():
             if about == round_index:
-                yield several[0]
+                yield stored[0]
 
     def is_accused(self, audit: Audit) -> bool:
-        """Whether a trainer's auditor says that this was other work."""
-        said = self._verdicts.get((audit.auditor, audit.peer, audit.first_round))
-        return said is not None and said.message.is_failed
+        """Return True if the auditor has reported this audit as failed."""
+        verdict = self._verdicts.get((audit.auditor, audit.peer, audit.first_round))
+        return verdict is not None and verdict.message.is_failed
 
-    def find_accused(self, search: Search) -> PeerId | None:
-        """Whom a search has found, as its auditor says; it accuses one only."""
+    def find_accused(self, search: SuspectSearch) -> PeerId | None:
+        """Return the one suspect that a search's auditor has accused, if any."""
         accused = [
             peer
-            for (judge, peer, first), said in self._verdicts.items()
-            if (judge, first) == (search.auditor, search.first_round) and said.message.is_failed
+            for (judge, peer, first), verdict in self._verdicts.items()
+            if (judge, first) == (search.auditor, search.first_round) and verdict.message.is_failed
         ]
         suspects = list_suspects(self._state, search) if accused else frozenset()
         return next((peer for peer in accused if peer in suspects), None)
 
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
-        """Whether a quorum of witnesses has something from every trainer that a round waits for.
+        """Return True if a quorum holds an update from every trainer that the round waits for.
 
-        Cheap, and only an upper bound: who cannot train, because its targets are refused, is left
-        out as soon as one witness says so.
+        This is a cheap upper bound: a student is excused as soon as one witness refuses its
+        targets.
         """
         refused = {
-            one.batch
-            for several in self._refusals.values()
-            for one in several
-            if one.round == opened.round
+            refusal.batch
+            for stored in self._refusals.values()
+            for refusal in stored
+            if refusal.round == opened.round
         }
         excused = {index for index, slot in enumerate(opened.slots) if slot.batch in refused}
         _, expected = list_expected(self._state, opened, excused)
@@ -258,14 +260,16 @@ class Mempool:
         return all((slot.batch.start, slot.batch.end, slot.trainer) in held for slot in slots)
 
     def forget_before(self, state: State) -> None:
-        """Drop what no later block can use."""
+        """Advance to this state, and drop the statements that no later block can use."""
         if state.epoch != self._state.epoch:
             self.refused_joins.forget()
         first, self._state = state.closed_count, state
-        self._places = {one.round: _list_places(one) for one in state.open_rounds}
-        self._witnesses = {one.round: frozenset(one.committee) for one in state.open_rounds}
+        self._places = {opened.round: _list_places(opened) for opened in state.open_rounds}
+        self._witnesses = {
+            opened.round: frozenset(opened.committee) for opened in state.open_rounds
+        }
         self._ejected = frozenset(
-            one.peer for one in state.members if one.status is MemberStatus.EJECTED
+            member.peer for member in state.members if member.status is MemberStatus.EJECTED
         )
         oldest = max(self.time_ms, state.time_ms) - JOIN_LIFE_MS
         self._joins = {
@@ -288,50 +292,53 @@ class Mempool:
         self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
         self._refusals = {
             sender: kept
-            for sender, several in self._refusals.items()
-            if (kept := {k: v for k, v in several.items() if k.round >= first})
+            for sender, stored in self._refusals.items()
+            if (kept := {k: v for k, v in stored.items() if k.round >= first})
         }
         self.witness_counts = {k: v for k, v in self.witness_counts.items() if k >= first}
         self._holder_counts = {k: v for k, v in self._holder_counts.items() if k >= first}
         self._evidence = {k: v for k, v in self._evidence.items() if not self._is_banned(k)}
-        for several in self._commitments.values():
-            self._compare(several)
+        for stored in self._commitments.values():
+            self._detect_equivocation(stored)
         self._verdicts = {
             k: v for k, v in self._verdicts.items() if is_of_use(state, k[0], v.message)
         }
-        self._look_at_verdicts()
+        self._update_is_settled()
         for (sender, index), signed in list(self._attestations.items()):
-            is_old = signed.message.epoch < state.epoch  # said of an epoch's end
+            is_old = signed.message.epoch < state.epoch  # an earlier epoch's final attestation
             if is_old or not self._may_attest(sender, index):
                 self._forget_attestation(sender, index)
 
     def _is_newer(self, peer: PeerId, nonce: int) -> bool:
-        """Whether the log has nothing as new as this of a peer's coming and going."""
+        """Return True if this nonce is above the peer's last join or withdrawal in the log."""
         account = self._state.find_account(peer)
         return account is None or nonce > account.nonce
 
     def _is_banned(self, peer: PeerId) -> bool:
-        """Also one that was invited back, until it is a member again: old proofs must not count."""
+        """Return True for a banned peer, and for a pardoned one until it is a member again.
+
+        Old proofs must not count against a pardoned peer.
+        """
         account = self._state.find_account(peer)
         return peer in self._ejected or (account is not None and account.is_banned)
 
     def _take_latest(self, table: dict[PeerId, Signed], envelope: Envelope) -> bool:
-        """Keep a sender's last word; of too many senders the stranger goes that spoke first.
+        """Store a sender's newest statement; a full table evicts the oldest unknown sender.
 
-        Anybody can repeat what it said before, and would else take back what it says now.
+        Older statements are refused, since any peer can replay them.
         """
         known = table.get(envelope.sender)
-        if known is not None and _find_time(envelope.message) < _find_time(known.message):
+        if known is not None and _recency(envelope.message) < _recency(known.message):
             return False
         table.pop(envelope.sender, None)
         table[envelope.sender] = as_signed(envelope)
         if len(table) > _MAX_SENDERS:
-            strangers = filter(self._state.is_stranger, table)
-            del table[next(strangers, next(iter(table)))]
+            unknown = filter(self._state.is_unknown_key, table)
+            del table[next(unknown, next(iter(table)))]
         return known is None or known.message != envelope.message
 
     def _may_join(self, envelope: Envelope) -> bool:
-        """Whether a block could admit this peer now, but for how many wait already."""
+        """Return True if a block could admit this peer now, ignoring the limit on applicants."""
         account = self._state.find_account(envelope.sender)
         if account is not None and envelope.message.nonce <= account.nonce:
             return False  # the log has it, or something newer
@@ -345,27 +352,28 @@ class Mempool:
         return True
 
     def _may_enter(self, envelope: Envelope) -> bool:
-        """Whether a peer may be in the epoch that it is warm for, this one or the next.
+        """Return True if the sender may enter the epoch that it warmed up for, this or the next.
 
-        Also a member that was dropped: the block with its new join may not have come here yet.
+        That includes a dropped member: the block with its new join may not have arrived here yet.
         """
         state, epoch = self._state, envelope.message.epoch
-        coming = {one.peer for one in (*state.entrants, *state.applicants)}
-        coming.update(one.peer for one in state.members)
+        coming = {applicant.peer for applicant in (*state.entrants, *state.applicants)}
+        coming.update(member.peer for member in state.members)
         is_near = state.epoch <= epoch <= state.epoch + 1
         return is_near and envelope.sender in coming
 
     def _may_leave(self, envelope: Envelope) -> bool:
-        """Whether anybody counts on this peer: its leave does not wait for another block.
+        """Return True if the sender is a participant or an entrant.
 
-        So whoever only waits to be let in must not go and come again at will.
+        A withdrawal gets a block at once, so mere applicants must not be able to leave and rejoin
+        at will.
         """
-        counted_on = {one.peer for one in self._state.participants}
-        counted_on.update(one.peer for one in self._state.entrants)
+        counted_on = {member.peer for member in self._state.participants}
+        counted_on.update(entrant.peer for entrant in self._state.entrants)
         return envelope.sender in counted_on
 
     def _may_order(self, envelope: Envelope) -> bool:
-        """Whether this is the owner's word, and none that the log has already."""
+        """Return True for an order from the owner that is newer than the last in the log."""
         is_new = envelope.message.nonce > self._state.owner_nonce
         return is_new and envelope.sender == self._state.rules.owner
 
@@ -385,52 +393,56 @@ class Mempool:
         return True
 
     def _may_recount(self, envelope: Envelope) -> bool:
-        """Whether a peer may say how this epoch ends."""
-        voters = self._state.rules.authorities or [one.peer for one in self._state.voters]
+        """Return True for a voter's recount of this epoch."""
+        voters = self._state.rules.authorities or [voter.peer for voter in self._state.voters]
         return envelope.sender in voters and bool(envelope.message.epoch == self._state.epoch)
 
     def _take_commitment(self, envelope: Envelope, commitment: Commitment) -> bool:
         key = (envelope.sender, commitment.epoch, commitment.round, commitment.batch)
-        if not self._is_of_use(*key) or self._is_one_too_many(envelope.sender, commitment.round):
+        if not self._is_of_use(*key) or self._exceeds_early_quota(
+            envelope.sender, commitment.round
+        ):
             return False
-        several = self._commitments.setdefault(key, [])
-        if len(several) >= _MAX_CONTRADICTIONS or any(one.message == commitment for one in several):
+        stored = self._commitments.setdefault(key, [])
+        if len(stored) >= _MAX_CONTRADICTIONS or any(
+            signed.message == commitment for signed in stored
+        ):
             return False
-        several.append(as_signed(envelope))
-        self._compare(several)
+        stored.append(as_signed(envelope))
+        self._detect_equivocation(stored)
         return True
 
-    def _compare(self, several: list[Signed]) -> None:
-        """Two commitments to one batch are a proof, once their author is a member."""
-        proof = make_ejection(*several[:2]) if len(several) > 1 else None
+    def _detect_equivocation(self, stored: list[Signed]) -> None:
+        """Turn two commitments to one batch into a proof, once their author is a member."""
+        proof = make_ejection(*stored[:2]) if len(stored) > 1 else None
         if proof is not None:
-            self.accuse(several[0].sender, proof)
+            self.accuse(stored[0].sender, proof)
 
     def _is_of_use(
         self, sender: PeerId, epoch: EpochIndex, index: RoundIndex, batch: BatchInterval
     ) -> bool:
-        """Whether a commitment names a place in a round that is open, or may be soon."""
+        """Return True if a commitment matches a slot of an open round, or an upcoming round."""
         if index in self._places:
             return epoch == self._state.epoch and (sender, batch) in self._places[index]
         return self._state.next_round <= index < self._state.next_round + _ROUNDS_AHEAD
 
-    def _is_one_too_many(self, sender: PeerId, index: RoundIndex) -> bool:
-        """Whether a peer has committed often enough to batches of which nothing is known yet."""
+    def _exceeds_early_quota(self, sender: PeerId, index: RoundIndex) -> bool:
+        """Return True if a sender has used up its quota of commitments to upcoming rounds."""
         if index in self._places:
             return False
         early = (
-            len(several)
-            for (who, _, about, _), several in self._commitments.items()
-            if who == sender and about not in self._places
+            len(stored)
+            for (author, _, about, _), stored in self._commitments.items()
+            if author == sender and about not in self._places
         )
         return sum(early) >= _MAX_EARLY
 
     def _is_near(self, index: RoundIndex) -> bool:
-        """Whether a round is not settled yet, and open or soon to be."""
+        """Return True if a round is open or opens soon."""
         return self._state.closed_count <= index < self._state.next_round + _ROUNDS_AHEAD
 
     def _may_attest(self, sender: PeerId, index: RoundIndex) -> bool:
-        """Whether a peer is a witness of this round, as far as that is known yet."""
+        """Return True if a peer is a witness of this round, or its committee is not known yet."""
         return index not in self._witnesses or sender in self._witnesses[index]
 
     def _forget_attestation(self, sender: PeerId, index: RoundIndex) -> None:
@@ -446,7 +458,7 @@ class Mempool:
             return False
         key = (envelope.sender, attestation.round)
         known = self._attestations.get(key)
-        if known is not None and self._worth(known) >= self._worth(envelope):
+        if known is not None and self._rank_attestation(known) >= self._rank_attestation(envelope):
             return False
         held = _list_held_blobs(attestation) or frozenset()
         before = (_list_held_blobs(known.message) if known is not None else None) or frozenset()
@@ -459,16 +471,16 @@ class Mempool:
         self._attestations[key] = as_signed(envelope)
         return True
 
-    def _worth(self, said: Signed | Envelope) -> tuple[bool, int, int]:
-        """The more an attestation names that can count the better; and then the less besides.
+    def _rank_attestation(self, signed: Signed | Envelope) -> tuple[bool, int, int]:
+        """Rank an attestation: right number of roots, most countable blobs, fewest other blobs.
 
-        A convicted trainer may have shown each witness another update. What a witness says of one
-        that a proposer does not know can stand in no block of it. Nor can what names other roots
-        than the log expects of its witness, which changes when that becomes a member.
+        A convicted trainer may have shown each witness a different update, and a proposer cannot
+        use an attestation that lists an unknown one. Nor can it use one with the wrong number of
+        roots, which changes when the witness becomes a member.
         """
-        blobs, roots = said.message.blobs, said.message.param_roots
+        blobs, roots = signed.message.blobs, signed.message.param_roots
         countable = sum(not self.is_convicted(blob.trainer) for blob in blobs)
-        return len(roots) == self._state.root_count_of(said.sender), countable, -len(blobs)
+        return len(roots) == self._state.root_count_of(signed.sender), countable, -len(blobs)
 
     def _take_verdict(self, envelope: Envelope, verdict: Verdict) -> bool:
         key = (envelope.sender, verdict.peer, verdict.first_round)
@@ -477,43 +489,47 @@ class Mempool:
         if self._accuses_another(envelope.sender, verdict):
             return False
         self._verdicts[key] = as_signed(envelope)
-        self._look_at_verdicts()
+        self._update_is_settled()
         return True
 
     def _accuses_another(self, sender: PeerId, verdict: Verdict) -> bool:
-        """A search finds one trainer; or its auditor could have everybody's work repeated."""
+        """Return True if this search has accused a peer already.
+
+        Otherwise its auditor could make juries re-execute the work of all trainers.
+        """
         return any(
-            (one.auditor, one.first_round) == (sender, verdict.first_round)
-            and verdict.peer in list_suspects(self._state, one)
-            and self.find_accused(one) is not None
-            for one in self._state.searches
+            (search.auditor, search.first_round) == (sender, verdict.first_round)
+            and verdict.peer in list_suspects(self._state, search)
+            and self.find_accused(search) is not None
+            for search in self._state.searches
         )
 
-    def _look_at_verdicts(self) -> None:
+    def _update_is_settled(self) -> None:
         self._is_settled = any(make_judgements(self._state, self._verdicts.values()))
 
     def _take_refusal(self, envelope: Envelope, refusal: Refusal) -> bool:
         if not self._is_near(refusal.round):
             return False
-        several = self._refusals.setdefault(envelope.sender, {})
-        if refusal in several or len(several) >= _MAX_REFUSALS:
+        stored = self._refusals.setdefault(envelope.sender, {})
+        if refusal in stored or len(stored) >= _MAX_REFUSALS:
             return False
-        several[refusal] = as_signed(envelope)
+        stored[refusal] = as_signed(envelope)
         return True
 
 
-def _find_time(said: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, bool]:
-    """What is larger was said later by its sender.
+def _recency(message: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, bool]:
+    """Return a key that sorts one sender's statements by recency.
 
-    Who is ready to enter an epoch that has begun (`ready_statement`) was not warm in time for it.
+    A `ready_statement` is later than a `warm_statement` of the same epoch: its sender missed
+    warmup.
     """
-    if isinstance(said, WarmupDone):
-        return said.epoch, not any(said.param_root)
-    return (said.epoch if isinstance(said, Recount) else said.nonce), False
+    if isinstance(message, WarmupDone):
+        return message.epoch, not any(message.param_root)
+    return (message.epoch if isinstance(message, Recount) else message.nonce), False
 
 
 def _discount(counts: Counter[HeldBlob], blobs: frozenset[HeldBlob]) -> None:
-    """One witness less holds these; what nobody holds any more takes no room."""
+    """Decrement the holder counts of these blobs, deleting those that reach zero."""
     for blob in blobs:
         counts[blob] -= 1
         if not counts[blob]:
@@ -521,7 +537,7 @@ def _discount(counts: Counter[HeldBlob], blobs: frozenset[HeldBlob]) -> None:
 
 
 def _list_places(opened: OpenRound) -> frozenset[_Place]:
-    """Every batch of a round, with its trainer and with its teacher."""
+    """Return the (trainer, batch) and (teacher, batch) pairs of a round."""
     trained = {(slot.trainer, slot.batch) for slot in opened.slots}
     taught = {(slot.teacher, slot.batch) for slot in opened.slots if slot.teacher is not None}
     return frozenset(trained | taught)

@@ -1,8 +1,8 @@
-"""Equivocation and other misconduct: proofs that anyone can check, and the ejection they cause.
+"""Equivocation and other misconduct: publicly verifiable proofs, and the ejection they cause.
 
-Who signs two votes in one step of a view, or commits to two contributions for one batch, has signed
-the proof against itself. Whoever hears both makes it here, and everyone who applies the block that
-carries it checks it here again.
+Two votes in one step of a view, or two commitments to one batch, are a signed proof against their
+author. A peer that receives both builds the command here, and every peer that applies the block
+verifies it here.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from psyche_p2p.wire.commands import (
     CloseRound,
     EjectForCommitments,
     EjectForVotes,
-    Judge,
+    JuryVerdict,
 )
 
 
 def make_ejection(
     first: Envelope | Signed, second: Envelope | Signed
 ) -> EjectForVotes | EjectForCommitments | None:
-    """The command that ejects whoever said both; None for two proposals, which prove no vote.
+    """Return the command that ejects the author of two conflicting votes or commitments.
 
-    A proposal carries a whole block, so two of them would not fit into a third; an equivocating
-    proposer is out of the run as soon as it also votes for both.
+    Two proposals give None: each contains a whole block, so they would not fit into a third. An
+    equivocating proposer is ejected as soon as it also votes for both.
     """
-    one, other = first.message, second.message
-    if isinstance(one, Vote) and isinstance(other, Vote):
-        return EjectForVotes(first.sender, one, first.signature, other, second.signature)
-    if isinstance(one, Commitment) and isinstance(other, Commitment):
-        return EjectForCommitments(first.sender, one, first.signature, other, second.signature)
+    earlier, later = first.message, second.message
+    if isinstance(earlier, Vote) and isinstance(later, Vote):
+        return EjectForVotes(first.sender, earlier, first.signature, later, second.signature)
+    if isinstance(earlier, Commitment) and isinstance(later, Commitment):
+        return EjectForCommitments(first.sender, earlier, first.signature, later, second.signature)
     return None
 
 
 def is_pardoned(state: State, proof: EjectForVotes | EjectForCommitments) -> bool:
-    """Whether this is about a time before the owner invited a banned peer back."""
+    """Return True if the offense predates the owner's lifting of this peer's ban."""
     account = state.find_account(proof.peer)
     if account is None:
         return False
@@ -54,7 +54,7 @@ def is_pardoned(state: State, proof: EjectForVotes | EjectForCommitments) -> boo
 
 
 def apply_eject_for_votes(state: State, command: EjectForVotes, verify: Verify) -> State:
-    """A voter that voted twice in one step of one view."""
+    """Eject a voter that signed two different votes in one step of one view."""
     first, second = command.first, command.second
     if (first.height, first.view, first.step) != (second.height, second.view, second.step):
         raise Rejected("these votes are not of the same step")
@@ -70,7 +70,7 @@ def apply_eject_for_votes(state: State, command: EjectForVotes, verify: Verify) 
 def apply_eject_for_commitments(
     state: State, command: EjectForCommitments, verify: Verify
 ) -> State:
-    """A trainer that committed to two contributions for one batch."""
+    """Eject a trainer that signed two different commitments to one batch."""
     first, second = command.first, command.second
     same_batch = first.batch == second.batch
     if not same_batch or (first.epoch, first.round) != (second.epoch, second.round):
@@ -85,41 +85,43 @@ def apply_eject_for_commitments(
 
 
 def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerFaulted]:
-    """Whom a decided block shows to be at fault, and of what: all who read the log see the same.
+    """Yield the faults that a decided block proves; every reader of the log gets the same.
 
-    What a block leaves out is no proof: a contribution that was refused is named by those who
-    looked at it.
+    An omission from a block proves nothing: an invalid update is reported by the peers that checked
+    it.
     """
     for data in block.commands:
         match decode_command(data):
             case CloseRound() as command:
-                yield from _in_round(before, after, command)
+                yield from _find_round_faults(before, after, command)
             case EjectForCommitments(peer=peer, first=first):
                 yield PeerFaulted(peer, f"round {first.round}: two contributions for one batch")
             case EjectForVotes(peer=peer, first=first):
                 yield PeerFaulted(peer, f"block {first.height}: two votes for one view")
-            case Judge() as command:
-                yield from _in_audit(before, command)
+            case JuryVerdict() as command:
+                yield from _find_audit_faults(before, command)
             case _:
                 pass
 
 
-def _in_audit(state: State, command: Judge) -> Iterator[PeerFaulted]:
+def _find_audit_faults(state: State, command: JuryVerdict) -> Iterator[PeerFaulted]:
     audit = find_audit(state, command.peer, command.first_round)
-    if audit is None:  # an earlier command of the same block drew it
+    if audit is None:  # an earlier command of the same block sampled it
         return
     count, first = len(command.judges), audit.first_round
     if command.is_failed:
-        done = f"{count + 1} did its work from round {first} on again, and it was other work"
+        done = f"{count + 1} peers re-executed its work from round {first}: audit failed"
         yield PeerFaulted(audit.peer, done)
     else:
         whom = short_id(audit.peer)
-        yield PeerFaulted(audit.auditor, f"round {first}: {count} clear {whom}, whom it accused")
+        yield PeerFaulted(
+            audit.auditor, f"round {first}: {count} judges acquit {whom}, whom it accused"
+        )
 
 
-def _in_round(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
+def _find_round_faults(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
     opened = before.open_rounds[0]
-    by_slot = Counter(one.slot for one in command.contributions)
+    by_slot = Counter(contribution.slot for contribution in command.contributions)
     for slot, count in sorted(by_slot.items()):
         if count > 1:
             trainer = opened.slots[slot].trainer
@@ -133,5 +135,5 @@ def _in_round(before: State, after: State, command: CloseRound) -> Iterator[Peer
     for witnessing in command.witnessings:
         agreed = after.param_roots[: len(witnessing.param_roots)]
         if witnessing.param_round == after.param_round and witnessing.param_roots != agreed:
-            reached = f"after round {after.param_round} its parameters are not the run's"
+            reached = f"after round {after.param_round} its weights diverged from the run's"
             yield PeerFaulted(opened.committee[witnessing.witness], reached)

@@ -1,4 +1,4 @@
-"""The owner's word: pausing and resuming a run, and who may take part whatever else says."""
+"""Orders of the run's owner: pause, resume, ban and invite."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
 
 def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> State:
-    """Do what the run's owner says, if it has not said it before."""
+    """Execute a signed order of the owner, unless its nonce shows a replay."""
     owner = state.rules.owner
     if owner is None:
         raise Rejected("this run has no owner (run.owner)")
@@ -22,10 +22,10 @@ def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> 
         raise Rejected("an order that is not newer than the owner's last")
     require_signed(verify, state.genesis, owner, command.order, command.signature)
     noted = replace(state, owner_nonce=command.order.nonce)
-    return _carry_out(noted, command.order)
+    return _execute(noted, command.order)
 
 
-def _carry_out(state: State, order: OwnerOrder) -> State:
+def _execute(state: State, order: OwnerOrder) -> State:
     match order.action, order.peer:
         case OwnerAction.PAUSE, None:
             return _pause(state)
@@ -36,7 +36,7 @@ def _carry_out(state: State, order: OwnerOrder) -> State:
         case OwnerAction.INVITE, str(peer):
             return invite(state, peer)
         case _:
-            raise Rejected("an order names a peer if it is about one, and else none")
+            raise Rejected("ban and invite orders must name a peer, others must not")
 
 
 def _pause(state: State) -> State:

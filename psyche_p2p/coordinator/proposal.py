@@ -1,7 +1,7 @@
-"""Making the next block: which commands are due, when to look again, and the block itself.
+"""Block building: which commands are due, when to check again, and the block itself.
 
-What is due follows from the state, what a peer has heard, and its clock; different peers may see
-different things due, and agreement chooses. Every command returned here applies to the state.
+The due commands depend on the state, the local mempool and the local clock, so peers may differ,
+and consensus decides. Every command returned here is valid against the state.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from psyche_p2p.coordinator.epochs import (
     warm_statement,
 )
 from psyche_p2p.coordinator.final_roots import make_close_epoch
-from psyche_p2p.coordinator.membership import is_anybody_new
+from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
 from psyche_p2p.coordinator.refusals import MAX_REFUSED, contribution_of, find_refused
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
@@ -58,42 +58,42 @@ from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Block, Commitment, Phase
 from psyche_p2p.wire.records import OpenRound
 
-REFUSED_AS_CONTRIBUTIONS = 11  # room that a refusal takes with the largest committee's signatures
+REFUSED_AS_CONTRIBUTIONS = 11  # a refusal's size with the largest committee's signatures
 
-DOOR_AFTER_MS = 2000
-"""Shorter rounds end before newcomers could make use of it."""
+JOIN_BLOCK_AFTER_MS = 2000
+"""Age of a round at which joins may get their own block; shorter rounds end too soon to gain."""
 _MAX_SIDE_COMMANDS = 64
-_MAX_SIDE_BYTES = 4 * 1024  # twice: for what is urgent, and for joins
-_LEAST_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
+_MAX_SIDE_BYTES = 4 * 1024  # once for urgent commands, once for joins
+_MIN_COMMAND_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
 _QUIET_PHASES = (Phase.WARMUP, Phase.TRAIN, Phase.COOLDOWN)
 
 
-def due_commands(state: State, heard: Statements, now_ms: int) -> tuple[AnyCommand, ...]:
-    """The commands of the block that is due now; none if none is due.
+def due_commands(state: State, statements: Statements, now_ms: int) -> tuple[AnyCommand, ...]:
+    """Return the commands of the block that is due now; empty if no block is due.
 
-    Joins alone make a block due only if they bring somebody new, or if with them there are enough:
-    the others ride along with what comes anyway. While rounds are open that is once in each that
-    lasts, so that newcomers get the parameters while it does.
+    Joins alone make a block due only if they add a new peer or make the applicants enough; others
+    ride along with the next block. During training that happens at most once per round, so that
+    joining peers can download the weights while the round lasts.
     """
     at_now = replace(state, time_ms=max(now_ms, state.time_ms))
-    working, urgent = _take(at_now, _urgent(at_now, heard))
-    main = _phase_command(working, heard)
+    working, urgent = _take(at_now, _urgent(at_now, statements))
+    main = _phase_command(working, statements)
     room = _MAX_SIDE_COMMANDS - len(urgent)
-    joined, joins = _take(working, _joins(working, heard), room)
+    joined, joins = _take(working, _joins(working, statements), room)
     if isinstance(main, wire.OpenEpoch) and not _applies(joined, main):
-        joined, joins = working, []  # strangers take the places of those who were enough
+        joined, joins = working, []  # unknown keys would evict the applicants that were enough
     is_enough_now = working.enough_since_ms is None and joined.enough_since_ms is not None
-    is_awaited = is_enough_now or is_anybody_new(state, joins)
-    is_quiet = state.phase in _QUIET_PHASES and not is_door_open(state, now_ms)
+    is_awaited = is_enough_now or has_new_applicant(state, joins)
+    is_quiet = state.phase in _QUIET_PHASES and not is_join_block_allowed(state, now_ms)
     is_joining = is_awaited and not is_quiet
     if not urgent and main is None and not is_joining:
         return ()
-    last = () if main is None else _with_latecomers(joined, main, heard)
+    last = () if main is None else _with_late_entrants(joined, main, statements)
     return (*urgent, *joins, *last)
 
 
 def due_times_ms(state: State) -> tuple[int, ...]:
-    """When something may become due by the passing of time alone, in rising order."""
+    """Return the times, in ascending order, at which a block may become due by timeout."""
     match state.phase:
         case Phase.WAITING_FOR_MEMBERS if state.enough_since_ms is not None:
             return (state.enough_since_ms + state.rules.waiting_extra_ms,)
@@ -107,13 +107,13 @@ def due_times_ms(state: State) -> tuple[int, ...]:
             return ()
 
 
-def is_door_open(state: State, now_ms: int) -> bool:
-    """Whether newcomers may have a block of their own: the first while a round lasts.
+def is_join_block_allowed(state: State, now_ms: int) -> bool:
+    """Return True if joins may get their own block, which must be the first during a round.
 
-    Keys cost nothing, and this way they can at most double the length of the log.
+    Keys are free, and this way they can at most double the length of the log.
     """
     is_first = state.time_ms == state.head_since_ms
-    return state.phase is Phase.TRAIN and is_first and now_ms >= state.time_ms + DOOR_AFTER_MS
+    return state.phase is Phase.TRAIN and is_first and now_ms >= state.time_ms + JOIN_BLOCK_AFTER_MS
 
 
 def build_block(
@@ -124,9 +124,9 @@ def build_block(
     commands: Sequence[AnyCommand],
     time_ms: int,
 ) -> Block:
-    """The block with these commands; Rejected if one of them does not apply.
+    """Build a block of these commands. Raises Rejected if one of them is invalid.
 
-    Signatures inside the commands are not checked again: they come from opened envelopes.
+    Signatures inside the commands are not verified again: they come from verified envelopes.
     """
     height = Height(state.height + 1)
     signature = SeedSignature(sign(SEED_CONTEXT, seed_message(state.run_id, height, state.seed)))
@@ -145,29 +145,29 @@ def build_block(
     return replace(draft, state_root=state_root(after))
 
 
-def _phase_command(state: State, heard: Statements) -> AnyCommand | None:
-    """What the run's phase waits for, if it is due."""
+def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
+    """Return the command that advances the current phase, if it is due."""
     command: AnyCommand | None = None
     match state.phase:
         case Phase.WAITING_FOR_MEMBERS:
             command = wire.OpenEpoch(state.epoch)
         case Phase.WARMUP:
-            command = _begin_training(state, heard)
+            command = _begin_training(state, statements)
         case Phase.TRAIN if state.head_round is not None:
-            return _close_round(state, state.head_round, heard)
+            return _close_round(state, state.head_round, statements)
         case Phase.COOLDOWN:
-            command = make_close_epoch(state, heard.attestations, heard.recounts)
+            command = make_close_epoch(state, statements.attestations, statements.recounts)
     return command if command is not None and _applies(state, command) else None
 
 
-def _begin_training(state: State, heard: Statements) -> wire.BeginTraining:
-    entrants, statement = {one.peer for one in state.entrants}, warm_statement(state)
-    warm = _signatures(heard.warm, entrants, statement)
+def _begin_training(state: State, statements: Statements) -> wire.BeginTraining:
+    entrants, statement = {entrant.peer for entrant in state.entrants}, warm_statement(state)
+    warm = _signatures(statements.warm, entrants, statement)
     return wire.BeginTraining(state.epoch, warm, learning_rates(state, first_round_count(state)))
 
 
-def _close_round(state: State, opened: OpenRound, heard: Statements) -> wire.CloseRound | None:
-    command = make_close_round(state, opened, heard)
+def _close_round(state: State, opened: OpenRound, statements: Statements) -> wire.CloseRound | None:
+    command = make_close_round(state, opened, statements)
     try:
         require_closable(state, command, trust)
     except Rejected:
@@ -178,61 +178,65 @@ def _close_round(state: State, opened: OpenRound, heard: Statements) -> wire.Clo
 def _signatures(
     statements: Sequence[Signed], peers: set[PeerId], expected: object
 ) -> tuple[wire.PeerSignature, ...]:
-    """Who of these peers signed exactly this, by rising public key."""
-    said = latest_by_sender(
-        one for one in statements if one.sender in peers and one.message == expected
+    """Return the signatures of these peers over exactly `expected`, sorted by public key."""
+    by_sender = latest_by_sender(
+        signed for signed in statements if signed.sender in peers and signed.message == expected
     )
-    return tuple(wire.PeerSignature(peer, said[peer].signature) for peer in sorted(said))
+    return tuple(wire.PeerSignature(peer, by_sender[peer].signature) for peer in sorted(by_sender))
 
 
-def _urgent(state: State, heard: Statements) -> Iterator[AnyCommand]:
-    """What does not wait: proof of misconduct, the owner's word, a member's leave."""
-    yield from heard.evidence
-    yield from make_judgements(state, heard.verdicts)
-    orders = [one for one in heard.orders if one.sender == state.rules.owner]
-    for signed in sorted(orders, key=lambda one: one.message.nonce):
+def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
+    """Yield the commands that get a block at once: proofs, verdicts, orders and withdrawals."""
+    yield from statements.evidence
+    yield from make_judgements(state, statements.verdicts)
+    orders = [order for order in statements.orders if order.sender == state.rules.owner]
+    for signed in sorted(orders, key=lambda order: order.message.nonce):
         yield wire.OwnerCommand(signed.message, signed.signature)
-    for signed in heard.revocations:
+    for signed in statements.revocations:
         yield wire.Revoke(signed.sender, signed.message, signed.signature)
-    for signed in heard.withdrawals:
+    for signed in statements.withdrawals:
         yield wire.Release(signed.sender, signed.message, signed.signature)
 
 
-def _joins(state: State, heard: Statements) -> Iterator[AnyCommand]:
-    """Who has worked or is a member comes first, however many strangers want in."""
+def _joins(state: State, statements: Statements) -> Iterator[AnyCommand]:
+    """Yield the joins, those of known peers first, so that Sybil keys cannot crowd them out."""
 
-    def rank(one: Signed) -> tuple[bool, int, PeerId]:
-        return state.is_stranger(one.sender), one.message.nonce, one.sender
+    def rank(signed: Signed) -> tuple[bool, int, PeerId]:
+        return state.is_unknown_key(signed.sender), signed.message.nonce, signed.sender
 
-    for signed in sorted(heard.joins, key=rank):
+    for signed in sorted(statements.joins, key=rank):
         yield wire.Admit(signed.sender, signed.message, signed.signature)
 
 
-def _with_latecomers(state: State, main: AnyCommand, heard: Statements) -> tuple[AnyCommand, ...]:
-    """The command and, with a round's end, those who came during the epoch and are ready.
+def _with_late_entrants(
+    state: State, main: AnyCommand, statements: Statements
+) -> tuple[AnyCommand, ...]:
+    """Return the phase command and, with a CloseRound, an Enter for ready mid-epoch joiners.
 
-    They come first, so that the round which then opens has work for them; unless the round can end
-    only without them, as when somebody comes back whose vote it would need.
+    Enter goes first, so that the round that then opens has work for them. It goes second if it
+    would invalidate the CloseRound, as when a returning voter raises the quorum.
     """
     is_ready = ready_statement(state)  # which a round's end does not change
-    if not isinstance(main, wire.CloseRound) or all(one.message != is_ready for one in heard.warm):
+    if not isinstance(main, wire.CloseRound) or all(
+        signed.message != is_ready for signed in statements.warm
+    ):
         return (main,)
     after = apply_command(state, main, trust)
     if after.phase is not Phase.TRAIN or after.is_ending:
         return (main,)
-    enter = _enter(state, heard)
+    enter = _enter(state, statements)
     if enter is not None and _applies(apply_command(state, enter, trust), main):
         return (enter, main)
-    enter = _enter(after, heard)
+    enter = _enter(after, statements)
     return (main,) if enter is None else (main, enter)
 
 
-def _enter(state: State, heard: Statements) -> wire.Enter | None:
-    """Those for whom there is room: by trust, then who has worked here, then by lot."""
-    ready = _signatures(heard.warm, set(list_late(state)), ready_statement(state))
-    order = rank((one.peer for one in ready), state.seed, "late")
+def _enter(state: State, statements: Statements) -> wire.Enter | None:
+    """Build an Enter for the ready trainers that fit: by trust, past work, then rendezvous hash."""
+    ready = _signatures(statements.warm, set(list_late(state)), ready_statement(state))
+    order = rank((signer.peer for signer in ready), state.seed, "late")
     order.sort(
-        key=lambda peer: (state.trust_of(peer), state.is_stranger(peer), state.is_delegate(peer))
+        key=lambda peer: (state.trust_of(peer), state.is_unknown_key(peer), state.is_delegate(peer))
     )
     trusted = list(filter(state.is_trusted, order))
     chosen = (
@@ -240,17 +244,17 @@ def _enter(state: State, heard: Statements) -> wire.Enter | None:
     )
     if not chosen:
         return None
-    return wire.Enter(state.epoch, tuple(one for one in ready if one.peer in chosen))
+    return wire.Enter(state.epoch, tuple(signer for signer in ready if signer.peer in chosen))
 
 
 def _take(
     state: State, commands: Iterator[AnyCommand], most: int = _MAX_SIDE_COMMANDS
 ) -> tuple[State, list[AnyCommand]]:
-    """Those of the commands that apply one after another, as many as a block has room for."""
+    """Apply the commands in order, skipping invalid ones, until the block is full."""
     taken: list[AnyCommand] = []
     room_bytes = _MAX_SIDE_BYTES
     for command in commands:
-        if room_bytes < _LEAST_BYTES or len(taken) >= most:
+        if room_bytes < _MIN_COMMAND_BYTES or len(taken) >= most:
             break
         size_bytes = len(encode_command(command))
         if size_bytes > room_bytes:
@@ -276,14 +280,14 @@ def _applies(state: State, command: AnyCommand) -> bool:
 
 
 def order_blobs(blobs: Iterable[AttestedBlob]) -> tuple[AttestedBlob, ...]:
-    """Blobs in the order in which an attestation must name them to be counted."""
+    """Sort blobs into the canonical order, without which an attestation is not counted."""
     return tuple(sorted(blobs, key=lambda blob: (blob.batch, blob.blob_hash, blob.payload_hash)))
 
 
-def make_close_round(state: State, opened: OpenRound, heard: Statements) -> wire.CloseRound:
-    """The CloseRound that says everything heard about a round."""
-    known = _contributions(state, opened, heard.commitments)
-    attested = _attestations(state, opened, heard.attestations, known)
+def make_close_round(state: State, opened: OpenRound, statements: Statements) -> wire.CloseRound:
+    """Build a round's CloseRound from all its commitments, attestations and refusals."""
+    known = _contributions(state, opened, statements.commitments)
+    attested = _attestations(state, opened, statements.attestations, known)
     kept = _select(known, (held for _, held in attested.values()))
     bits = {blob: 1 << index for index, blob in enumerate(kept)}
     return wire.CloseRound(
@@ -305,7 +309,7 @@ def make_close_round(state: State, opened: OpenRound, heard: Statements) -> wire
         ),
         learning_rate_bits=next(iter(learning_rates(state, min(1, rounds_left(state)))), None),
         refused=find_refused(
-            state, opened, heard.commitments, heard.refusals, _room_for_refused(len(kept))
+            state, opened, statements.commitments, statements.refusals, _room_for_refused(len(kept))
         ),
     )
 
@@ -313,20 +317,20 @@ def make_close_round(state: State, opened: OpenRound, heard: Statements) -> wire
 def _contributions(
     state: State, opened: OpenRound, commitments: Sequence[Signed]
 ) -> dict[HeldBlob, wire.Contribution]:
-    """The commitments that belong to a slot of the round."""
+    """Return the commitments that match a slot of the round, as contributions."""
     slots = {
         (slot.batch.start, slot.batch.end, slot.trainer): index
         for index, slot in enumerate(opened.slots)
     }
     known: dict[HeldBlob, wire.Contribution] = {}
     for signed in commitments:
-        one: Commitment = signed.message
-        if one.round != opened.round or one.epoch != state.epoch:
+        commitment: Commitment = signed.message
+        if commitment.round != opened.round or commitment.epoch != state.epoch:
             continue
-        place = (one.batch.start, one.batch.end, signed.sender)
-        if place in slots and not find_size_fault(state.rules, one.size_bytes):
-            contribution = contribution_of(slots[place], one, signed.signature)
-            known.setdefault((*place, one.blob_hash, one.payload_hash), contribution)
+        place = (commitment.batch.start, commitment.batch.end, signed.sender)
+        if place in slots and not find_size_fault(state.rules, commitment.size_bytes):
+            contribution = contribution_of(slots[place], commitment, signed.signature)
+            known.setdefault((*place, commitment.blob_hash, commitment.payload_hash), contribution)
     return known
 
 
@@ -336,19 +340,26 @@ def _attestations(
     attestations: Sequence[Signed],
     known: dict[HeldBlob, wire.Contribution],
 ) -> dict[int, tuple[Signed, frozenset[HeldBlob]]]:
-    """By committee index: each witness's fullest attestation that a block can express."""
+    """Return each witness's fullest attestation that a block can encode, by committee index."""
     present, root_counts = get_present(state, opened.committee), state.root_counts()
     index_of = {peer: index for index, peer in enumerate(opened.committee) if peer in present}
     best: dict[int, tuple[Signed, frozenset[HeldBlob]]] = {}
     for signed in attestations:
-        one: Attestation = signed.message
-        if one.round != opened.round or one.epoch != state.epoch or signed.sender not in index_of:
+        attestation: Attestation = signed.message
+        if (
+            attestation.round != opened.round
+            or attestation.epoch != state.epoch
+            or signed.sender not in index_of
+        ):
             continue
-        if one.param_round > state.closed_count or one.transfer_percent > MAX_TRANSFER_PERCENT:
+        if (
+            attestation.param_round > state.closed_count
+            or attestation.transfer_percent > MAX_TRANSFER_PERCENT
+        ):
             continue
-        if len(one.param_roots) != root_counts.get(signed.sender, 0):
+        if len(attestation.param_roots) != root_counts.get(signed.sender, 0):
             continue
-        witness, held = index_of[signed.sender], list_held_blobs(one)
+        witness, held = index_of[signed.sender], list_held_blobs(attestation)
         if held is None or not known.keys() >= held:
             continue
         if witness not in best or len(held) > len(best[witness][1]):
@@ -359,7 +370,7 @@ def _attestations(
 def _select(
     known: dict[HeldBlob, wire.Contribution], attested: Iterable[frozenset[HeldBlob]]
 ) -> list[HeldBlob]:
-    """The contributions with the most support, as many as a block holds, by slot and hash."""
+    """Return the best-attested contributions that fit in a block, sorted by slot and hash."""
     support = Counter(chain.from_iterable(attested))
     ranked = sorted(known, key=lambda blob: (-support[blob], blob))
     return sorted(ranked[:MAX_CONTRIBUTIONS])

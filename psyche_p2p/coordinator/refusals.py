@@ -1,8 +1,8 @@
-"""Targets that a round's committee refuses: whom that names, and whom it excuses.
+"""Teacher targets that a round's committee refuses: the teacher is blamed, its students excused.
 
-A blob is too large for a block, so that its targets are no good cannot be shown there; a quorum of
-the committee says so, as it says what it holds. The teacher's signed commitment stands beside their
-signatures: nobody is named for a blob it did not vouch for.
+A blob is too large for a block, so the log cannot prove that targets are invalid; a quorum of the
+committee signs that they are. The teacher's signed commitment is included, so a teacher is never
+blamed for a blob that it did not commit to.
 """
 
 from __future__ import annotations
@@ -22,34 +22,34 @@ from psyche_p2p.wire.messages import Commitment, Refusal
 from psyche_p2p.wire.records import OpenRound
 
 MAX_REFUSED = 4
-"""Of so many teachers, where a block has the room."""
+"""Maximum number of teachers refused in one block, space permitting."""
 
 
 def require_refused(
     state: State, opened: OpenRound, command: CloseRound, verify: Verify
 ) -> frozenset[PeerId]:
-    """The teachers that a CloseRound names; Rejected unless a quorum signed against each."""
-    require_rising([one.targets.slot for one in command.refused], "refused targets")
-    teachers = [_teacher_of(opened, one.targets.slot) for one in command.refused]
+    """Return the teachers that a CloseRound blames; Rejected unless a quorum refused each."""
+    require_rising([refused.targets.slot for refused in command.refused], "refused targets")
+    teachers = [_teacher_of(opened, refused.targets.slot) for refused in command.refused]
     if len(set(teachers)) != len(teachers):
-        raise Rejected("a teacher is named once a round")
+        raise Rejected("a teacher may be refused only once per round")
     present = get_present(state, opened.committee)
-    for teacher, one in zip(teachers, command.refused, strict=True):
-        commitment = commitment_of(command.epoch, opened, one.targets)
-        require_signed(verify, state.genesis, teacher, commitment, one.targets.signature)
+    for teacher, refused in zip(teachers, command.refused, strict=True):
+        commitment = commitment_of(command.epoch, opened, refused.targets)
+        require_signed(verify, state.genesis, teacher, commitment, refused.targets.signature)
         refusal = refusal_of(commitment, teacher)
-        for witness, signature in _require_quorum(opened, present, one.witnesses).items():
+        for witness, signature in _require_quorum(opened, present, refused.witnesses).items():
             require_signed(verify, state.genesis, witness, refusal, signature)
     return frozenset(teachers)
 
 
 def excused_slots(opened: OpenRound, teachers: Collection[PeerId]) -> frozenset[int]:
-    """The slots of their students: nobody waits for them, and it is no fault of theirs."""
+    """Return the slots of these teachers' students, which are neither awaited nor penalized."""
     return frozenset(index for index, slot in enumerate(opened.slots) if slot.teacher in teachers)
 
 
 def refusal_of(commitment: Commitment, teacher: PeerId) -> Refusal:
-    """What a witness says of targets that are no good."""
+    """Return the statement that a witness signs against invalid targets."""
     return Refusal(
         commitment.epoch, commitment.round, commitment.batch, teacher, commitment.blob_hash
     )
@@ -62,25 +62,25 @@ def find_refused(
     refusals: Sequence[Signed],
     most: int = MAX_REFUSED,
 ) -> tuple[RefusedTargets, ...]:
-    """For each teacher of a round whom these statements convict, one proof; at most so many."""
+    """Return one proof per teacher whose targets a quorum refused, at most `most` in all."""
     if not refusals:
         return ()
     against = _signatures(state, opened, refusals)
     quorum = compute_quorum(len(get_present(state, opened.committee)))
-    found: dict[PeerId, RefusedTargets] = {}
+    proofs: dict[PeerId, RefusedTargets] = {}
     for slot, signed in _targets_of(state, opened, commitments):
-        one: Commitment = signed.message
-        signatures = against.get(refusal_of(one, signed.sender), {})
-        if len(signatures) < quorum or signed.sender in found or len(found) >= most:
+        commitment: Commitment = signed.message
+        signatures = against.get(refusal_of(commitment, signed.sender), {})
+        if len(signatures) < quorum or signed.sender in proofs or len(proofs) >= most:
             continue
         witnesses = sorted(signatures)[:quorum]
-        found[signed.sender] = RefusedTargets(
-            contribution_of(slot, one, signed.signature),
+        proofs[signed.sender] = RefusedTargets(
+            contribution_of(slot, commitment, signed.signature),
             tuple(
                 WitnessSignature(witness, signatures[witness].signature) for witness in witnesses
             ),
         )
-    return tuple(sorted(found.values(), key=lambda one: one.targets.slot))
+    return tuple(sorted(proofs.values(), key=lambda refused: refused.targets.slot))
 
 
 def _teacher_of(opened: OpenRound, slot: int) -> PeerId:
@@ -95,42 +95,42 @@ def _teacher_of(opened: OpenRound, slot: int) -> PeerId:
 def _require_quorum(
     opened: OpenRound, present: frozenset[PeerId], signatures: Sequence[WitnessSignature]
 ) -> dict[PeerId, bytes]:
-    """The signatures by witness; Rejected if one has no say, or they are too few."""
-    require_rising([one.witness for one in signatures], "witnesses")
-    for one in signatures:
-        if one.witness >= len(opened.committee):
-            raise Rejected(f"witness {one.witness} of {len(opened.committee)} does not exist")
-        if opened.committee[one.witness] not in present:
-            raise Rejected(f"{short_id(opened.committee[one.witness])} is no longer a member")
+    """Return the signatures by witness; Rejected for an invalid witness or too few of them."""
+    require_rising([signer.witness for signer in signatures], "witnesses")
+    for signer in signatures:
+        if signer.witness >= len(opened.committee):
+            raise Rejected(f"witness {signer.witness} of {len(opened.committee)} does not exist")
+        if opened.committee[signer.witness] not in present:
+            raise Rejected(f"{short_id(opened.committee[signer.witness])} is no longer a member")
     quorum = compute_quorum(len(present))
     if len(signatures) < quorum:
         raise Rejected(f"{len(signatures)} refusals of {quorum} needed")
-    return {opened.committee[one.witness]: one.signature for one in signatures}
+    return {opened.committee[signer.witness]: signer.signature for signer in signatures}
 
 
 def _targets_of(
     state: State, opened: OpenRound, commitments: Sequence[Signed]
 ) -> list[tuple[int, Signed]]:
-    """The commitments of a round's teachers to their targets, by slot, whichever came first."""
+    """Return the teachers' commitments of a round, sorted by slot and hash."""
     slots = {
         (slot.batch, slot.teacher): index
         for index, slot in enumerate(opened.slots)
         if slot.teacher is not None
     }
     about = (state.epoch, opened.round)
-    found = [
+    targets = [
         (slots[signed.message.batch, signed.sender], signed)
         for signed in commitments
         if (signed.message.epoch, signed.message.round) == about
         and (signed.message.batch, signed.sender) in slots
     ]
-    return sorted(found, key=lambda one: (one[0], one[1].message.blob_hash))
+    return sorted(targets, key=lambda entry: (entry[0], entry[1].message.blob_hash))
 
 
 def _signatures(
     state: State, opened: OpenRound, refusals: Sequence[Signed]
 ) -> dict[Refusal, dict[int, Signed]]:
-    """Who of the committee refuses what, by its index there."""
+    """Group the committee's refusals by statement, then by committee index."""
     present = get_present(state, opened.committee)
     index_of = {peer: index for index, peer in enumerate(opened.committee) if peer in present}
     against: dict[Refusal, dict[int, Signed]] = defaultdict(dict)
@@ -141,7 +141,7 @@ def _signatures(
 
 
 def commitment_of(epoch: EpochIndex, opened: OpenRound, contribution: Contribution) -> Commitment:
-    """What a slot's trainer, or its teacher, committed to for the slot's batch."""
+    """Rebuild the commitment that a slot's trainer or teacher signed."""
     return Commitment(
         epoch=epoch,
         round=opened.round,
@@ -155,7 +155,7 @@ def commitment_of(epoch: EpochIndex, opened: OpenRound, contribution: Contributi
 
 
 def contribution_of(slot: int, commitment: Commitment, signature: Signature) -> Contribution:
-    """A slot's commitment as a block carries it."""
+    """Compact a slot's commitment into the form that a block contains."""
     return Contribution(
         slot,
         commitment.blob_hash,

@@ -1,11 +1,11 @@
-"""Closing a round: check what was said, accept, credit, drop who is gone, open the next or drain.
+"""Closing a round: verify, accept and credit updates, drop absent members, open the next round.
 
-A contribution is delivered when a quorum of the round's committee holds it. Whoever committed to
-two for one batch has delivered none. Of two with equal payloads the later slot's neither counts nor
-is paid; both were delivered, or a copier could have the author dropped. Nor does work count
-that builds on work which the log does not have: nobody could audit it.
+A contribution is delivered when a quorum of the round's committee holds it; an equivocating trainer
+delivers nothing. Of two identical payloads, the later slot's is neither aggregated nor paid, but
+both count as delivered, or a free rider could get the author dropped. An update that builds on work
+missing from the log is excluded too, because it could not be audited.
 
-Only trusted trainers decide when a round may close. Work on probation is kept for its audit alone.
+Only trusted trainers decide when a round may close. Work on probation is kept only for its audit.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Phase
 from psyche_p2p.wire.records import ClosedRound, Delegation, Member, MemberStatus, OpenRound, Trust
 
-WITNESS_PATIENCE = 4  # a silent witness is dropped after this many times max_missed_rounds
+WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
-MOST_UNSETTLED = 64
-"""Rounds without agreed parameters: later nobody might have the updates to recount them."""
+MAX_UNSETTLED_ROUNDS = 64
+"""Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 
 
 def apply_close_round(state: State, command: CloseRound, verify: Verify) -> State:
-    """Settle the oldest open round (docs/protocol.md, "Closing a round")."""
+    """Close the oldest open round (docs/reference/protocol.md, "Closing a round")."""
     opened, result = require_closable(state, command, verify)
     credited = _credit(state, opened, result)
     present = _drop_missing(_note_presence(credited, opened, result))
@@ -70,7 +70,7 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
 def require_closable(
     state: State, command: CloseRound, verify: Verify
 ) -> tuple[OpenRound, RoundResult]:
-    """The round that this closes and what the command proves; Rejected unless it may be now."""
+    """Return the round that a command closes and its result; Rejected if invalid or early."""
     require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
     opened = _require_head(state, command)
@@ -91,12 +91,12 @@ def _require_head(state: State, command: CloseRound) -> OpenRound:
 
 
 def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: int) -> str | None:
-    """Why a round may not be closed with this result at this time; None if it may.
+    """Return why a round may not close with this result at this time, or None if it may.
 
-    It may at once when everything that can be expected has come: every batch of the trainers that
-    were heard of in the last round, or of all if most were not. With half of all it may when the
-    rest has had its time; at its deadline it may in any case. Students of a teacher whose targets
-    are refused cannot train, and are not expected.
+    It may close at once when all expected batches are delivered: those of the trainers that were
+    responsive in the last round, or of all if most were not. After the grace period half of the
+    batches suffice, and at the deadline any number. Students of a refused teacher cannot train, and
+    are not expected.
     """
     delivered = result.delivered
     elapsed_ms = now_ms - state.head_since_ms
@@ -105,12 +105,12 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
     possible, expected = list_expected(state, opened, result.excused)
     arrived = sum(index in delivered for index in possible)
     if 2 * arrived < len(possible):
-        return f"{arrived} of {len(possible)} batches have come, and the deadline has not"
+        return f"{arrived} of {len(possible)} batches delivered before the deadline"
     if all(index in delivered for index in expected):
         return None
     if elapsed_ms >= grace_ms(state, result.pace_ms):
         return None
-    return "batches that can be expected have not come yet"
+    return "expected batches have not been delivered yet"
 
 
 def list_expected(
@@ -118,7 +118,7 @@ def list_expected(
 ) -> tuple[list[int], list[int]]:
     """Return the trusted slots that can be delivered, and the slots that a round waits for.
 
-    An untrusted trainer is waited for, within the grace, only if it was heard of in its last round.
+    An untrusted trainer is awaited, within the grace period, only if it was responsive last round.
     """
     members = {member.peer: member for member in state.active_members}
     possible = [
@@ -126,63 +126,65 @@ def list_expected(
         for index, slot in enumerate(opened.slots)
         if slot.trainer in members and index not in excused
     ]
-    heard = [index for index in possible if members[opened.slots[index].trainer].silent_rounds == 0]
+    responsive = [
+        index for index in possible if members[opened.slots[index].trainer].silent_rounds == 0
+    ]
     trusted = [index for index in possible if opened.slots[index].trust is Trust.TRUSTED]
-    is_most_heard = 2 * len(set(heard).intersection(trusted)) >= len(trusted)
-    return trusted, heard if is_most_heard else sorted({*heard, *trusted})
+    most_respond = 2 * len(set(responsive).intersection(trusted)) >= len(trusted)
+    return trusted, responsive if most_respond else sorted({*responsive, *trusted})
 
 
 def grace_ms(state: State, pace_ms: int | None = None) -> int:
-    """How old a round gets before half of its batches are enough.
+    """Return the grace period: the age of a round at which half of its batches suffice.
 
-    While nothing is known of earlier rounds the round's own pace counts, if that is.
+    Without an estimate from earlier rounds, the round's own `pace_ms` is used if it is known.
     """
     usual = _GRACE * (state.usual_round_ms or pace_ms or 0)
     return min(usual, state.rules.max_round_ms) if usual else state.rules.max_round_ms
 
 
 def due_times_ms(state: State) -> tuple[int, ...]:
-    """When the head round may become due by the passing of time alone."""
+    """Return the times at which the head round may become closable by timeout."""
     waits = sorted({grace_ms(state), state.rules.max_round_ms})
     return tuple(state.head_since_ms + wait for wait in waits)
 
 
-# What the command proves
+# Validation
 
 
 @dataclass(frozen=True, slots=True)
 class RoundResult:
-    """What a CloseRound proves."""
+    """The outcome of a round, as proven by a CloseRound."""
 
     delivered: dict[int, Contribution]
-    """By slot, what a quorum holds: its trainer did its part, whatever others made of its work."""
+    """Contributions that a quorum holds, by slot: their trainers did not miss the round."""
     accepted: dict[int, Contribution]
-    """Those of them that count and are paid: of equal payloads the first."""
+    """The delivered contributions that are aggregated and paid; of duplicates, the first."""
     copies: dict[int, Contribution]
-    """The later ones of equal payloads."""
+    """Contributions whose payload duplicates that of an earlier slot."""
     probation: dict[int, Contribution]
-    """Those of trainers on probation."""
+    """Contributions of trainers on probation."""
     attested: Counter[PeerId]
-    """How many accepted contributions each included witness holds."""
+    """The number of accepted contributions that each included witness holds."""
     equivocators: tuple[PeerId, ...]
     """Trainers with two commitments to one batch."""
     param_roots: tuple[RoundIndex, tuple[ParamRoot, ...]] | None
-    """The newest parameters that at each tier a quorum of those who hold it reached."""
+    """The newest roots that have a quorum of holders at every tier, and their round."""
     pace_ms: int | None
-    """What the round needed without its slowest trainers; None if too few witnesses know."""
+    """The round's duration without its slowest trainers; None if too few witnesses know it."""
     transfer_percent: int | None
-    """How long updates took to come, of the time of a usual batch; None likewise."""
+    """Transfer time as a percentage of a usual batch's training time; None if unknown."""
     refused: frozenset[PeerId]
     """Teachers whose targets a quorum refuses."""
     excused: frozenset[int]
-    """The slots of their students."""
+    """The slots of the refused teachers' students."""
 
 
 def check_close_round(
     state: State, opened: OpenRound, command: CloseRound, verify: Verify
 ) -> RoundResult:
-    """Check every statement in the command, then count them."""
-    is_checked = verify is trust  # then nothing needs to be written down again
+    """Verify every statement in a CloseRound, and tally them."""
+    is_checked = verify is trust  # then no statement needs re-encoding
     _check_contributions(state, opened, command)
     if not is_checked:
         _require_committed(state, opened, command, verify)
@@ -193,13 +195,13 @@ def check_close_round(
         _require_attested(state, opened, command, verify)
     quorum = compute_quorum(len(present))
     equivocators = _equivocators(opened, command.contributions)
-    able = {one.peer for one in state.members if one.status is not MemberStatus.EJECTED}
+    able = {member.peer for member in state.members if member.status is not MemberStatus.EJECTED}
     able.difference_update(equivocators)
-    votes = count_votes(command)
+    holder_counts = count_holders(command)
     delivered = {
-        one.slot: one
-        for index, one in enumerate(command.contributions)
-        if votes[index] >= quorum and opened.slots[one.slot].trainer in able
+        contribution.slot: contribution
+        for index, contribution in enumerate(command.contributions)
+        if holder_counts[index] >= quorum and opened.slots[contribution.slot].trainer in able
     }
     auditable = _select_auditable(state, opened, delivered)
     on_probation = [slot for slot in auditable if opened.slots[slot].trust is Trust.PROBATION]
@@ -208,41 +210,50 @@ def check_close_round(
     return RoundResult(
         delivered=delivered,
         accepted=accepted,
-        copies={slot: one for slot, one in auditable.items() if slot not in accepted},
+        copies={
+            slot: contribution for slot, contribution in auditable.items() if slot not in accepted
+        },
         probation=probation,
         attested=_attested(opened, command, accepted),
         equivocators=equivocators,
         param_roots=_agreed_roots(state, opened, command.witnessings, present),
-        pace_ms=_find_median(one.pace_ms for one in command.witnessings),
-        transfer_percent=_find_median(one.transfer_percent for one in command.witnessings),
+        pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
+        transfer_percent=_find_median(
+            witnessing.transfer_percent for witnessing in command.witnessings
+        ),
         refused=refused,
         excused=excused_slots(opened, refused),
     )
 
 
-@lru_cache(maxsize=256)  # most witnesses of a round hold the same
+@lru_cache(maxsize=256)  # most witnesses of a round have the same bitmap
 def list_held(held: bytes) -> tuple[int, ...]:
-    """The contributions that a Witnessing names, by their index: those whose bits are set."""
+    """Decode a Witnessing's bitmap into the indices of the contributions held."""
     return tuple(i for i in range(8 * len(held)) if held[i // 8] >> i % 8 & 1)
 
 
 def encode_held(indices: Iterable[int], count: int) -> bytes:
-    """The bits of a Witnessing: which of `count` contributions are held."""
+    """Encode the indices of the held contributions as a bitmap of `count` bits."""
     return sum(1 << index for index in indices).to_bytes((count + 7) // 8, "little")
 
 
-def count_votes(command: CloseRound) -> Counter[int]:
-    """How many witnesses hold each contribution, by its index."""
-    return Counter(chain.from_iterable(list_held(one.held) for one in command.witnessings))
+def count_holders(command: CloseRound) -> Counter[int]:
+    """Return the number of witnesses that hold each contribution, by index."""
+    return Counter(
+        chain.from_iterable(list_held(witnessing.held) for witnessing in command.witnessings)
+    )
 
 
 def _check_contributions(state: State, opened: OpenRound, command: CloseRound) -> None:
-    order = [(one.slot, one.blob_hash, one.payload_hash) for one in command.contributions]
+    order = [
+        (contribution.slot, contribution.blob_hash, contribution.payload_hash)
+        for contribution in command.contributions
+    ]
     require_rising(order, "contributions")
-    for one in command.contributions:
-        if one.slot >= len(opened.slots):
-            raise Rejected(f"slot {one.slot} of {len(opened.slots)} does not exist")
-        fault = find_size_fault(state.rules, one.size_bytes)
+    for contribution in command.contributions:
+        if contribution.slot >= len(opened.slots):
+            raise Rejected(f"slot {contribution.slot} of {len(opened.slots)} does not exist")
+        fault = find_size_fault(state.rules, contribution.size_bytes)
         if fault:
             raise Rejected(fault)
 
@@ -251,22 +262,27 @@ def _check_witnessings(
     state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
 ) -> None:
     count = len(command.contributions)
-    require_rising([one.witness for one in command.witnessings], "witnesses")
+    require_rising([witnessing.witness for witnessing in command.witnessings], "witnesses")
     root_counts = state.root_counts()
-    for one in command.witnessings:
-        if one.witness >= len(opened.committee):
-            raise Rejected(f"witness {one.witness} of {len(opened.committee)} does not exist")
-        witness = opened.committee[one.witness]
+    for witnessing in command.witnessings:
+        if witnessing.witness >= len(opened.committee):
+            raise Rejected(
+                f"witness {witnessing.witness} of {len(opened.committee)} does not exist"
+            )
+        witness = opened.committee[witnessing.witness]
         if witness not in present:
             raise Rejected(f"{short_id(witness)} is no longer a member")
-        if len(one.held) != (count + 7) // 8 or int.from_bytes(one.held, "little") >> count:
+        if (
+            len(witnessing.held) != (count + 7) // 8
+            or int.from_bytes(witnessing.held, "little") >> count
+        ):
             raise Rejected(f"{short_id(witness)}'s bits are not those of {count} contributions")
-        if one.param_round > state.closed_count:
+        if witnessing.param_round > state.closed_count:
             raise Rejected(f"{short_id(witness)} applied rounds that are not settled")
-        if one.transfer_percent > MAX_TRANSFER_PERCENT:
-            said = f"{short_id(witness)} says {one.transfer_percent}% of its line"
-            raise Rejected(f"{said}, at most {MAX_TRANSFER_PERCENT}% are allowed")
-        given, expected = len(one.param_roots), root_counts.get(witness, 0)
+        if witnessing.transfer_percent > MAX_TRANSFER_PERCENT:
+            claim = f"{short_id(witness)} reports {witnessing.transfer_percent}% transfer time"
+            raise Rejected(f"{claim}, at most {MAX_TRANSFER_PERCENT}% are allowed")
+        given, expected = len(witnessing.param_roots), root_counts.get(witness, 0)
         if given != expected:
             raise Rejected(f"{given} param roots of {short_id(witness)}, its tier has {expected}")
 
@@ -274,59 +290,65 @@ def _check_witnessings(
 def _require_committed(
     state: State, opened: OpenRound, command: CloseRound, verify: Verify
 ) -> None:
-    """Write every commitment down again, and check that its slot's trainer signed it."""
-    for one in command.contributions:
-        commitment = commitment_of(command.epoch, opened, one)
-        trainer = opened.slots[one.slot].trainer
-        require_signed(verify, state.genesis, trainer, commitment, one.signature)
+    """Rebuild every commitment, and verify its trainer's signature."""
+    for contribution in command.contributions:
+        commitment = commitment_of(command.epoch, opened, contribution)
+        trainer = opened.slots[contribution.slot].trainer
+        require_signed(verify, state.genesis, trainer, commitment, contribution.signature)
 
 
 def _require_attested(state: State, opened: OpenRound, command: CloseRound, verify: Verify) -> None:
-    """Write every attestation down again, and check that its witness signed it."""
-    blobs = [_attested_blob(opened, one) for one in command.contributions]
-    attestations: dict[object, Attestation] = {}  # most witnesses say the same
-    for one in command.witnessings:
-        held = tuple(blobs[index] for index in list_held(one.held))
+    """Rebuild every attestation, and verify its witness's signature."""
+    blobs = [_attested_blob(opened, contribution) for contribution in command.contributions]
+    attestations: dict[object, Attestation] = {}  # most witnesses attest the same
+    for witnessing in command.witnessings:
+        held = tuple(blobs[index] for index in list_held(witnessing.held))
         attestation = attestations.setdefault(
-            (one.held, one.param_round, one.param_roots, one.pace_ms, one.transfer_percent),
+            (
+                witnessing.held,
+                witnessing.param_round,
+                witnessing.param_roots,
+                witnessing.pace_ms,
+                witnessing.transfer_percent,
+            ),
             Attestation(
                 epoch=command.epoch,
                 round=opened.round,
                 blobs=held,
-                param_round=one.param_round,
-                param_roots=one.param_roots,
-                pace_ms=one.pace_ms,
-                transfer_percent=one.transfer_percent,
+                param_round=witnessing.param_round,
+                param_roots=witnessing.param_roots,
+                pace_ms=witnessing.pace_ms,
+                transfer_percent=witnessing.transfer_percent,
             ),
         )
-        witness = opened.committee[one.witness]
-        require_signed(verify, state.genesis, witness, attestation, one.signature)
+        witness = opened.committee[witnessing.witness]
+        require_signed(verify, state.genesis, witness, attestation, witnessing.signature)
 
 
-def _attested_blob(opened: OpenRound, one: Contribution) -> AttestedBlob:
-    slot = opened.slots[one.slot]
-    return AttestedBlob(slot.batch, slot.trainer, one.blob_hash, one.payload_hash)
+def _attested_blob(opened: OpenRound, contribution: Contribution) -> AttestedBlob:
+    slot = opened.slots[contribution.slot]
+    return AttestedBlob(slot.batch, slot.trainer, contribution.blob_hash, contribution.payload_hash)
 
 
 def _equivocators(opened: OpenRound, contributions: Sequence[Contribution]) -> tuple[PeerId, ...]:
-    by_slot = Counter(one.slot for one in contributions)
+    by_slot = Counter(contribution.slot for contribution in contributions)
     return tuple(opened.slots[slot].trainer for slot, count in by_slot.items() if count > 1)
 
 
 def _select_auditable(
     state: State, opened: OpenRound, delivered: dict[int, Contribution]
 ) -> dict[int, Contribution]:
-    """All but what builds on work that the round before was closed without."""
-    known = {one.trainer for closed in state.closed_rounds[-1:] for one in closed.work}
+    """Exclude contributions that build on work missing from the previous round."""
+    known = {blob.trainer for closed in state.closed_rounds[-1:] for blob in closed.work}
     return {
-        slot: one
-        for slot, one in delivered.items()
-        if not one.needs_previous or opened.slots[slot].trainer in known
+        slot: contribution
+        for slot, contribution in delivered.items()
+        if not contribution.needs_previous or opened.slots[slot].trainer in known
     }
 
 
 def _without_copies(delivered: dict[int, Contribution]) -> dict[int, Contribution]:
-    """Slots stand in the round's rendezvous order: the first of equal payloads stays."""
+    """Keep the first of identical payloads; slots are in the round's rendezvous order."""
     seen: set[bytes] = set()
     accepted = {}
     for slot in sorted(delivered):
@@ -341,12 +363,16 @@ def _attested(
     opened: OpenRound, command: CloseRound, accepted: dict[int, Contribution]
 ) -> Counter[PeerId]:
     counted = {
-        index for index, one in enumerate(command.contributions) if accepted.get(one.slot) is one
+        index
+        for index, contribution in enumerate(command.contributions)
+        if accepted.get(contribution.slot) is contribution
     }
     return Counter(
         {
-            opened.committee[one.witness]: len(counted.intersection(list_held(one.held)))
-            for one in command.witnessings
+            opened.committee[witnessing.witness]: len(
+                counted.intersection(list_held(witnessing.held))
+            )
+            for witnessing in command.witnessings
         }
     )
 
@@ -357,16 +383,18 @@ def _agreed_roots(
     witnessings: Sequence[Witnessing],
     present: frozenset[PeerId],
 ) -> tuple[RoundIndex, tuple[ParamRoot, ...]] | None:
-    """What the present witnesses agree on, tier by tier, each tier with the quorum of its holders.
+    """Return the newest roots that a quorum of each tier's holders attested, or None.
 
-    A tier that was known, and that no witness of this round holds, is not settled by this round.
+    A round settles no roots if none of its witnesses holds a tier that was known.
     """
-    holders = state.holders_among(present.intersection(one.peer for one in state.vouchers))
+    holders = state.holders_among(present.intersection(member.peer for member in state.vouchers))
     if any(not holders[place] for place in range(count_known(state.param_roots))):
         return None
     reached: dict[RoundIndex, dict[PeerId, tuple[ParamRoot, ...]]] = defaultdict(dict)
-    for one in witnessings:
-        reached[one.param_round][opened.committee[one.witness]] = one.param_roots
+    for witnessing in witnessings:
+        reached[witnessing.param_round][opened.committee[witnessing.witness]] = (
+            witnessing.param_roots
+        )
     for param_round in sorted(reached, reverse=True):
         agreed = find_agreed(reached[param_round], holders)
         if agreed is not None:
@@ -375,8 +403,8 @@ def _agreed_roots(
 
 
 def _find_median(measured: Iterable[int]) -> int | None:
-    """The lower median of what witnesses measured: within what honest ones did."""
-    known = sorted(one or math.inf for one in measured)
+    """Return the lower median of the witnesses' measurements, which is in the honest range."""
+    known = sorted(value or math.inf for value in measured)
     median = known[(len(known) - 1) // 2] if known else math.inf
     return None if median == math.inf else int(median)
 
@@ -386,7 +414,7 @@ def count_awaited(opened: OpenRound) -> int:
     return sum(slot.trust is Trust.TRUSTED for slot in opened.slots) - opened.fault_bound
 
 
-# What follows from it
+# State changes
 
 
 def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
@@ -400,7 +428,7 @@ def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
 
 
 def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> State:
-    """Count misses and silences, and measure speed."""
+    """Update each participant's missed rounds, silent rounds and throughput."""
     had_time = state.time_ms - state.head_since_ms >= grace_ms(state, result.pace_ms)
     updated = {
         member.peer: _after_round(member, opened, result, had_time=had_time)
@@ -412,25 +440,25 @@ def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> Stat
 def _after_round(
     member: Member, opened: OpenRound, result: RoundResult, *, had_time: bool
 ) -> Member:
-    """A member after a round. Who was heard of misses it only if it had its time.
+    """Update a member after a round. A responsive one misses it only after the grace period.
 
-    A teacher whose targets were refused has missed it, whatever else it did.
+    A teacher whose targets were refused always misses it.
     """
     mine = [i for i, slot in enumerate(opened.slots) if slot.trainer == member.peer]
     delivered = [result.delivered[i] for i in mine if i in result.delivered]
     slots = [i for i in mine if i not in result.excused]
-    is_heard = bool(delivered) or member.peer in result.attested
+    is_responsive = bool(delivered) or member.peer in result.attested
     missed = member.missed_rounds
     if delivered:
         speed = delivered[0].tokens_per_s or member.tokens_per_s
         member = replace(member, missed_rounds=0, tokens_per_s=speed)
-    elif slots and (had_time or not is_heard):
+    elif slots and (had_time or not is_responsive):
         member = replace(member, missed_rounds=missed + 1)
     if any(index in result.probation for index in mine):
         member = replace(member, probation_rounds=member.probation_rounds + 1)
     if member.peer in result.refused:
         member = replace(member, missed_rounds=missed + 1)
-    if is_heard:
+    if is_responsive:
         return replace(member, silent_rounds=0, is_late=False)
     if slots or member.peer in opened.committee:
         return replace(member, silent_rounds=member.silent_rounds + 1)
@@ -438,23 +466,22 @@ def _after_round(
 
 
 def _drop_missing(state: State) -> State:
-    """Take no more work from members that do none, but not from every voter: a log needs one.
+    """Drop members that miss too many rounds, but never all voters: the log needs one.
 
-    They keep their votes until they are silent for long (`State.voters`).
-
-    Nor the last who hold the largest model, or a storm of two rounds could cost the run its
-    parameters: the end of the epoch waits for them, or for their word that they leave.
+    They keep their voting rights until they are silent for long (`State.voters`). The last holders
+    of the largest model are not dropped either, or a two-round outage could lose the weights: the
+    end of the epoch waits for them or for their withdrawal.
     """
     most = state.rules.max_missed_rounds
     gone = {
         member.peer: replace(member, status=MemberStatus.DROPPED)
         for member in state.active_members
-        if member.missed_rounds >= most or member.silent_rounds >= WITNESS_PATIENCE * most
+        if member.missed_rounds >= most or member.silent_rounds >= WITNESS_SILENCE_FACTOR * most
     }
-    voters = {one.peer for one in state.active_voters}
+    voters = {voter.peer for voter in state.active_voters}
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
-    keepers = {one.peer for one in state.active_members if state.is_keeper(one.join)}
+    keepers = {member.peer for member in state.active_members if state.is_keeper(member.join)}
     keepers = set(filter(state.is_trusted, keepers)) or keepers
     if keepers <= gone.keys():
         gone = {peer: member for peer, member in gone.items() if peer not in keepers}
@@ -462,7 +489,7 @@ def _drop_missing(state: State) -> State:
 
 
 def _eject_equivocators(state: State, result: RoundResult) -> State:
-    """Eject those who are still there to be ejected."""
+    """Eject the equivocators that are not banned already, except the last voter."""
     for peer in result.equivocators:
         account = state.find_account(peer)
         if account is not None and not account.is_banned and not is_last_voter(state, peer):
@@ -471,7 +498,7 @@ def _eject_equivocators(state: State, result: RoundResult) -> State:
 
 
 def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
-    """Close the head round and note what is known of the parameters and of the pace."""
+    """Close the head round, and update the agreed roots and the usual round duration."""
     closed = (*state.closed_rounds, _closed_round(state, opened, result))
     param_round, param_roots = state.param_round, state.param_roots
     if result.param_roots is not None and result.param_roots[0] > param_round:
@@ -482,7 +509,7 @@ def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
         closed_rounds=closed[-MAX_CLOSED_ROUNDS:],
         param_round=param_round,
         param_roots=param_roots,
-        usual_round_ms=_usual(state, result),
+        usual_round_ms=_estimate_round_ms(state, result),
         head_since_ms=state.time_ms,
     )
 
@@ -508,25 +535,25 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
     )
 
 
-def _usual(state: State, result: RoundResult) -> int:
-    """The usual duration of a round, without what its slowest trainers took longer.
+def _estimate_round_ms(state: State, result: RoundResult) -> int:
+    """Update the estimate of a round's usual duration, ignoring its slowest trainers.
 
-    Or a single one that always comes in the last moment would make each round longer than the last.
-    Nor is a round shorter that was half done when the one before it was closed late.
+    Otherwise one deliberate straggler could make each round longer than the last. Nor does the
+    estimate shrink for a round that was half done when its predecessor closed late.
 
-    A round that used up its grace before most updates had come may mean that everything has become
-    slower: the next grace is a quarter longer than this round, or the slower half would be dropped
-    without ever having had time.
+    If the grace period ran out before most updates arrived, the whole run may have slowed down. The
+    next grace period is then 1.25 times this round, or the slower half would be dropped without
+    ever having had enough time.
 
-    Before an epoch's first round trainers measure and save the model, which no other round waits
-    for: it makes the usual time longer by a quarter at most.
+    An epoch's first round also waits for trainers to evaluate and save the model, so it raises the
+    estimate by at most a quarter.
     """
     usual, is_first = state.usual_round_ms, state.head_since_ms == state.epoch_since_ms
-    learnt = _learn_usual(usual, max(1, state.time_ms - state.head_since_ms), result)
-    return min(learnt, 5 * usual // 4) if usual and is_first else learnt
+    estimate = _update_estimate(usual, max(1, state.time_ms - state.head_since_ms), result)
+    return min(estimate, 5 * usual // 4) if usual and is_first else estimate
 
 
-def _learn_usual(usual: int, took_ms: int, result: RoundResult) -> int:
+def _update_estimate(usual: int, took_ms: int, result: RoundResult) -> int:
     if result.pace_ms is not None:
         pace_ms = min(result.pace_ms, max(usual, took_ms))
         return (3 * usual + pace_ms) // 4 if usual else pace_ms
@@ -534,7 +561,7 @@ def _learn_usual(usual: int, took_ms: int, result: RoundResult) -> int:
 
 
 def _continue(state: State, command: CloseRound, stretch: int) -> State:
-    """Open the next round, or settle those still open and cool down: none is ever dropped."""
+    """Open the next round, or drain the open ones and cool down. No round is abandoned."""
     ending = replace(state, is_ending=state.is_ending or _must_end(state))
     if not ending.is_ending and command.learning_rate_bits is not None:
         return open_rounds(ending, (command.learning_rate_bits,), stretch)
@@ -542,12 +569,12 @@ def _continue(state: State, command: CloseRound, stretch: int) -> State:
 
 
 def _must_end(state: State) -> bool:
-    """Every way an epoch can end but the end of the run, which opens no more rounds."""
+    """Return True if the epoch must end for any reason but the run's last round."""
     return (
         state.is_pause_pending
         or len(state.active_members) < state.rules.min_members
-        or not any(state.is_keeper(one.join) for one in state.active_members)
+        or not any(state.is_keeper(member.join) for member in state.active_members)
         or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))
         or state.time_ms - state.epoch_since_ms >= state.rules.epoch_ms
-        or state.closed_count - state.param_round >= MOST_UNSETTLED
+        or state.closed_count - state.param_round >= MAX_UNSETTLED_ROUNDS
     )

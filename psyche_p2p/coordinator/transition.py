@@ -1,6 +1,6 @@
-"""`apply`: the one way the run's state changes.
+"""The state transition function `apply`, the only way in which the replicated state changes.
 
-It is pure and gives the same answer on every machine. A block that is refused changes nothing.
+It is pure and deterministic. A rejected block changes nothing.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.coordinator.audits import apply_end_probation, apply_judge
+from psyche_p2p.coordinator.audits import apply_end_probation, apply_jury_verdict
 from psyche_p2p.coordinator.blocks import (
     AnyCommand,
     compute_block_hash,
@@ -42,7 +42,7 @@ from psyche_p2p.wire.messages import Block
 
 MAX_COMMANDS = 256
 _PHASE_COMMANDS = (wire.OpenEpoch, wire.BeginTraining, wire.CloseRound, wire.CloseEpoch)
-"""What the run's phase waits for: a block has one at most, or none would show what it settled."""
+"""At most one of these per block, so that the result of each is visible in some state."""
 
 _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.Admit: apply_admit,
@@ -54,7 +54,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.CloseEpoch: apply_close_epoch,
     wire.EjectForVotes: apply_eject_for_votes,
     wire.EjectForCommitments: apply_eject_for_commitments,
-    wire.Judge: apply_judge,
+    wire.JuryVerdict: apply_jury_verdict,
     wire.Enter: apply_enter,
     wire.EndProbation: apply_end_probation,
     wire.Revoke: apply_revoke,
@@ -62,7 +62,11 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
 
 
 def apply(state: State, block: Block, verify: Verify = verify_signature) -> State:
-    """The state after a block; Rejected, with the reasons, if it does not follow."""
+    """Validate a block and return the state after it.
+
+    Raises:
+        Rejected: Its header, one of its commands or its state root is invalid.
+    """
     faults = tuple(_header_faults(state, block, verify))
     if faults:
         raise Rejected("; ".join(faults))
@@ -76,34 +80,34 @@ def apply(state: State, block: Block, verify: Verify = verify_signature) -> Stat
 
 
 def apply_command(state: State, command: AnyCommand, verify: Verify) -> State:
-    """The state after one command, at the time and with the seed that the state already has."""
+    """Apply one command, at the state's current time and seed."""
     return note_enough(_HANDLERS[type(command)](state, command, verify))
 
 
 def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify: Verify) -> State:
-    """The state after these commands at the block's height, time and seed."""
+    """Apply these commands at the block's height, time and seed."""
     working = replace(state, height=block.height, time_ms=block.time_ms, seed=block.seed)
     steps = 0
     for command in commands:
         working = apply_command(working, command, verify)
         steps += isinstance(command, _PHASE_COMMANDS)
     if steps > 1:
-        raise Rejected(f"{steps} commands take the run on, a block has one at most")
+        raise Rejected(f"{steps} phase commands, a block may have at most one")
     return _note_passed_over(working, proposer_order(state), block)
 
 
 def _require_root(state: State) -> StateRoot:
-    """The state's root; Rejected if a number in it outgrew its field."""
+    """Return the state root. Raises Rejected if a number overflows its field."""
     try:
         return state_root(state)
     except ValueError as error:
-        raise Rejected(f"the state would hold what it cannot: {error}") from error
+        raise Rejected(f"a number overflows a field of the state: {error}") from error
 
 
 def _note_passed_over(state: State, order: tuple[PeerId, ...], block: Block) -> State:
-    """Whose views went by without a block is late; whoever proposed this one is not.
+    """Mark the proposers of the failed views as late, and this block's proposer as not late.
 
-    After the commands: an attestation from before it fell silent must not clear its name.
+    This runs after the commands, so an attestation from before a peer fell silent cannot clear it.
     """
     passed_over = set(order[: min(block.view, len(order))]) - {block.proposer}
     updated = {

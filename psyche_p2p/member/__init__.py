@@ -1,4 +1,5 @@
-"""One peer's part in a run, without IO, clock, threads or torch: inputs in, effects out.
+"""One peer's protocol logic as a sans-IO state machine: no clock, threads or torch.
 
-`member.Member` is driven by the network (`node/peer.py`) and by the simulator (`tools/lab/sim/peer.py`).
+`member.Member` is driven by the network (`node/driver.py`) and by the simulator
+(`tools/lab/sim/peer.py`).
 """

@@ -1,4 +1,4 @@
-"""What a member does in answer to one input: its effects in order, its statements, its timers."""
+"""The outbox of a member: the ordered effects of one input, and its timers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psyche_p2p.wire import Envelope
 
 
 class Actions:
-    """Shared by a member's parts; nothing here is carried out, the driver does that."""
+    """Collects effects and timers for all parts of a member; the driver performs them."""
 
     def __init__(self, signer: Signer, mempool: Mempool) -> None:
         self._signer = signer
@@ -24,46 +24,46 @@ class Actions:
         self._armed_ms: int | None = None
         self.now_ms = 0
         """The driver's monotonic clock at the input being handled."""
-        self.has_said = False
-        """Whether something new was said since the effects were taken."""
+        self.has_published = False
+        """True if a new statement was published since the last `take_effects`."""
 
     def do(self, effect: Effect) -> None:
-        """Have this carried out after everything before it."""
+        """Append an effect."""
         self._effects.append(effect)
 
     def take_effects(self) -> list[Effect]:
-        """What to carry out now, in this order."""
-        effects, self._effects, self.has_said = self._effects, [], False
+        """Return and clear the pending effects, to be performed in order."""
+        effects, self._effects, self.has_published = self._effects, [], False
         return effects
 
-    def say(self, message: Any) -> Envelope:
-        """Sign a statement, take it in like anyone's, and tell everyone."""
+    def publish(self, message: Any) -> Envelope:
+        """Sign a statement, add it to the local mempool, and broadcast it."""
         envelope = self._signer.seal(message)
         self._mempool.take(envelope)
-        self.has_said = True
+        self.has_published = True
         self.do(Send(envelope))
         return envelope
 
     # Time
 
     def after(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Call this so much later, with the input that time itself is."""
+        """Schedule a call after a delay; it runs while a `TimerFired` input is handled."""
         self.at(self.now_ms + delay_ms, call, *arguments)
 
     def at(self, time_ms: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Call this at that time, or as soon after it as may be."""
+        """Schedule a call at this time, or as soon after it as possible."""
         self._timer_count += 1  # equal times keep their order
         heapq.heappush(self._timers, (time_ms, self._timer_count, call, arguments))
 
     def fire(self) -> None:
-        """Make every call whose time has come."""
+        """Run every call that is due."""
         self._armed_ms = None
         while self._timers and self._timers[0][0] <= self.now_ms:
             _, _, call, arguments = heapq.heappop(self._timers)
             call(*arguments)
 
     def arm(self, deadline_ms: int | None) -> None:
-        """Ask to be woken for the next call or for this deadline, unless that is asked already."""
+        """Emit a `SetTimer` for the next call or this deadline, unless an earlier one is set."""
         times = [self._timers[0][0]] if self._timers else []
         if deadline_ms is not None:
             times.append(deadline_ms)

@@ -1,4 +1,4 @@
-"""A member's part in audits: it repeats the work that it is drawn for, accuses, and judges."""
+"""A member's audit duties: re-executing sampled work as an auditor or judge, and its verdicts."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _Key: TypeAlias = tuple[PeerId, RoundIndex]
 
 
 class AuditDuties:
-    """Has each audit done once, and says what came of it until the log has settled it.
+    """Requests each audit once, and repeats its verdict until the log has settled it.
 
-    Nothing is written down: whoever is started anew does it again, and comes to the same.
+    Nothing is persisted: a restarted peer re-executes the work and reaches the same verdict.
     """
 
     def __init__(self, me: PeerId, mempool: Mempool, actions: Actions) -> None:
@@ -29,47 +29,52 @@ class AuditDuties:
         self._mempool = mempool
         self._actions = actions
         self._open: dict[_Key, Audit] = {}
-        self._asked: set[_Key] = set()
-        self._said: dict[_Key, Envelope] = {}
-        self._odd: dict[RoundIndex, PeerId | None] = {}
-        """By first round, whom our searches have found; None while they look."""
+        self._requested: set[_Key] = set()
+        self._verdicts: dict[_Key, Envelope] = {}
+        self._suspects: dict[RoundIndex, PeerId | None] = {}
+        """The top suspect of each of our searches, by first round; None while it runs."""
         self._closed_count = RoundIndex(0)
 
-    def take_up(self, state: State) -> None:
-        """Begin with the audits that are ours to do, or that need our judgement.
+    def on_state(self, state: State) -> None:
+        """Start the audits for which this peer is the auditor, or a judge of an accusation.
 
-        Gossip may lose a verdict, and nobody is asked for one: so it is said again every round.
+        Gossip may lose a verdict and anti-entropy does not cover them, so they are resent every
+        round.
         """
-        audits = (*state.audits, *self._list_found(state))
-        self._open = {(one.peer, one.first_round): one for one in audits}
-        known = {one.first_round for one in state.audits}
-        known.update(one.first_round for one in state.searches)
-        self._asked = {key for key in self._asked if key[1] in known}  # also of who is away
-        self._said = {key: one for key, one in self._said.items() if key in self._open}
+        audits = (*state.audits, *self._list_search_audits(state))
+        self._open = {(audit.peer, audit.first_round): audit for audit in audits}
+        known = {audit.first_round for audit in state.audits}
+        known.update(search.first_round for search in state.searches)
+        self._requested = {
+            key for key in self._requested if key[1] in known
+        }  # also of absent peers
+        self._verdicts = {
+            key: envelope for key, envelope in self._verdicts.items() if key in self._open
+        }
         for key, audit in self._open.items():
             is_known = state.find_member(audit.peer) is not None
-            if is_known and key not in self._asked and self._is_ours(state, audit):
-                self._asked.add(key)
+            if is_known and key not in self._requested and self._is_ours(state, audit):
+                self._requested.add(key)
                 self._actions.do(RepeatWork(audit, is_accused=audit.auditor != self._me))
         if state.closed_count > self._closed_count:
-            for envelope in self._said.values():
+            for envelope in self._verdicts.values():
                 self._actions.do(Send(envelope, is_repeat=True))
         self._closed_count = state.closed_count
 
-    def _list_found(self, state: State) -> Iterator[Audit]:
-        """What searches have come to, ours and those of others who accuse somebody."""
-        self._odd = {
+    def _list_search_audits(self, state: State) -> Iterator[Audit]:
+        """Yield the audits that follow from our searches and from other auditors' accusations."""
+        self._suspects = {
             first: peer
-            for first, peer in self._odd.items()
-            if any(one.first_round == first for one in state.searches)
+            for first, peer in self._suspects.items()
+            if any(search.first_round == first for search in state.searches)
         }
         for search in state.searches:
             first = search.first_round
-            if search.auditor == self._me and first not in self._odd:
-                self._odd[first] = None
+            if search.auditor == self._me and first not in self._suspects:
+                self._suspects[first] = None
                 rounds = state.rules.reset_interval_rounds
                 self._actions.do(FindSuspect(first, rounds, list_suspects(state, search)))
-            peer = self._odd.get(first) or self._mempool.find_accused(search)
+            peer = self._suspects.get(first) or self._mempool.find_accused(search)
             audit = None if peer is None else find_audit(state, peer, first)
             if audit is not None:
                 yield audit
@@ -80,14 +85,14 @@ class AuditDuties:
         return self._mempool.is_accused(audit) and self._me in list_judges(state, audit)
 
     def on_found(self, event: SuspectFound) -> None:
-        """Our search has found somebody: repeat its work when the next block comes."""
-        self._odd[event.first_round] = event.peer
+        """Record the top suspect of our search; its audit starts with the next block."""
+        self._suspects[event.first_round] = event.peer
 
     def on_repeated(self, event: WorkRepeated) -> None:
-        """The work was done again: accuse, judge an accusation, or pass a probation window."""
+        """Publish a re-execution's verdict: an accusation, a judgement, or a probation pass."""
         key = (event.peer, event.first_round)
         audit = self._open.get(key)
         if audit is not None and (
             event.is_failed or audit.is_probation or audit.auditor != self._me
         ):
-            self._said[key] = self._actions.say(Verdict(*key, event.is_failed))
+            self._verdicts[key] = self._actions.publish(Verdict(*key, event.is_failed))

@@ -1,11 +1,11 @@
-"""Teachers and students of a round: targets made, told of, checked, waited for (docs/design.md).
+"""Distillation within a round: producing, validating and waiting for teacher targets.
 
-A teacher commits to its targets as it does to an update, under the student's batch; a block lists
-them only where the committee refuses them. A student trains once its targets are here; the trainer
-says what is wrong if they are no good or did not come, and contributes nothing to that round.
+A teacher commits to its targets as to an update, under the student's batch; a block lists them only
+if the committee refuses them. A student trains once its targets arrive. If they are invalid or
+missing, its trainer process reports the error and contributes nothing to that round.
 
-Where a teacher has a model of its own, students learn from the data if its targets do not come.
-They wait for it ever more rarely then, so that it holds up nobody for long.
+If teachers have their own models, a student whose targets do not arrive trains on the data alone.
+It then waits for that teacher with exponential backoff, so the teacher delays no round for long.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from psyche_p2p.member.effects import CompareTargets, FetchTargets, Report, Trai
 from psyche_p2p.wire import Commitment, Refusal, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot
 
-_RAREST = 8
-"""A teacher that is always late is waited for in one of 2^8 rounds."""
+_MAX_BACKOFF_EXPONENT = 8
+"""Backoff limit: a teacher that is always late is waited for in one of 2^8 rounds."""
 _Batch: TypeAlias = tuple[RoundIndex, BatchInterval]
 _Targets: TypeAlias = tuple[RoundIndex, BatchInterval, PeerId, BlobHash]
 
 
 def is_student(config: DistillationConfig, opened: OpenRound, slot: Slot) -> bool:
-    """Whether this slot's trainer needs a teacher's targets.
+    """Return True if this slot's trainer needs teacher targets.
 
-    One whose teacher would have a model of its own learns from the data while there is none.
+    In a run with named teachers, a slot without a teacher trains on the data alone.
     """
     is_taught = slot.teacher is not None if config.teachers else slot.tier > 0
     return is_taught and needs_targets(config, opened.round)
@@ -53,16 +53,15 @@ class Distillation:
         self._waiting: dict[_Batch, Train] = {}
         """Our batches that wait for their targets."""
         self._ready: dict[RoundIndex, Train] = {}
-        """And those that only wait for an earlier one of these."""
+        """Our batches that wait only for an earlier round's batch."""
         self._checked: dict[_Targets, bool | None] = {}
-        """Whether targets are good; None while they are being fetched."""
+        """The validity of each teacher's targets; None while they are being fetched."""
         self._refused: set[_Batch] = set()
         self._late: dict[PeerId, tuple[int, RoundIndex]] = {}
-        """Teachers whose last targets did not come in time: how often in a row, and the round from
-        which on we wait for them again."""
+        """Per late teacher: its consecutive timeouts, and the next round in which it is awaited."""
 
-    def list_lessons(self, opened: OpenRound) -> list[Slot]:
-        """The slots of a round whose trainers learn from us."""
+    def list_student_slots(self, opened: OpenRound) -> list[Slot]:
+        """Return the slots of a round for which this peer is the teacher."""
         return [
             slot
             for slot in opened.slots
@@ -70,7 +69,7 @@ class Distillation:
         ]
 
     def learn(self, epoch: EpochIndex, opened: OpenRound, slot: Slot) -> None:
-        """Train a batch of ours: at once, or when a teacher's targets are here or have not come."""
+        """Train one of our batches: at once, or when its targets arrive or time out."""
         train = Train(epoch, opened, slot, None)
         if slot.teacher is None or not is_student(self._config, opened, slot):
             self._ready[opened.round] = train
@@ -80,12 +79,12 @@ class Distillation:
         self._waiting[batch] = train
         _, waited_from = self._late.get(slot.teacher, (0, opened.round))
         wait_ms = int(self._config.targets_wait_s * 1000) if opened.round >= waited_from else 0
-        self._actions.after(wait_ms, self._give_up, batch, slot.teacher)
+        self._actions.after(wait_ms, self._on_timeout, batch, slot.teacher)
         for signed in list(self._mempool.commitments_of(opened.round)):
             self.take(signed, opened)
 
     def take(self, signed: Signed, opened: OpenRound) -> None:
-        """Look at a teacher's targets once, if we sit on the committee or learn from them."""
+        """Fetch a teacher's targets once, if this peer is a witness or their student."""
         commitment: Commitment = signed.message
         batch = (opened.round, commitment.batch)
         is_ours = self._me in opened.committee or batch in self._waiting
@@ -96,70 +95,75 @@ class Distillation:
             self._actions.do(FetchTargets(signed, batch in self._waiting))
 
     def on_held(self, signed: Signed) -> None:
-        """Targets are here, and they are good."""
+        """Handle targets that were fetched and are valid."""
         self._checked[_key(signed)] = True
         batch = (signed.message.round, signed.message.batch)
         if batch in self._waiting:
             self._late.pop(signed.sender, None)
         if self._me in self._config.teachers:
             self._actions.do(CompareTargets(signed))
-        self._go_on(batch, signed)
+        self._release(batch, signed)
 
     def on_missing(self, signed: Signed) -> None:
-        """They could not be had; the next look asks again."""
+        """Handle a failed fetch; the next poll retries it."""
         self._checked.pop(_key(signed), None)
 
     def on_refused(self, signed: Signed, opened: OpenRound, reason: str) -> Refusal | None:
-        """They are no good: what we have to say of that, if we are asked."""
+        """Handle invalid targets. Return the Refusal to publish if this peer is a witness."""
         commitment: Commitment = signed.message
         batch = (opened.round, commitment.batch)
         self._checked[_key(signed)] = False
         fault = f"round {opened.round}: targets for batch {commitment.batch}: {reason}"
         self._actions.do(Report(events.PeerFaulted(signed.sender, fault)))
-        self._go_on(batch, None if self._config.teachers else signed)
+        self._release(batch, None if self._config.teachers else signed)
         if self._me not in opened.committee:
             return None
         self._refused.add(batch)
         return refusal_of(commitment, signed.sender)
 
     def has_refused(self, round_index: RoundIndex, batch: BatchInterval) -> bool:
-        """Whether we said that nobody can train this batch."""
+        """Return True if this peer refused the targets for this batch."""
         return (round_index, batch) in self._refused
 
     def forget_before(self, first: RoundIndex) -> None:
-        """Nobody needs the targets of a closed round."""
+        """Drop the state of closed rounds."""
         self._waiting = {k: v for k, v in self._waiting.items() if k[0] >= first}
         self._checked = {k: v for k, v in self._checked.items() if k[0] >= first}
-        self._refused = {one for one in self._refused if one[0] >= first}
+        self._refused = {batch for batch in self._refused if batch[0] >= first}
         self._train_in_order()
 
-    def _give_up(self, batch: _Batch, teacher: PeerId) -> None:
+    def _on_timeout(self, batch: _Batch, teacher: PeerId) -> None:
         times, waited_from = self._late.get(teacher, (0, batch[0]))
         if batch in self._waiting and self._config.teachers and batch[0] >= waited_from:
-            self._late[teacher] = times + 1, RoundIndex(batch[0] + (1 << min(times, _RAREST)))
-        self._go_on(batch, None)
+            self._late[teacher] = (
+                times + 1,
+                RoundIndex(batch[0] + (1 << min(times, _MAX_BACKOFF_EXPONENT))),
+            )
+        self._release(batch, None)
 
-    def _go_on(self, batch: _Batch, targets: Signed | None) -> None:
+    def _release(self, batch: _Batch, targets: Signed | None) -> None:
         train = self._waiting.pop(batch, None)
         if train is not None and targets is not None:
-            train = replace(train, lesson=SignedCommitment(targets.message, targets.signature))
+            train = replace(
+                train, targets_commitment=SignedCommitment(targets.message, targets.signature)
+            )
         if train is not None:
             self._ready[train.opened.round] = train
             self._train_in_order()
 
     def _train_in_order(self) -> None:
-        """Auditors repeat rounds in their order: a late teacher could else have us convicted."""
+        """Start ready batches in round order, as audits replay them; any other order would fail."""
         for index in sorted(self._ready):
             if all(index < waiting for waiting, _ in self._waiting):
                 self._actions.do(self._ready.pop(index))
 
 
 def _is_targets(signed: Signed, opened: OpenRound) -> bool:
-    """Whether this is what a teacher of the round commits to for one of its students."""
+    """Return True if this is a teacher's commitment for one of its students in the round."""
     about = (signed.message.batch, signed.sender)
     return any((slot.batch, slot.teacher) == about for slot in opened.slots)
 
 
 def _key(signed: Signed) -> _Targets:
-    one: Commitment = signed.message
-    return one.round, one.batch, signed.sender, one.blob_hash
+    commitment: Commitment = signed.message
+    return commitment.round, commitment.batch, signed.sender, commitment.blob_hash

@@ -1,8 +1,8 @@
-"""What a member wants done: carried out in this order, one after the other.
+"""Effects of a member, which the driver performs strictly in order.
 
-The order is the safety argument. What binds this peer is written down (`Persist`,
-`PersistCommitments`, `AppendBlock`) before the `Send` that says it. A driver that dies between two
-effects has promised less than it wrote, never more.
+Safety depends on that order: whatever binds this peer is persisted (`Persist`,
+`PersistCommitments`, `AppendBlock`) before the `Send` that publishes it. A driver that crashes
+between two effects has never sent more than it persisted.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from psyche_p2p.wire.records import Audit, OpenRound, Slot
 
 @dataclass(frozen=True, slots=True)
 class PersistCommitments:
-    """Write down the commitments of the last rounds, in place of those written before."""
+    """Persist the commitments of the last rounds, replacing the stored ones."""
 
     commitments: tuple[Commitment, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Tell everyone, whoever's words these are; `is_repeat` marks what was told before."""
+    """Broadcast this peer's or another's envelope; `is_repeat` marks a retransmission."""
 
     envelope: Envelope
     is_repeat: bool = False
@@ -46,7 +46,7 @@ class AppendBlock:
 
 @dataclass(frozen=True, slots=True)
 class FetchUpdate:
-    """Get a trainer's update for a slot, and check it: `BlobHeld`, `BlobRefused`, `BlobMissing`."""
+    """Fetch and validate a slot's update; yields `BlobHeld`, `BlobRefused` or `BlobMissing`."""
 
     signed: Signed
     opened: OpenRound
@@ -55,16 +55,16 @@ class FetchUpdate:
 
 @dataclass(frozen=True, slots=True)
 class FetchTargets:
-    """Get a teacher's targets, and check them; answered like `FetchUpdate`."""
+    """Fetch and validate a teacher's targets; answered like `FetchUpdate`."""
 
     signed: Signed
     is_needed: bool
-    """Whether a batch of ours waits for them; else the look is all that they are for."""
+    """True if one of our batches waits for them; otherwise they are only validated."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetRounds:
-    """Rounds before this one are closed: of their blobs only these are still to be fetched."""
+    """Cancel the fetches of the closed rounds before `before`, except for the `wanted` blobs."""
 
     before: RoundIndex
     wanted: Collection[BlobHash]
@@ -77,35 +77,39 @@ class Train:
     epoch: EpochIndex
     opened: OpenRound
     slot: Slot
-    lesson: SignedCommitment | None
-    """To what its teacher made of it; None where the round has no teacher, or nothing came."""
+    targets_commitment: SignedCommitment | None
+    """The teacher's commitment to its targets; None without a teacher, or if none arrived."""
 
     @property
     def targets(self) -> BlobHash | None:
-        return None if self.lesson is None else self.lesson.commitment.blob_hash
+        return (
+            None
+            if self.targets_commitment is None
+            else self.targets_commitment.commitment.blob_hash
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class MakeTargets:
-    """Compute a student's targets, likewise: `TargetsMade`."""
+    """Compute a student's targets if the round is still open by then: `TargetsMade`."""
 
     epoch: EpochIndex
     round: RoundIndex
     batch: BatchInterval
-    lessons: tuple[BatchInterval, ...] = ()
-    """All batches that we teach in this round: what they have in common is done once."""
+    student_batches: tuple[BatchInterval, ...] = ()
+    """All batches that this peer teaches in the round, so that shared work is done once."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompareTargets:
-    """Another teacher's targets are here: see now and then whether our model says the same."""
+    """Spot-check another teacher's targets against this peer's own teacher model."""
 
     signed: Signed
 
 
 @dataclass(frozen=True, slots=True)
 class FindSuspect:
-    """Which of these trainers' votes look least like work, in these rounds: `SuspectFound`."""
+    """Find the suspect whose updates in these rounds are the most anomalous: `SuspectFound`."""
 
     first_round: RoundIndex
     rounds: int
@@ -114,39 +118,39 @@ class FindSuspect:
 
 @dataclass(frozen=True, slots=True)
 class RepeatWork:
-    """Do these rounds of another trainer again, beside our own work: `WorkRepeated`."""
+    """Re-execute another trainer's audited rounds, alongside our own work: `WorkRepeated`."""
 
     audit: Audit
     is_accused: bool
-    """Whether others wait for our judgement; else it is ours to look first."""
+    """True if this peer judges an accusation and others wait; False if it is the auditor."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyRounds:
-    """Bring the parameters to the last settled round: `ParametersChanged`."""
+    """Apply the closed rounds' updates to the weights: `ParametersChanged`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplaceParameters:
-    """Ours are not the run's: take those of others."""
+    """Resync the weights from other peers, because ours have diverged."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecountParameters:
-    """Holders of this tier do not agree: apply the rounds since they did again, without theirs.
+    """Reapply the rounds since this tier's holders last agreed, independently of their weights.
 
-    `ParametersRecounted` once that is done; if it cannot be, this is asked again later.
+    Answered by `ParametersRecounted`; if the recount fails, it is requested again later.
     """
 
     epoch: EpochIndex
     tier: Tier
     rounds: RoundIndex
-    """How many the parameters have had in the end."""
+    """The number of rounds applied to the final weights."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreParameters:
-    """They rest now: keep them for our own restart, and for newcomers of these tiers."""
+    """Snapshot the weights between epochs, for a restart and for joining peers of these tiers."""
 
     tiers: frozenset[Tier]
 
@@ -160,28 +164,28 @@ class Evaluate:
 
 @dataclass(frozen=True, slots=True)
 class AskForBlocks:
-    """This peer is ahead of us: ask it for the blocks we lack."""
+    """Request the missing blocks from a peer that is ahead."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """Hand in `TimerFired` at this time; an earlier `SetTimer` is void."""
+    """Deliver `TimerFired` at this time; this replaces any earlier `SetTimer`."""
 
     time_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Tell whoever watches this peer."""
+    """Emit an event to the event log."""
 
     event: events.Event
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """This peer cannot go on."""
+    """Stop this peer with a fatal error."""
 
     error: PsycheError
 

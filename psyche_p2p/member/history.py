@@ -1,4 +1,4 @@
-"""What the log has settled: each round's accepted updates, and the parameter roots agreed on."""
+"""The history derived from the log: each round's accepted updates, and the agreed param roots."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _KEPT_ROOTS = 512
 
 @dataclass(frozen=True, slots=True)
 class AgreedRoots:
-    """That these are the run's parameters after so many rounds, and where the log says so."""
+    """The agreed param roots after some number of rounds, and the block that settled them."""
 
     height: Height
     block_hash: BlockHash
@@ -27,11 +27,11 @@ class AgreedRoots:
     first_sample: int
     """The first sample of the data that these parameters have not been trained on."""
     certified: int
-    """How many of the roots, from the smallest tier's on, more than f voters signed."""
+    """The number of roots, smallest model first, that more than f voters signed."""
 
 
 class RoundHistory:
-    """Read off the log block by block; what is older than our snapshots is forgotten."""
+    """Closed rounds and agreed roots, built block by block and pruned to the oldest snapshot."""
 
     def __init__(self) -> None:
         self._rounds: dict[RoundIndex, ClosedRound] = {}
@@ -41,17 +41,17 @@ class RoundHistory:
         self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
-        """How many rounds are settled."""
+        """The number of closed rounds."""
         self.start_round = RoundIndex(0)
-        """How many rounds the run's first parameters have had."""
+        """The number of rounds already applied to the run's initial weights."""
 
     @property
     def agreed_roots(self) -> Mapping[RoundIndex, Roots]:
-        """By how many rounds the parameters have had."""
-        return {param_round: one.roots for param_round, one in self._agreed.items()}
+        """The agreed roots, by number of rounds applied."""
+        return {param_round: agreed.roots for param_round, agreed in self._agreed.items()}
 
     def on_state(self, state: State) -> None:
-        """Note what a block settled; call for the first state and then after every block."""
+        """Record a state; call with the first state, and then after every block."""
         self.closed_count, self._reset_interval_rounds = (
             state.closed_count,
             state.rules.reset_interval_rounds,
@@ -75,7 +75,7 @@ class RoundHistory:
         self._previous = state
 
     def agreement(self, param_round: RoundIndex) -> AgreedRoots | None:
-        """Where the log agrees on the parameters after so many rounds; None if it does not."""
+        """Return the agreed roots after this many rounds, or None if the log has none."""
         return self._agreed.get(param_round)
 
     def is_certified(self, param_round: RoundIndex, place: int) -> bool:
@@ -85,13 +85,13 @@ class RoundHistory:
 
     @property
     def agreed_through(self) -> RoundIndex:
-        """The latest parameters that the log agrees on."""
+        """The latest round count for which the log has agreed roots."""
         return next(reversed(self._agreed), RoundIndex(0))
 
     def find_difference(
         self, ours: Mapping[RoundIndex, Roots]
     ) -> tuple[RoundIndex, ParamRoot, ParamRoot] | None:
-        """The first root of ours that the log contradicts, and the log's; None if it does not."""
+        """Return (round, our root, the log's root) for the first mismatch, or None."""
         for param_round, own in ours.items():
             agreed = self._agreed.get(param_round)
             for mine, theirs in zip(own, agreed.roots if agreed else own, strict=False):
@@ -101,34 +101,34 @@ class RoundHistory:
 
     @property
     def first_round(self) -> RoundIndex:
-        """The earliest parameters from which on every update is known here."""
+        """The earliest round from which all closed rounds are known here."""
         first = self.closed_count
         while first - 1 in self._rounds:
             first = RoundIndex(first - 1)
         return first
 
     def round(self, index: RoundIndex) -> ClosedRound | None:
-        """The updates of a round, if it is settled and not forgotten."""
+        """Return a closed round, or None if it is still open or was pruned."""
         return self._rounds.get(index)
 
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
-        """In which epoch a round was opened; None if that is long ago."""
+        """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
 
     def is_new_epoch(self, index: RoundIndex) -> bool:
-        """Whether an epoch begins with this round."""
+        """Return True if an epoch begins with this round."""
         return self.epoch_of(index) != self.epoch_of(RoundIndex(index - 1))
 
     def is_new_window(self, index: RoundIndex) -> bool:
-        """Whether all trainers' private memory begins anew with this round."""
+        """Return True if all trainers reset their optimizer state at this round."""
         return index % self._reset_interval_rounds == 0 or self.is_new_epoch(index)
 
     def forget_before(self, first: RoundIndex) -> None:
-        """Nobody here will apply the rounds before this one again."""
-        self._rounds = {index: one for index, one in self._rounds.items() if index >= first}
+        """Prune the rounds before `first`, which will not be applied again."""
+        self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
 
     def _note_samples(self, state: State) -> None:
-        """Where in the data each round begins; that of a round not yet opened is known as well."""
+        """Record the first sample of each open round, and of the next one."""
         self._first_samples[state.next_round] = state.data_index
         for opened in state.open_rounds:
             starts = (slot.batch.start for slot in opened.slots)
@@ -138,27 +138,27 @@ class RoundHistory:
         _keep_last(self._epochs)
 
 
-class RememberedWork:
-    """Sees to it that a trainer builds only on work that the log has, so that all can be audited.
+class WorkDependencies:
+    """Ensures that a trainer's optimizer state depends only on work that is in the log.
 
-    Auditors take that for granted. Else a liar could leave out a round, and say of everything
-    after it that it follows from what nobody has seen.
+    Audits rely on that. Otherwise a Byzantine trainer could withhold a round, and claim that all
+    its later updates follow from work that no other peer has seen.
     """
 
     def __init__(self, history: RoundHistory) -> None:
         self._history = history
         self._unsettled: dict[RoundIndex, bool] = {}
-        """Rounds that were begun, and that the log has yet to show: whether each was finished."""
+        """Rounds begun but not yet confirmed by the log, and whether each was finished."""
 
     def begin(self, index: RoundIndex, trainer: PeerId) -> bool:
-        """A round is about to be trained: whether the trainer has to forget all else first."""
-        is_lost = any(self._is_lost(one, trainer) for one in self._unsettled)
+        """Begin a round. Return True if the trainer must reset its optimizer state first."""
+        is_lost = any(self._is_lost(earlier, trainer) for earlier in self._unsettled)
         first = index if is_lost else self._history.closed_count
         self._unsettled = {k: v for k, v in self._unsettled.items() if k >= first} | {index: False}
         return is_lost
 
     def finish(self, index: RoundIndex) -> bool:
-        """It was trained: whether that builds on work which the log may yet leave out."""
+        """Finish a round. Return True if it builds on work that the log may still omit."""
         self._unsettled[index] = True
         return len(self._unsettled) > 1
 
@@ -166,7 +166,7 @@ class RememberedWork:
         if index >= self._history.closed_count:
             return not self._unsettled[index]
         closed = self._history.round(index)
-        return closed is None or all(one.trainer != trainer for one in closed.work)
+        return closed is None or all(blob.trainer != trainer for blob in closed.work)
 
 
 def _count_certified(before: State) -> int:

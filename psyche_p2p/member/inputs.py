@@ -1,4 +1,4 @@
-"""What a member is told. Signatures of envelopes have been checked before they come here."""
+"""Inputs of a member. The driver verifies envelope signatures before it delivers them."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
-"""One a tier, the smallest model's first."""
+"""One param root per tier, smallest model first."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """A vote, a proposal or a statement, by gossip or from a member that had kept it."""
+    """A vote, proposal or statement, received by gossip or anti-entropy."""
 
     envelope: Envelope
 
 
 @dataclass(frozen=True, slots=True)
 class BlocksReceived:
-    """Decided blocks that somebody had and we lacked."""
+    """Missing decided blocks, fetched from another peer."""
 
     blocks: Sequence[DecidedBlock]
 
 
 @dataclass(frozen=True, slots=True)
-class HeightTold:
-    """A member told us, over a channel of its own, which height it is deciding."""
+class HeightReported:
+    """A member's current height, reported over its own authenticated channel."""
 
     peer: PeerId
     height: Height
@@ -38,7 +38,7 @@ class HeightTold:
 
 @dataclass(frozen=True, slots=True)
 class BlobHeld:
-    """The blob of a commitment is on our disk, and it is what it has to be."""
+    """The blob of a commitment is on disk and valid."""
 
     signed: Signed
     fetch_s: float = 0.0
@@ -47,7 +47,7 @@ class BlobHeld:
 
 @dataclass(frozen=True, slots=True)
 class BlobRefused:
-    """The blob of a commitment is no good, whoever brings it."""
+    """The blob of a commitment is invalid, regardless of which peer served it."""
 
     signed: Signed
     reason: str
@@ -55,7 +55,7 @@ class BlobRefused:
 
 @dataclass(frozen=True, slots=True)
 class BlobMissing:
-    """Nobody gave us the blob of a commitment; it may be had later."""
+    """No peer served the blob of a commitment; a retry may succeed."""
 
     signed: Signed
 
@@ -76,7 +76,7 @@ class TargetsMade:
 
 @dataclass(frozen=True, slots=True)
 class SuspectFound:
-    """Whose votes look least like work in the rounds from this one on."""
+    """The trainer with the highest anomaly score in the window from `first_round`."""
 
     first_round: RoundIndex
     peer: PeerId
@@ -84,7 +84,7 @@ class SuspectFound:
 
 @dataclass(frozen=True, slots=True)
 class WorkRepeated:
-    """A trainer's audited rounds were done again. Who cannot do them says nothing."""
+    """The result of re-executing audited rounds; not delivered if that was inconclusive."""
 
     peer: PeerId
     first_round: RoundIndex
@@ -93,9 +93,9 @@ class WorkRepeated:
 
 @dataclass(frozen=True, slots=True)
 class ParametersChanged:
-    """How many rounds our parameters have had, and the roots they had after each of the last.
+    """The number of rounds applied to the local weights, and their roots after recent rounds.
 
-    Without any roots they are not known: they are being brought back.
+    `roots` is empty while the weights are being resynced.
     """
 
     applied: RoundIndex
@@ -104,7 +104,7 @@ class ParametersChanged:
 
 @dataclass(frozen=True, slots=True)
 class ParametersRecounted:
-    """What the parameters of the largest known model come to at the end of an epoch."""
+    """The recounted roots of the largest known model at the end of an epoch."""
 
     epoch: EpochIndex
     roots: Roots
@@ -125,7 +125,7 @@ class LeaveRequested:
 Input: TypeAlias = (
     MessageReceived
     | BlocksReceived
-    | HeightTold
+    | HeightReported
     | BlobHeld
     | BlobRefused
     | BlobMissing

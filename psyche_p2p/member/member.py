@@ -1,10 +1,10 @@
-"""One peer's part in a run: what it is told goes in, what it wants done comes out.
+"""One peer's protocol state machine: inputs in, effects out.
 
     for effect in member.handle(event, now_ms):
         perform(effect)
 
-Nothing here does IO, reads a clock or draws a random number, so the same inputs at the same times
-lead to the same effects: in the node, over a real network, and in the simulator, among liars.
+It does no IO, reads no clock and draws no random numbers. So the same inputs at the same times give
+the same effects, in the node on a real network and in the simulator among Byzantine peers.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.consensus import Agreement, Memory, SignatureChecker, Signer, Timeouts, WalRecord
+from psyche_p2p.consensus import (
+    ConsensusCore,
+    SignatureChecker,
+    Signer,
+    Timeouts,
+    WalRecord,
+    WalState,
+)
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
@@ -41,7 +48,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
-    HeightTold,
+    HeightReported,
     Input,
     LeaveRequested,
     MessageReceived,
@@ -61,82 +68,87 @@ from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, V
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
-"""Nothing was decided for so long: what we said may have been lost."""
+"""Time without progress after which this peer's statements are retransmitted."""
 
 
 class Keys(Signer, Protocol):
-    """All that this peer can say and nobody else can."""
+    """The signing operations of this peer's private key."""
 
     def sign(self, context: str, message: bytes) -> Signature:
-        """A signature for what is not an envelope."""
+        """Sign raw bytes in a context, outside any envelope."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersistedState:
-    """What this peer had written down before it stopped the last time."""
+    """The WAL records and commitments that this peer persisted before it last stopped."""
 
     statements: Sequence[WalRecord] = ()
     commitments: Sequence[Commitment] | None = ()
-    """None if they are lost: then this peer lets the rounds pass that are open when it starts."""
+    """None if they are lost: the peer then skips the rounds that are open at its start."""
     is_whole: bool = True
-    """Whether nothing that was ever written is missing; if it is, this peer votes only later."""
+    """False if WAL records may be missing; the peer then delays voting (see `WalState`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberConfig:
-    """What a member is told once: who it is, and how its run works."""
+    """A member's fixed settings: its identity and the run's parameters."""
 
     keys: Keys
     join: Join
-    """Its request to take part; each one that is sent gets a newer nonce."""
+    """The template of its joins; each one sent gets a newer nonce."""
     distillation: DistillationConfig
     checker: SignatureChecker
     clock_offset_ms: int
-    """From the driver's clock to this machine's wall clock."""
+    """Wall-clock time minus the driver's monotonic time."""
     apply_to: Apply | None = None
-    """Another way to compute the same next state; for a simulation that shares the work."""
+    """A replacement for `coordinator.apply`, so that simulated peers can share its results."""
     timeouts: Timeouts = field(default_factory=Timeouts)
 
 
 class Member:
-    """Agreement, rounds, parameters and membership, and how they move each other."""
+    """Connects consensus, round duties, audits, param roots and membership for one peer."""
 
     def __init__(
-        self, setting: MemberConfig, state: State, history: RoundHistory, written: PersistedState
+        self, config: MemberConfig, state: State, history: RoundHistory, persisted: PersistedState
     ) -> None:
-        keys, join = setting.keys, setting.join
+        keys, join = config.keys, config.join
         self.history = history
-        """What was settled; the driver reads it while it applies rounds."""
+        """The closed rounds; the driver reads them to apply their updates."""
         self._me: PeerId = keys.peer
         self._ticket = join.ticket
-        self._written = written
+        self._persisted = persisted
         self.mempool = Mempool(state)
-        """What was heard and is not settled yet."""
+        """Received statements that are not in the log yet."""
         self._run = FollowedRun(
             state,
             self._me,
             keys.sign,
             self.mempool.statements,
-            setting.clock_offset_ms,
-            setting.apply_to,
+            config.clock_offset_ms,
+            config.apply_to,
         )
-        self._run.steps = {}
-        core = Agreement(
-            self._run, keys, setting.checker, setting.timeouts, Memory(written.is_whole)
+        core = ConsensusCore(
+            self._run, keys, config.checker, config.timeouts, WalState(persisted.is_whole)
         )
         self._actions = actions = Actions(keys, self.mempool)
         self._progress: tuple[object, ...] = ()
-        """Changes when what was said before is of no use any more."""
+        """Phase, epoch and closed rounds; a change makes earlier statements obsolete."""
         self._own = OwnParameters(history, is_trainer=Role.TRAINER in join.roles)
-        self._distillation = Distillation(self._me, setting.distillation, self.mempool, actions)
+        self._distillation = Distillation(self._me, config.distillation, self.mempool, actions)
         self._rounds = Rounds(
-            self._me, self._own, self._distillation, written.commitments, self.mempool, actions
+            self._me,
+            state,
+            self._own,
+            self._distillation,
+            persisted.commitments,
+            self.mempool,
+            actions,
         )
         self._audits = AuditDuties(self._me, self.mempool, actions)
-        self._membership = Membership(self._me, join, setting.clock_offset_ms, self._own, actions)
+        self._membership = Membership(self._me, join, config.clock_offset_ms, self._own, actions)
         self._voting = Voting(self._me, self._run, core, self.mempool, actions)
 
-    # What may be asked
+    # Queries
 
     @property
     def state(self) -> State:
@@ -145,50 +157,58 @@ class Member:
 
     @property
     def view(self) -> View:
-        """Where the height being decided stands."""
+        """The view of the height being decided."""
         return self._voting.view
 
     @property
     def awaited(self) -> tuple[PeerId, ...]:
-        """Those who have to come back before anything is decided, or some of them."""
+        """The silent committee members, if a due block lacks a quorum without them."""
         return self._voting.find_awaited()
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run is over."""
+        """True once the run has finished."""
         return self.state.phase is Phase.FINISHED
 
     @property
     def is_behind(self) -> bool:
-        """Whether our last batch came too late. After a few of these the log gives us no more."""
+        """True if this peer missed its last round. After a few misses it is dropped."""
         me = self.state.find_member(self._me)
         return me is not None and me.missed_rounds > 0
 
     def is_member(self, peer: PeerId) -> bool:
-        """Whether this peer may say something about the run."""
+        """Return True if a peer is a voter, member or entrant of the run."""
         return self._run.is_member(peer)
 
     def is_open(self, index: RoundIndex) -> bool:
-        """Whether work for this round is still of use."""
+        """Return True if this round still accepts work."""
         return self._rounds.is_open(index)
 
-    # What happens
+    # Inputs
 
     def start(self, now_ms: int) -> list[Effect]:
-        """Stand where we stood, and take up what the run asks for."""
+        """Restore the persisted state, and return the effects that resume this peer's duties."""
         self._set_time(now_ms)
         genesis = self.state.genesis
-        statements = [one for one in self._written.statements if one.own.is_of(genesis)]
+        statements = [record for record in self._persisted.statements if record.own.is_of(genesis)]
         steps = self._voting.restore(statements)
         self._follow(steps)
-        if self.state.phase is Phase.WARMUP:  # the others may wait for what only we have
+        if self.state.phase is Phase.WARMUP:  # entrants may need weights that only we hold
             self._store_for(self.state.entrants)
-        self._take_up()
-        self._voting.look_soon()
+        self._update_duties()
+        self._voting.poll_soon()
         return self._finish()
 
     def handle(self, event: Input, now_ms: int) -> list[Effect]:
-        """Everything that follows from one input, to be carried out in this order."""
+        """Handle one input.
+
+        Args:
+            event: The input; any envelope in it must be verified.
+            now_ms: The driver's monotonic clock.
+
+        Returns:
+            The effects, which the driver must perform in order.
+        """
         self._set_time(now_ms)
         match event:
             case MessageReceived(envelope):
@@ -200,8 +220,8 @@ class Member:
             case BlobHeld() | BlobRefused() | BlobMissing():
                 self._on_blob(event)
             case BlocksReceived(blocks):
-                self._follow([step for one in blocks for step in self._voting.on_block(one)])
-            case HeightTold(peer, height):
+                self._follow([step for block in blocks for step in self._voting.on_block(block)])
+            case HeightReported(peer, height):
                 self._follow(self._voting.on_height(peer, height))
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
@@ -220,21 +240,21 @@ class Member:
         self.mempool.time_ms = self._run.wall_ms(now_ms)
 
     def _on_message(self, envelope: Envelope) -> bool:
-        """Whether anything may follow from it; most of what gossip brings is known."""
+        """Handle an envelope. Return False if it has no effects, as with most gossip."""
         if not envelope.is_of(self.state.genesis):
-            return False  # said when the run was begun before, with the same configuration
+            return False  # from an earlier genesis of the same configuration
         if isinstance(envelope.message, (Vote, Proposal)):
             if envelope.sender == self._me or not self._voting.take(envelope):
                 return False
             self._follow(self._voting.pass_on())
             return True
         if not self.mempool.take(envelope):
-            return isinstance(envelope.message, Join)  # why it is refused may have to be told
-        self._voting.look_soon()
+            return isinstance(envelope.message, Join)  # its refusal may have to be reported
+        self._voting.poll_soon()
         if isinstance(envelope.message, Commitment):
             self._rounds.on_commitment(as_signed(envelope))
         elif isinstance(envelope.message, Verdict):
-            self._audits.take_up(self.state)
+            self._audits.on_state(self.state)
         return True
 
     def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
@@ -247,26 +267,26 @@ class Member:
                 self._rounds.on_missing(event)
 
     def _on_parameters(self, event: ParametersChanged | ParametersRecounted) -> None:
-        if isinstance(event, ParametersRecounted):  # by somebody else's updates, in a copy
-            self._membership.say_recounted(self.state, event)
+        if isinstance(event, ParametersRecounted):  # computed in a copy of the weights
+            self._membership.publish_recount(self.state, event)
             return
         self._own.note(event)
         self._compare_with_log()
         self._rounds.on_parameters()
-        self._membership.take_up(self.state)
+        self._membership.on_state(self.state)
 
     def _finish(self) -> list[Effect]:
         for refused in self.mempool.refused_joins.take():
             self._actions.do(Report(refused))
-        if self._actions.has_said:
-            self._voting.look_soon()
+        if self._actions.has_published:
+            self._voting.poll_soon()
         self._actions.arm(self._voting.next_deadline())
         return self._actions.take_effects()
 
-    # What decided blocks change
+    # Reactions to decided blocks
 
     def _follow(self, steps: Sequence[AppendBlock]) -> None:
-        """Take up what the log asks for now, once for all the blocks that were decided."""
+        """React to newly decided blocks; duties are updated once, after the last."""
         if not steps:
             return
         self._run.follow_clock(self._actions.now_ms)
@@ -279,11 +299,11 @@ class Member:
                 self._on_phase(step.before, step.after)
         self.mempool.forget_before(self.state)
         self._stop_if_unwelcome()
-        self._take_up()
-        self._voting.look_soon()
+        self._update_duties()
+        self._voting.poll_soon()
 
     def _on_phase(self, before: State, after: State) -> None:
-        """An epoch ends or begins: parameters rest, and others may need them."""
+        """Snapshot the weights at an epoch boundary, where joining peers may need them."""
         if before.phase is Phase.COOLDOWN:
             self._store_for(after.applicants)
             self._actions.do(Evaluate(is_last=after.phase is Phase.FINISHED))
@@ -291,13 +311,15 @@ class Member:
             self._store_for(after.entrants)
 
     def _store_for(self, joining: Sequence[Applicant]) -> None:
-        self._actions.do(StoreParameters(frozenset(Tier(one.join.tier) for one in joining)))
+        self._actions.do(
+            StoreParameters(frozenset(Tier(applicant.join.tier) for applicant in joining))
+        )
 
     def _compare_with_log(self) -> None:
-        """Look whether the roots agreed on are ours; if not, have the others' parameters."""
-        found = self._own.find_difference()
-        if found is not None:
-            self._actions.do(Report(found))
+        """Compare the local roots with the agreed ones, and resync the weights on a mismatch."""
+        divergence = self._own.find_difference()
+        if divergence is not None:
+            self._actions.do(Report(divergence))
             self._actions.do(ReplaceParameters())
             self._own.lose()
 
@@ -308,23 +330,23 @@ class Member:
         except Rejected as rejected:
             self._actions.do(Stop(rejected))
 
-    def _take_up(self) -> None:
+    def _update_duties(self) -> None:
         state = self.state
-        self._rounds.take_up(state)
-        self._audits.take_up(state)
-        self._membership.take_up(state)
+        self._rounds.on_state(state)
+        self._audits.on_state(state)
+        self._membership.on_state(state)
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress
             self._actions.after(REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:
-        """Say again what was said, if there was no progress meanwhile."""
+        """Retransmit this peer's statements if there has been no progress since."""
         if progress != self._progress:
             return
         rounds, membership = self._rounds.list_repeats(), self._membership.list_repeats(self.state)
         for envelope in (*rounds, *membership):
             self._actions.do(Send(envelope, is_repeat=True))
-        self._take_up()
-        self._voting.look_soon()
+        self._update_duties()
+        self._voting.poll_soon()
         self._actions.after(REPEAT_MS, self._repeat, progress)

@@ -1,4 +1,4 @@
-"""A member's coming and going: it joins, is ready, vouches for an epoch's end, and leaves."""
+"""A member's lifecycle statements: join, warmup, final attestation, recount and withdrawal."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from psyche_p2p.wire import Envelope, Join, Phase
 from psyche_p2p.wire.messages import Recount, Role, WarmupDone, Withdraw
 
 ASK_AGAIN_MS = 10_000
-"""What no block has by then may have been lost where there was nobody to hear it."""
+"""Time after which a statement that is in no block yet is published anew."""
 RECOUNT_AFTER_MS = 20_000
-"""An epoch that has not ended by then, and again after as long, has its parameters recounted."""
+"""Delay after cooldown, and retry interval, for the recount of an epoch that has not closed."""
 
 
-_MOST_BEHIND = 2
-"""Rounds; one of them may be on its way to the trainer, and one was just settled."""
+_MAX_LAG_ROUNDS = 2
+"""Rounds that a ready peer may lag: one on its way to the trainer process, one just closed."""
 
 
 class Membership:
-    """What this peer says about itself, from epoch to epoch."""
+    """Publishes this peer's own membership statements, from epoch to epoch."""
 
     def __init__(
         self, me: PeerId, join: Join, clock_offset_ms: int, own: OwnParameters, actions: Actions
@@ -43,82 +43,90 @@ class Membership:
         self._clock_offset_ms = clock_offset_ms
         self._own = own
         self._actions = actions
-        self._said: dict[type, Envelope] = {}
-        self._said_at_ms: dict[type, int] = {}
+        self._published: dict[type, Envelope] = {}
+        self._published_at_ms: dict[type, int] = {}
         self._recount_at: tuple[EpochIndex, int] | None = None
-        """When the parameters of which epoch are recounted, if it does not end before."""
+        """The epoch to recount and the time to do so, unless it closes before."""
         self.is_leaving = False
 
-    def take_up(self, state: State) -> None:
-        """Say what this state of the run asks for, once."""
+    def on_state(self, state: State) -> None:
+        """Publish the statements that this state calls for, once each."""
         if state.phase is Phase.COOLDOWN:
-            self._say_final(state)
-            self._have_recounted(state)
+            self._publish_final(state)
+            self._request_recount(state)
         elif state.phase is not Phase.FINISHED:
             self._ask_to_join(state)
         if state.phase is Phase.WARMUP:
-            self._say_warm(state)
+            self._publish_warm(state)
         elif state.phase is Phase.TRAIN:
-            self._say_ready(state)
+            self._publish_ready(state)
 
     def forget_before(self, state: State) -> None:
-        """Keep only what is still worth repeating."""
-        self._said = {
-            kind: one for kind, one in self._said.items() if self._is_current(one.message, state)
+        """Drop the published statements that are obsolete in this state."""
+        self._published = {
+            kind: envelope
+            for kind, envelope in self._published.items()
+            if self._is_current(envelope.message, state)
         }
 
     def list_repeats(self, state: State) -> list[Envelope]:
-        """What was said and perhaps not heard."""
+        """Return the statements to retransmit."""
         self.forget_before(state)
-        return list(self._said.values())
+        return list(self._published.values())
 
     def leave(self, state: State, reason: str) -> None:
-        """Say that we go, if anybody counts on us."""
+        """Stop joining, and publish a withdrawal if this peer is a participant."""
         self.is_leaving = True
-        is_participant = any(one.peer == self._me for one in state.participants)
+        is_participant = any(member.peer == self._me for member in state.participants)
         if is_participant and state.phase is not Phase.FINISHED:
-            self._actions.say(Withdraw(state.epoch, reason, self._next_nonce(state)))
+            self._actions.publish(Withdraw(state.epoch, reason, self._next_nonce(state)))
 
     def _ask_to_join(self, state: State) -> None:
-        """Whoever has no part in this epoch or the next asks to be in the next."""
-        if self.is_leaving or self._takes_part(state) or self._waits_for_answer(state):
+        """Publish a join, unless this peer is in the current epoch or queued for the next."""
+        if self.is_leaving or self._takes_part(state) or self._has_pending_join(state):
             return
         account = state.find_account(self._me)
         if account is None or not account.is_banned:
-            self._say(replace(self._join, nonce=self._next_nonce(state)))
+            self._publish(replace(self._join, nonce=self._next_nonce(state)))
 
-    def _waits_for_answer(self, state: State) -> bool:
-        """Whether a join of ours that may still be decided was said lately."""
-        said = self._said.get(Join)
-        is_new = said is not None and self._is_newer(said.message, state)
-        return is_new and self._has_said_lately(Join)
+    def _has_pending_join(self, state: State) -> bool:
+        """Return True if a recent join of ours may still get into a block."""
+        envelope = self._published.get(Join)
+        is_new = envelope is not None and self._is_newer(envelope.message, state)
+        return is_new and self._has_published_lately(Join)
 
-    def _say_warm(self, state: State) -> None:
-        is_entering = any(one.peer == self._me for one in state.entrants)
+    def _publish_warm(self, state: State) -> None:
+        is_entering = any(entrant.peer == self._me for entrant in state.entrants)
         statement = warm_statement(state)
-        if is_entering and not self._has_said(statement) and self._own.are_those_of(state):
-            self._say(statement)
+        if is_entering and not self._has_published(statement) and self._own.match_state(state):
+            self._publish(statement)
 
-    def _say_ready(self, state: State) -> None:
-        """Whoever came during an epoch may have work in it, once it follows the parameters."""
-        is_waiting = any(one.peer == self._me for one in state.applicants)
+    def _publish_ready(self, state: State) -> None:
+        """Request work mid-epoch, once the local weights have caught up with the log."""
+        is_waiting = any(applicant.peer == self._me for applicant in state.applicants)
         is_able = is_waiting and not state.is_ending and Role.TRAINER in self._join.roles
-        is_near = self._own.applied + _MOST_BEHIND >= state.closed_count
+        is_near = self._own.applied + _MAX_LAG_ROUNDS >= state.closed_count
         statement = ready_statement(state)
-        if is_able and is_near and not self._has_said(statement) and self._own.are_those_of(state):
-            self._say(statement)
+        if (
+            is_able
+            and is_near
+            and not self._has_published(statement)
+            and self._own.match_state(state)
+        ):
+            self._publish(statement)
 
-    def _say_final(self, state: State) -> None:
+    def _publish_final(self, state: State) -> None:
         roots = self._own.vouched_at(state.closed_count, state.root_count_of(self._me))
         if roots is not None and self._me in closing_voters(state):
             statement = final_attestation(state, roots)
-            if not self._has_said(statement):
-                self._say(statement)
+            if not self._has_published(statement):
+                self._publish(statement)
 
-    def _have_recounted(self, state: State) -> None:
-        """Where holders contradict each other, or are gone, somebody has to find out who is right.
+    def _request_recount(self, state: State) -> None:
+        """Request a recount if the epoch does not close because holders disagree or are gone.
 
-        Not at once: it takes the memory of another model, and most epochs end by themselves.
+        It is delayed, because it takes the memory of a second model and most epochs close without
+        it.
         """
         now_ms = self._actions.now_ms
         if self._recount_at is None or self._recount_at[0] != state.epoch:
@@ -126,27 +134,31 @@ class Membership:
             self._recount_at = state.epoch, due_ms
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
             self._recount_at = state.epoch, now_ms + RECOUNT_AFTER_MS
-            if Recount not in self._said:
+            if Recount not in self._published:
                 tier, rounds = state.largest_known_tier, state.closed_count
                 self._actions.do(RecountParameters(state.epoch, tier, rounds))
 
-    def say_recounted(self, state: State, recounted: ParametersRecounted) -> None:
-        """Say what our recount came to, if the epoch has not ended without it."""
+    def publish_recount(self, state: State, recounted: ParametersRecounted) -> None:
+        """Publish the result of our recount, unless the epoch has closed meanwhile."""
         if state.phase is Phase.COOLDOWN and state.epoch == recounted.epoch:
-            self._say(recount_statement(state, recounted.roots))
+            self._publish(recount_statement(state, recounted.roots))
 
-    def _say(self, message: Any) -> None:
-        self._said[type(message)] = self._actions.say(message)
-        self._said_at_ms[type(message)] = self._actions.now_ms
+    def _publish(self, message: Any) -> None:
+        self._published[type(message)] = self._actions.publish(message)
+        self._published_at_ms[type(message)] = self._actions.now_ms
 
-    def _has_said(self, message: Any) -> bool:
-        """Whether this need not be said again yet: repeats are only made where nothing moves."""
-        said = self._said.get(type(message))
-        is_same = said is not None and bool(said.message == message)
-        return is_same and self._has_said_lately(type(message))
+    def _has_published(self, message: Any) -> bool:
+        """Return True if this exact statement was published recently.
 
-    def _has_said_lately(self, kind: type) -> bool:
-        return self._actions.now_ms < self._said_at_ms[kind] + ASK_AGAIN_MS
+        It is published anew later, because retransmission only happens while the run makes no
+        progress.
+        """
+        envelope = self._published.get(type(message))
+        is_same = envelope is not None and bool(envelope.message == message)
+        return is_same and self._has_published_lately(type(message))
+
+    def _has_published_lately(self, kind: type) -> bool:
+        return self._actions.now_ms < self._published_at_ms[kind] + ASK_AGAIN_MS
 
     def _is_current(self, message: Any, state: State) -> bool:
         if isinstance(message, Join):
@@ -157,16 +169,16 @@ class Membership:
         return state.phase is Phase.COOLDOWN and message.epoch == state.epoch
 
     def _takes_part(self, state: State) -> bool:
-        waiting = {one.peer for one in (*state.applicants, *state.entrants)}
-        return self._me in waiting or self._me in {one.peer for one in state.active_members}
+        waiting = {applicant.peer for applicant in (*state.applicants, *state.entrants)}
+        return self._me in waiting or self._me in {member.peer for member in state.active_members}
 
     def _is_newer(self, join: Join, state: State) -> bool:
-        """Whether the log has nothing as new as this of our coming and going."""
+        """Return True if this join is newer than our last join or withdrawal in the log."""
         account = state.find_account(self._me)
         return account is None or join.nonce > account.nonce
 
     def _next_nonce(self, state: State) -> int:
-        """Newer than every earlier join and withdrawal of ours."""
+        """Return a nonce above those of all our earlier joins and withdrawals."""
         account = state.find_account(self._me)
         wall_ms = self._actions.now_ms + self._clock_offset_ms  # behind, on a machine that slept
         return max(wall_ms, state.time_ms, account.nonce + 1 if account is not None else 0)

@@ -1,4 +1,4 @@
-"""What a member knows of its own parameters: the roots that it vouches for."""
+"""The param roots of a member's local weights, which it attests and compares with the log."""
 
 from __future__ import annotations
 
@@ -23,37 +23,39 @@ class OwnParameters:
 
     @property
     def applied(self) -> RoundIndex:
-        """How many rounds they have had; a witness is never behind, it has nothing to apply."""
+        """The number of rounds applied; a witness has no weights and is never behind."""
         return self._applied if self._is_trainer else self._history.closed_count
 
     def roots_at(self, param_round: RoundIndex) -> Roots | None:
-        """What they were after so many rounds; None while that is not known."""
+        """Return the local roots after this many rounds, or None if they are unknown."""
         return self._roots.get(param_round) if self._is_trainer else ()
 
     def vouched_at(self, param_round: RoundIndex, count: int) -> Roots | None:
-        """As many of them as the log expects of us: none of an authority that is no member."""
+        """Return the `count` roots that the log expects; none from a non-member authority."""
         roots = self.roots_at(param_round) if count else ()
         return None if roots is None else roots[:count]
 
-    def are_those_of(self, state: State) -> bool:
-        """Whether we hold exactly the parameters that the log names.
+    def match_state(self, state: State) -> bool:
+        """Return True if the local weights have the roots that this state agrees on.
 
-        Of a tier that nobody vouches for any more it names none, and whoever kept it may come back.
+        UNHELD tiers are not compared, so a peer that kept such a tier may return.
         """
         roots, known = self.roots_at(state.param_round), count_known(state.param_roots)
         return roots is not None and roots[:known] == state.param_roots[: min(known, len(roots))]
 
     def find_difference(self) -> events.Diverged | None:
-        """Where the log has other roots than ours; None if it has not."""
-        found = self._history.find_difference(self._roots)
+        """Return an event for the first root that the log contradicts, or None."""
+        mismatch = self._history.find_difference(self._roots)
         return (
-            None if found is None else events.Diverged(found[0], *(one.hex() for one in found[1:]))
+            None
+            if mismatch is None
+            else events.Diverged(mismatch[0], *(root.hex() for root in mismatch[1:]))
         )
 
     def lose(self) -> None:
-        """They are not what they should be."""
+        """Discard the roots after a divergence."""
         self._roots = {}
 
     def note(self, changed: ParametersChanged) -> None:
-        """They moved, or were lost."""
+        """Record the roots after the weights were updated or lost."""
         self._applied, self._roots = changed.applied, changed.roots

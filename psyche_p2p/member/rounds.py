@@ -1,4 +1,4 @@
-"""A member's work in the open rounds: train, hold what others trained, attest what is held."""
+"""A member's duties in the open rounds: train, fetch the others' updates, and attest them."""
 
 from __future__ import annotations
 
@@ -29,354 +29,361 @@ from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Attestation, AttestedBlob, Commitment, Envelope
 from psyche_p2p.wire.records import OpenRound, Slot, Trust
 
-PATIENCE_MS = 2000
-"""A witness that still lacks blobs says after this long what it holds."""
-JUDGED_ROUNDS = 8
-"""A line is judged by the middle one of so many rounds: one that was disturbed says nothing."""
-SPARED_S = 1.0
-"""So much of a transfer is the way, not the line: to agree on a round takes about as long."""
-PROMISED_ROUNDS = 16
-"""How far back commitments are remembered: far more rounds than are ever open at once."""
+ATTEST_TIMEOUT_MS = 2000
+"""Timeout after which a witness that still lacks updates attests those it holds."""
+TRANSFER_WINDOW_ROUNDS = 8
+"""Transfer time is the median over this many rounds, so one disturbed round has no effect."""
+LATENCY_ALLOWANCE_S = 1.0
+"""Transfer time attributed to latency, not bandwidth; consensus on a round takes about as long."""
+KEPT_COMMITMENT_ROUNDS = 16
+"""Rounds for which own commitments are kept: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
 _Batch: TypeAlias = tuple[EpochIndex, RoundIndex, BatchInterval]
 
 
 @dataclass(slots=True)
 class _Round:
-    """What we know and said of one open round."""
+    """This peer's state for one open round."""
 
     opened: OpenRound
     opened_ms: int
     held: dict[tuple[BatchInterval, PeerId], Signed] = field(default_factory=dict)
-    """The commitments whose updates are here and good, ours included."""
+    """The commitments whose updates are here and valid, including ours."""
     first: dict[_Contribution, BlobHash] = field(default_factory=dict)
-    """What each trainer or teacher committed to first: a second is misconduct, not work."""
-    looked_at: set[_Contribution] = field(default_factory=set)
-    """Updates that are being fetched, or were refused: what is wrong will not get better."""
+    """The first blob that each trainer or teacher committed to; a second is equivocation."""
+    requested: set[_Contribution] = field(default_factory=set)
+    """Updates that are being fetched, or were invalid and are not retried."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
-    """How long it took to fetch, and then to check, what others contributed."""
-    came_s: list[tuple[float, float]] = field(default_factory=list)
-    """How long each update was on its way, ours not at all, and how long it was trained."""
+    """Fetch time and validation time of each other trainer's update."""
+    transfer_and_train_s: list[tuple[float, float]] = field(default_factory=list)
+    """Transfer time (0 for ours) and training time of each trusted update."""
     attested_count: int = -1
-    """How many updates our last word of the round names; -1 if nothing was said that stands."""
-    said: dict[object, Envelope] = field(default_factory=dict)
+    """The number of updates in our last attestation; -1 if there is no valid one."""
+    published: dict[object, Envelope] = field(default_factory=dict)
     held_ms: int = 0
-    """When the last update was held."""
+    """The time at which the last update arrived."""
     needed_ms: list[int] = field(default_factory=list)
-    """How long each update took, from the moment that its trainer could begin."""
+    """The time each update took, from the moment that its trainer could begin."""
     slots: dict[tuple[BatchInterval, PeerId], Slot] = field(init=False)
-    """By batch and trainer: what is no slot's is of no use."""
+    """The round's slots, by batch and trainer."""
 
     def __post_init__(self) -> None:
         self.slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
 
 
-class _Pace:
-    """Measures what a round needs if nobody waits for its slowest trainers, as many as may lie.
+class _RoundTimeEstimator:
+    """Estimates a round's duration without its f slowest trainers.
 
-    A trainer's time counts from the moment that it could begin, and does not grow because somebody
-    else kept the round before open.
+    A trainer's time counts from the moment that it could begin, so it does not grow when another
+    trainer keeps the previous round open.
     """
 
     def __init__(self) -> None:
         self._done_ms: dict[PeerId, int] = {}
-        """When the last update of each trainer was held."""
+        """The time at which each trainer's last update arrived."""
         self._closed_ms = 0
-        self._agreements_ms: deque[int] = deque(maxlen=3)
-        """How long it took to agree on each of the last complete rounds."""
+        self._consensus_ms: deque[int] = deque(maxlen=3)
+        """The consensus latency of each of the last complete rounds."""
 
-    def on_held(self, found: _Round, slot: Slot, now_ms: int) -> None:
-        """An update of the round is here. Only trusted trainers set the pace."""
-        found.held_ms = now_ms
+    def on_held(self, tracked: _Round, slot: Slot, now_ms: int) -> None:
+        """Record an update's arrival. Only trusted trainers set the pace."""
+        tracked.held_ms = now_ms
         if slot.trust is Trust.TRUSTED:
-            began_ms = max(found.opened_ms, self._done_ms.get(slot.trainer, 0))
-            found.needed_ms.append(now_ms - began_ms)
+            began_ms = max(tracked.opened_ms, self._done_ms.get(slot.trainer, 0))
+            tracked.needed_ms.append(now_ms - began_ms)
             self._done_ms[slot.trainer] = now_ms
 
-    def on_closed(self, found: _Round | None, now_ms: int) -> None:
-        """The next round is the oldest open one now."""
-        if found is not None and len(found.held) == len(found.slots):
-            self._agreements_ms.append(now_ms - max(found.held_ms, self._closed_ms))
+    def on_closed(self, tracked: _Round | None, now_ms: int) -> None:
+        """Record that a round has closed."""
+        if tracked is not None and len(tracked.held) == len(tracked.slots):
+            self._consensus_ms.append(now_ms - max(tracked.held_ms, self._closed_ms))
         self._closed_ms = now_ms
 
-    def measure_ms(self, found: _Round) -> int:
-        """What an attestation says of the round; 0 while it is not known."""
-        awaited = count_awaited(found.opened)
-        if len(found.needed_ms) < awaited:
+    def measure_ms(self, tracked: _Round) -> int:
+        """Return `pace_ms` for an attestation; 0 while it is unknown."""
+        awaited = count_awaited(tracked.opened)
+        if len(tracked.needed_ms) < awaited:
             return 0
-        needed_ms = sorted(found.needed_ms)[awaited - 1]
-        return max(1, needed_ms + min(self._agreements_ms, default=needed_ms))
+        needed_ms = sorted(tracked.needed_ms)[awaited - 1]
+        return max(1, needed_ms + min(self._consensus_ms, default=needed_ms))
 
 
-class _Line:
-    """Measures how long updates take to come here, of the time that a usual batch takes to train.
+class _TransferTimeEstimator:
+    """Estimates the transfer time of updates as a percentage of a usual batch's training time.
 
-    Without the slowest to come and the slowest to train, as many as may lie.
+    The f slowest transfers and the f slowest trainers are ignored.
     """
 
     def __init__(self) -> None:
-        self._percents: deque[int] = deque(maxlen=JUDGED_ROUNDS)
+        self._percents: deque[int] = deque(maxlen=TRANSFER_WINDOW_ROUNDS)
 
     @property
     def transfer_percent(self) -> int:
-        """What an attestation says; 0 while it is not known."""
+        """The median over recent rounds, for an attestation; 0 while it is unknown."""
         known = sorted(self._percents)
         return known[len(known) // 2] if known else 0
 
-    def on_closed(self, found: _Round) -> None:
-        """Learn from a round, unless it was closed without what can be awaited."""
-        awaited = count_awaited(found.opened)
-        if not 0 < awaited <= len(found.came_s):
+    def on_closed(self, tracked: _Round) -> None:
+        """Record a closed round, unless fewer updates arrived than could be awaited."""
+        awaited = count_awaited(tracked.opened)
+        if not 0 < awaited <= len(tracked.transfer_and_train_s):
             return
-        fetched_s, trained_s = (sorted(one)[awaited - 1] for one in zip(*found.came_s, strict=True))
-        batches = found.opened.stretch * max(0.0, fetched_s - SPARED_S) / trained_s
+        fetched_s, trained_s = (
+            sorted(times)[awaited - 1] for times in zip(*tracked.transfer_and_train_s, strict=True)
+        )
+        batches = tracked.opened.stretch * max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
         self._percents.append(min(max(1, round(100 * batches)), MAX_TRANSFER_PERCENT))
 
 
 class Rounds:
-    """Trains, holds, attests, as long as a round is open.
+    """Trains, fetches and attests for each open round.
 
-    Training is not repeatable: a trainer's private memory dies with its process. Whoever committed
-    to a batch, was killed, and trained it again would commit to something else, and that is
-    misconduct that everyone can prove. So commitments are written down before they are said, and
-    who has committed says the same again. Who has lost what it wrote contributes nothing until all
-    rounds are closed that it may have committed to.
+    Training is not repeatable across a restart, because the optimizer state dies with the process.
+    A trainer that committed to a batch, crashed and trained it again would provably equivocate. So
+    commitments are persisted before they are sent, and a restarted peer republishes them. A peer
+    that lost them contributes nothing until every round that it may have committed to has closed.
     """
-
-    _state: State
 
     def __init__(
         self,
         me: PeerId,
+        state: State,
         own: OwnParameters,
         distillation: Distillation,
-        promised: Iterable[Commitment] | None,
+        committed: Iterable[Commitment] | None,
         mempool: Mempool,
         actions: Actions,
     ) -> None:
         self._me = me
+        self._state = state
         self._own = own
         self._distillation = distillation
-        self._promised = {_batch_of(one): one for one in promised or ()}
-        self._is_forgetful = promised is None
+        self._committed = {_batch_of(commitment): commitment for commitment in committed or ()}
+        self._has_lost_commitments = committed is None
         self._forgotten_before = RoundIndex(0)
-        """Nothing may be said anew while a round before this one is open."""
+        """No new commitment may be made while a round before this one is open."""
         self._mempool = mempool
         self._actions = actions
         self._rounds: dict[RoundIndex, _Round] = {}
         self._epoch = EpochIndex(0)
         self._closed_count = RoundIndex(0)
         self._root_count = 0
-        """How many roots the log expects in what we attest; it changes when we become a member."""
-        self._pace = _Pace()
-        self._line = _Line()
+        """The number of roots that our attestations need; it changes when we become a member."""
+        self._pace = _RoundTimeEstimator()
+        self._transfer = _TransferTimeEstimator()
 
-    def take_up(self, state: State) -> None:
-        """Forget the rounds that were closed, and begin those that were opened."""
+    def on_state(self, state: State) -> None:
+        """Drop the rounds that have closed, and begin those that have opened."""
         self._epoch = state.epoch
         self._state = state
         if state.closed_count > self._closed_count:
             closed = self._rounds.get(self._closed_count)
             self._pace.on_closed(closed, self._actions.now_ms)
             if closed is not None:
-                self._line.on_closed(closed)
+                self._transfer.on_closed(closed)
             self._forget_before(state)
         self._closed_count = state.closed_count
-        if self._is_forgetful:
-            self._is_forgetful, self._forgotten_before = False, state.next_round
+        if self._has_lost_commitments:
+            self._has_lost_commitments, self._forgotten_before = False, state.next_round
         had_count, self._root_count = self._root_count, state.root_count_of(self._me)
-        for found in self._rounds.values():
+        for tracked in self._rounds.values():
             if self._root_count != had_count:
-                found.attested_count = -1
-            self._drop_convicted(found)
+                tracked.attested_count = -1
+            self._drop_convicted(tracked)
         for opened in state.open_rounds:
             if opened.round not in self._rounds:
                 self._rounds[opened.round] = _Round(opened, self._actions.now_ms)
                 self._begin(self._rounds[opened.round])
 
     def is_open(self, index: RoundIndex) -> bool:
-        """Whether it is any use to train for this round."""
+        """Return True if this round still accepts work."""
         return index in self._rounds
 
     def list_repeats(self) -> list[Envelope]:
-        """What was said of the open rounds, and perhaps not heard."""
-        return [envelope for one in self._rounds.values() for envelope in one.said.values()]
+        """Return this peer's statements about the open rounds, for retransmission."""
+        return [
+            envelope for tracked in self._rounds.values() for envelope in tracked.published.values()
+        ]
 
-    # Ours
+    # Our contributions
 
-    def _begin(self, found: _Round) -> None:
-        """Contribute, and look at what others said."""
+    def _begin(self, tracked: _Round) -> None:
+        """Start our work on a round, and fetch the contributions already announced."""
         if self._closed_count >= self._forgotten_before:
-            self._contribute(found)
-        self._look_at_known(found)
-        self._attest_if_complete(found)
-        self._actions.after(PATIENCE_MS, self._attest_late, found.opened.round)
+            self._contribute(tracked)
+        self._fetch_announced(tracked)
+        self._attest_if_complete(tracked)
+        self._actions.after(ATTEST_TIMEOUT_MS, self._attest_late, tracked.opened.round)
 
-    def _contribute(self, found: _Round) -> None:
-        """Teach first, for students wait for it; then train."""
-        opened = found.opened
-        lessons = self._distillation.list_lessons(opened)
-        batches = tuple(slot.batch for slot in lessons)
-        for slot in lessons:
-            if not self._say_again(found, slot):
+    def _contribute(self, tracked: _Round) -> None:
+        """Compute teacher targets first, since students wait for them; then train."""
+        opened = tracked.opened
+        student_slots = self._distillation.list_student_slots(opened)
+        batches = tuple(slot.batch for slot in student_slots)
+        for slot in student_slots:
+            if not self._republish(tracked, slot):
                 self._actions.do(MakeTargets(self._epoch, opened.round, slot.batch, batches))
         for slot in opened.slots:
-            if slot.trainer == self._me and not self._say_again(found, slot):
+            if slot.trainer == self._me and not self._republish(tracked, slot):
                 self._distillation.learn(self._epoch, opened, slot)
 
-    def _say_again(self, found: _Round, slot: Slot) -> bool:
-        """Whether we committed to this batch in an earlier life: then that stands."""
-        promised = self._promised.get((self._epoch, found.opened.round, slot.batch))
-        if promised is not None:
-            self.commit(promised)
-        return promised is not None
+    def _republish(self, tracked: _Round, slot: Slot) -> bool:
+        """Republish a commitment to this batch from before a restart; return True if one exists."""
+        committed = self._committed.get((self._epoch, tracked.opened.round, slot.batch))
+        if committed is not None:
+            self.commit(committed)
+        return committed is not None
 
     def commit(self, commitment: Commitment) -> None:
-        """Our update for a batch, or our targets for a student's, are on our disk: say so."""
-        found = self._rounds.get(commitment.round)
-        if found is None:
+        """Persist and publish the commitment to an update or targets that are on our disk."""
+        tracked = self._rounds.get(commitment.round)
+        if tracked is None:
             return
-        if _batch_of(commitment) not in self._promised:
-            first = commitment.round - PROMISED_ROUNDS
-            self._promised = {k: v for k, v in self._promised.items() if v.round >= first}
-            self._promised[_batch_of(commitment)] = commitment
-            self._actions.do(PersistCommitments(tuple(self._promised.values())))
-        envelope = self._actions.say(self._promised[_batch_of(commitment)])
-        found.said[commitment.batch] = envelope
-        if (commitment.batch, self._me) in found.slots:
-            self._hold(found, as_signed(envelope))
+        if _batch_of(commitment) not in self._committed:
+            first = commitment.round - KEPT_COMMITMENT_ROUNDS
+            self._committed = {k: v for k, v in self._committed.items() if v.round >= first}
+            self._committed[_batch_of(commitment)] = commitment
+            self._actions.do(PersistCommitments(tuple(self._committed.values())))
+        envelope = self._actions.publish(self._committed[_batch_of(commitment)])
+        tracked.published[commitment.batch] = envelope
+        if (commitment.batch, self._me) in tracked.slots:
+            self._hold(tracked, as_signed(envelope))
 
-    # Others'
+    # Other peers' contributions
 
     def on_commitment(self, signed: Signed) -> None:
-        """A trainer's contribution, or a teacher's targets: have it fetched and checked, once."""
+        """Have a trainer's update or a teacher's targets fetched and validated, once."""
         commitment: Commitment = signed.message
-        found = self._rounds.get(commitment.round)
-        if found is None or commitment.epoch != self._epoch or signed.sender == self._me:
+        tracked = self._rounds.get(commitment.round)
+        if tracked is None or commitment.epoch != self._epoch or signed.sender == self._me:
             return
         about, key = (commitment.batch, signed.sender), (signed.sender, commitment.batch)
-        if found.first.setdefault(key, commitment.blob_hash) != commitment.blob_hash:
+        if tracked.first.setdefault(key, commitment.blob_hash) != commitment.blob_hash:
             return
-        slot = found.slots.get(about)
+        slot = tracked.slots.get(about)
         if slot is None:
-            self._distillation.take(signed, found.opened)
+            self._distillation.take(signed, tracked.opened)
             return
-        if about in found.held or key in found.looked_at:
+        if about in tracked.held or key in tracked.requested:
             return
-        found.looked_at.add(key)
+        tracked.requested.add(key)
         fault = find_size_fault(self._state.rules, commitment.size_bytes)
         if fault:
             self._accuse(signed, fault)
         else:
-            self._actions.do(FetchUpdate(signed, found.opened, slot))
+            self._actions.do(FetchUpdate(signed, tracked.opened, slot))
 
     def on_held(self, event: BlobHeld) -> None:
-        """A blob is here, and it is good."""
+        """Handle a blob that was fetched and is valid."""
         signed = event.signed
-        found = self._rounds.get(signed.message.round)
-        if found is None:
+        tracked = self._rounds.get(signed.message.round)
+        if tracked is None:
             return
-        if (signed.message.batch, signed.sender) not in found.slots:
+        if (signed.message.batch, signed.sender) not in tracked.slots:
             self._distillation.on_held(signed)
             return
-        found.spent_s.append((event.fetch_s, event.check_s))
-        self._hold(found, signed, event.fetch_s)
+        tracked.spent_s.append((event.fetch_s, event.check_s))
+        self._hold(tracked, signed, event.fetch_s)
 
     def on_missing(self, event: BlobMissing) -> None:
-        """A blob could not be had; the next look asks again."""
+        """Handle a failed fetch; the next poll retries it."""
         signed = event.signed
-        found = self._rounds.get(signed.message.round)
-        if found is not None:
-            found.looked_at.discard((signed.sender, signed.message.batch))
+        tracked = self._rounds.get(signed.message.round)
+        if tracked is not None:
+            tracked.requested.discard((signed.sender, signed.message.batch))
             self._distillation.on_missing(signed)
 
     def on_refused(self, event: BlobRefused) -> None:
-        """A blob is no good: name who committed to it."""
+        """Handle an invalid blob: report the peer that committed to it."""
         signed, reason = event.signed, event.reason
         commitment: Commitment = signed.message
-        found = self._rounds.get(commitment.round)
-        if found is None:
+        tracked = self._rounds.get(commitment.round)
+        if tracked is None:
             return
-        if (commitment.batch, signed.sender) in found.slots:
+        if (commitment.batch, signed.sender) in tracked.slots:
             self._accuse(signed, reason)
             return
-        refusal = self._distillation.on_refused(signed, found.opened, reason)
+        refusal = self._distillation.on_refused(signed, tracked.opened, reason)
         if refusal is not None:
-            found.said[refusal] = self._actions.say(refusal)
-            self._attest_if_complete(found)
+            tracked.published[refusal] = self._actions.publish(refusal)
+            self._attest_if_complete(tracked)
 
     def _accuse(self, signed: Signed, reason: str) -> None:
         fault = f"round {signed.message.round}: {reason}"
         self._actions.do(Report(events.PeerFaulted(signed.sender, fault)))
 
-    def _look_at_known(self, found: _Round) -> None:
-        for signed in list(self._mempool.commitments_of(found.opened.round)):
+    def _fetch_announced(self, tracked: _Round) -> None:
+        for signed in list(self._mempool.commitments_of(tracked.opened.round)):
             self.on_commitment(signed)
 
-    def _hold(self, found: _Round, signed: Signed, fetched_s: float = 0.0) -> None:
+    def _hold(self, tracked: _Round, signed: Signed, fetched_s: float = 0.0) -> None:
         if self._mempool.is_convicted(signed.sender):
             return
         commitment: Commitment = signed.message
-        found.held.setdefault((commitment.batch, signed.sender), signed)
-        slot = found.slots[commitment.batch, signed.sender]
+        tracked.held.setdefault((commitment.batch, signed.sender), signed)
+        slot = tracked.slots[commitment.batch, signed.sender]
         if slot.trust is Trust.TRUSTED:
             tokens = commitment.batch.size * self._state.rules.sequence_length
-            found.came_s.append((fetched_s, tokens / max(1, commitment.tokens_per_s)))
-        self._pace.on_held(found, slot, self._actions.now_ms)
-        self._attest_if_complete(found)
+            tracked.transfer_and_train_s.append(
+                (fetched_s, tokens / max(1, commitment.tokens_per_s))
+            )
+        self._pace.on_held(tracked, slot, self._actions.now_ms)
+        self._attest_if_complete(tracked)
 
-    # What we say of a round
+    # Attestations
 
-    def _drop_convicted(self, found: _Round) -> None:
-        """Attest again without the work of who was convicted meanwhile.
+    def _drop_convicted(self, tracked: _Round) -> None:
+        """Attest again without the updates of trainers that were convicted meanwhile.
 
-        It may have shown every witness another update. Then no proposer knows them all, and what we
-        say of everybody's work could not stand in a block as long as it names one of them.
+        Such a trainer may have shown each witness a different update. No proposer knows them all,
+        so an attestation that lists one could not be included in a block.
         """
-        held = {k: v for k, v in found.held.items() if not self._mempool.is_convicted(v.sender)}
-        if len(held) < len(found.held):
-            found.held, found.attested_count = held, -1
-        self._attest_if_complete(found)
+        held = {k: v for k, v in tracked.held.items() if not self._mempool.is_convicted(v.sender)}
+        if len(held) < len(tracked.held):
+            tracked.held, tracked.attested_count = held, -1
+        self._attest_if_complete(tracked)
 
     def on_parameters(self) -> None:
-        """Our parameters moved: what we hold may be attested now."""
-        for found in self._rounds.values():
-            self._attest_if_complete(found)
+        """Attest the rounds that were waiting for the local weights to advance."""
+        for tracked in self._rounds.values():
+            self._attest_if_complete(tracked)
 
-    def _attest_if_complete(self, found: _Round) -> None:
-        """Attest once nothing more is waited for, and again if more comes."""
-        if len(found.held) == found.attested_count:
+    def _attest_if_complete(self, tracked: _Round) -> None:
+        """Attest once all expected updates are held, and again if more arrive."""
+        if len(tracked.held) == tracked.attested_count:
             return
-        held = {batch for batch, _ in found.held}
-        slots, has_refused = found.opened.slots, self._distillation.has_refused
+        held = {batch for batch, _ in tracked.held}
+        slots, has_refused = tracked.opened.slots, self._distillation.has_refused
         excused = {
-            index for index, slot in enumerate(slots) if has_refused(found.opened.round, slot.batch)
+            index
+            for index, slot in enumerate(slots)
+            if has_refused(tracked.opened.round, slot.batch)
         }
-        _, expected = list_expected(self._state, found.opened, excused)
+        _, expected = list_expected(self._state, tracked.opened, excused)
         if all(slots[index].batch in held for index in expected):
-            self._attest(found)
+            self._attest(tracked)
 
     def _attest_late(self, index: RoundIndex) -> None:
-        """Something is missing: say what is there, and look again.
+        """Attest an incomplete round after a timeout, and retry the missing fetches.
 
-        If nothing has come for long, say that: else everybody would seem to be gone.
+        If nothing has arrived for long, attest an empty set, or all witnesses would appear dead.
         """
-        found = self._rounds.get(index)
-        if found is not None:
-            waited_ms = self._actions.now_ms - found.opened_ms
-            if found.held or 2 * waited_ms >= self._state.rules.max_round_ms:
-                self._attest(found)
-            self._look_at_known(found)
-            self._actions.after(PATIENCE_MS, self._attest_late, index)
+        tracked = self._rounds.get(index)
+        if tracked is not None:
+            waited_ms = self._actions.now_ms - tracked.opened_ms
+            if tracked.held or 2 * waited_ms >= self._state.rules.max_round_ms:
+                self._attest(tracked)
+            self._fetch_announced(tracked)
+            self._actions.after(ATTEST_TIMEOUT_MS, self._attest_late, index)
 
-    def _attest(self, found: _Round) -> None:
-        """Say what we hold of a round, and which parameters we reached before it opened."""
-        opened, held = found.opened, found.held
+    def _attest(self, tracked: _Round) -> None:
+        """Publish the updates held for a round, and the param roots from before it opened."""
+        opened, held = tracked.opened, tracked.held
         reached = self._find_reached(opened)
-        is_new = len(held) > found.attested_count
+        is_new = len(held) > tracked.attested_count
         if self._me not in opened.committee or reached is None or not is_new:
             return
-        found.attested_count = len(held)
+        tracked.attested_count = len(held)
         blobs = (
             AttestedBlob(batch, sender, signed.message.blob_hash, signed.message.payload_hash)
             for (batch, sender), signed in held.items()
@@ -386,11 +393,11 @@ class Rounds:
             opened.round,
             order_blobs(blobs),
             *reached,
-            self._pace.measure_ms(found),
-            self._line.transfer_percent,
+            self._pace.measure_ms(tracked),
+            self._transfer.transfer_percent,
         )
-        found.said[Attestation] = self._actions.say(statement)
-        fetched, checked = zip(*found.spent_s or [(0.0, 0.0)], strict=True)
+        tracked.published[Attestation] = self._actions.publish(statement)
+        fetched, checked = zip(*tracked.spent_s or [(0.0, 0.0)], strict=True)
         report = events.Attested(
             round=opened.round,
             held=len(held),
@@ -401,9 +408,9 @@ class Rounds:
         self._actions.do(Report(report))
 
     def _find_reached(self, opened: OpenRound) -> tuple[RoundIndex, Roots] | None:
-        """The parameters this round's training began with, which all can have reached by now.
+        """Return the roots from which this round was trained, which all peers can have by now.
 
-        Whoever is behind names what it has; whoever does not know what it has says nothing.
+        A peer that lags returns its latest roots, and one without known roots returns None.
         """
         begun = RoundIndex(
             max(self._state.rules.first_round, opened.round - self._state.rules.pipeline_depth)
@@ -415,11 +422,11 @@ class Rounds:
         return None
 
     def _forget_before(self, state: State) -> None:
-        """Drop the closed rounds, and fetch on only the work that they name."""
+        """Drop the closed rounds, and keep fetching only the work that they recorded."""
         first = state.closed_count
-        self._rounds = {index: one for index, one in self._rounds.items() if index >= first}
+        self._rounds = {index: tracked for index, tracked in self._rounds.items() if index >= first}
         self._distillation.forget_before(first)
-        wanted = {one.blob_hash for closed in state.closed_rounds for one in closed.work}
+        wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
         self._actions.do(ForgetRounds(first, wanted))
 
 

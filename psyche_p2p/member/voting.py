@@ -1,13 +1,13 @@
-"""A member's part in agreement: what it hears handed to the core, and when a block is due."""
+"""A member's side of consensus: feeds the core, and detects when a block is due."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from psyche_p2p import events
 from psyche_p2p.consensus import (
-    Agreement,
     Broadcast,
+    ConsensusCore,
     Decided,
     EvidenceFound,
     FellBehind,
@@ -15,12 +15,12 @@ from psyche_p2p.consensus import (
     Persist,
     WalRecord,
 )
-from psyche_p2p.consensus.run_application import RunApplication
-from psyche_p2p.coordinator import State, compute_quorum
+from psyche_p2p.consensus.run_application import Apply, RunApplication
+from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum
 from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.coordinator.proposal import is_door_open
+from psyche_p2p.coordinator.proposal import is_join_block_allowed
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Height, PeerId, RoundIndex, View
@@ -30,21 +30,34 @@ from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase
 from psyche_p2p.wire.envelope import Outcome
 from psyche_p2p.wire.records import OpenRound
 
-LOOK_AGAIN_MS = 1000
-PROPOSER_LOOK_MS = 5
-OTHERS_LOOK_MS = 600
-_MOMENT = 4  # the part of a round's usual time that the slowest witnesses get beyond a quorum's
+POLL_INTERVAL_MS = 1000
+PROPOSER_POLL_MS = 5
+FOLLOWER_POLL_MS = 600
+_SLACK_DIVISOR = 4  # slow witnesses get 1/4 of a usual round after a quorum has attested
 MAX_BACK_DATED_MS = 1000
-"""Or a quarter of a round's usual time: a block that is much older than what it settles would leave
-the slower trainers no time in the next round."""
+"""How far a block may be back-dated, or a quarter of a usual round if that is more.
+
+A block dated long before it was due would leave slow trainers no time in the next round.
+"""
 
 
 class FollowedRun(RunApplication):
-    """The run's application, which keeps each step until its block is handed on."""
+    """A RunApplication that rejects back-dated blocks and records each block's two states."""
 
-    steps: dict[Height, tuple[State, State]]
-    witnessed: tuple[RoundIndex | None, int] = (None, 0)
-    """Since when a quorum holds everything of a round."""
+    def __init__(
+        self,
+        state: State,
+        me: PeerId,
+        sign: Sign,
+        get_statements: Callable[[], Statements],
+        clock_offset_ms: int,
+        apply_to: Apply | None = None,
+    ) -> None:
+        super().__init__(state, me, sign, get_statements, clock_offset_ms, apply_to)
+        self.steps: dict[Height, tuple[State, State]] = {}
+        """The states before and after each decided block, until its `AppendBlock` is emitted."""
+        self.witnessed: tuple[RoundIndex | None, int] = (None, 0)
+        """A round, and the time since which a quorum has attested all of it."""
 
     def find_untimely(self, block: Block, now_ms: int) -> str | None:
         opened = self.state.head_round
@@ -52,7 +65,7 @@ class FollowedRun(RunApplication):
             index, since_ms = self.witnessed
             due_ms = self.wall_ms(since_ms if index == opened.round else now_ms)
             if due_ms - block.time_ms > max(
-                MAX_BACK_DATED_MS, self.state.usual_round_ms // _MOMENT
+                MAX_BACK_DATED_MS, self.state.usual_round_ms // _SLACK_DIVISOR
             ):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         return super().find_untimely(block, now_ms)
@@ -64,21 +77,21 @@ class FollowedRun(RunApplication):
 
 
 class Voting:
-    """Drives one core; each input answers with the blocks that it decided, in order."""
+    """Drives one consensus core; each input returns the blocks that it decided, in order."""
 
     def __init__(
-        self, me: PeerId, run: FollowedRun, core: Agreement, mempool: Mempool, actions: Actions
+        self, me: PeerId, run: FollowedRun, core: ConsensusCore, mempool: Mempool, actions: Actions
     ) -> None:
         self._me = me
         self._run = run
         self._core = core
         self._mempool = mempool
         self._actions = actions
-        self._look_ms: int | None = None
+        self._poll_ms: int | None = None
         self._due_height = Height(0)
-        self._worth_since = (Height(0), 0)
+        self._may_be_due_since = (Height(0), 0)
         self._not_due_until_ms: int | None = 0
-        """Nothing was due, and only news will change that before then; None: only news."""
+        """Without new statements no block is due before this time; None: at no time."""
 
     @property
     def view(self) -> View:
@@ -86,105 +99,109 @@ class Voting:
         return self._core.state.view
 
     def find_awaited(self) -> tuple[PeerId, ...]:
-        """Whoever is silent, where a block is due that cannot be decided without some of them."""
+        """Return the silent committee members, if a due block lacks a quorum without them."""
         state = self._core.state
-        heard = [
-            one for one in state.committee.members if one == self._me or state.votes.has_heard(one)
+        responsive = [
+            peer
+            for peer in state.committee.members
+            if peer == self._me or state.votes.has_message_from(peer)
         ]
-        if not state.is_active or len(heard) >= state.committee.quorum:
+        if not state.is_active or len(responsive) >= state.committee.quorum:
             return ()
-        return tuple(one for one in state.committee.members if one not in heard)
+        return tuple(peer for peer in state.committee.members if peer not in responsive)
 
     def next_deadline(self) -> int | None:
-        """When `on_time` has something to do next."""
+        """Return the time at which `on_time` must next be called."""
         deadline = self._core.next_deadline()
-        if deadline is None or (self._look_ms is not None and self._look_ms < deadline):
-            return self._look_ms
+        if deadline is None or (self._poll_ms is not None and self._poll_ms < deadline):
+            return self._poll_ms
         return deadline
 
     def restore(self, records: Sequence[WalRecord]) -> list[AppendBlock]:
-        """Stand where the write-ahead log says we stood."""
+        """Replay the write-ahead log into the core."""
         self._core.restore(records, self._actions.now_ms)
         return self.pass_on()
 
     def take(self, envelope: Envelope) -> bool:
-        """Hand in a proposal or vote of somebody else; whether there may be effects to pass on."""
+        """Pass another peer's proposal or vote to the core. Return True if there may be effects."""
         verdict = self._core.on_message(envelope, self._actions.now_ms)
         return verdict.outcome is Outcome.ACCEPT or self._core.has_effects
 
     def on_block(self, decided: DecidedBlock) -> list[AppendBlock]:
-        """A decided block from somebody who had it."""
+        """Pass a decided block fetched from another peer to the core."""
         self._core.on_decided(decided, self._actions.now_ms)
         return self.pass_on()
 
     def on_height(self, peer: PeerId, height: Height) -> list[AppendBlock]:
-        """A member told us itself which height it is deciding."""
-        self._core.on_heard(peer, height)
+        """Pass a member's reported height to the core."""
+        self._core.on_peer_height(peer, height)
         return self.pass_on()
 
     def on_time(self) -> list[AppendBlock]:
-        """Act on deadlines that have passed, and look for a block if it is time to."""
+        """Handle expired deadlines, and poll for a due block if it is time to."""
         now_ms = self._actions.now_ms
         self._core.on_timer(now_ms)
-        if self._look_ms is not None and self._look_ms <= now_ms:
-            self._look_ms = None
-            self._look(now_ms)
+        if self._poll_ms is not None and self._poll_ms <= now_ms:
+            self._poll_ms = None
+            self._poll(now_ms)
         return self.pass_on()
 
-    # Looking whether a block is due
+    # Polling for a due block
 
-    def look_soon(self) -> None:
-        """Something is new: see, in a moment, whether the next block is due."""
+    def poll_soon(self) -> None:
+        """Schedule a poll for a due block, because something has changed."""
         self._not_due_until_ms = 0
         if self._due_height != self._run.height:
             is_proposer = self._run.proposer(View(0)) == self._me
-            delay_ms = PROPOSER_LOOK_MS if is_proposer else OTHERS_LOOK_MS // 4
-            self._look_at(self._actions.now_ms + delay_ms)
+            delay_ms = PROPOSER_POLL_MS if is_proposer else FOLLOWER_POLL_MS // 4
+            self._poll_at(self._actions.now_ms + delay_ms)
 
-    def _look_at(self, time_ms: int) -> None:
-        if self._look_ms is None or time_ms < self._look_ms:
-            self._look_ms = time_ms
+    def _poll_at(self, time_ms: int) -> None:
+        if self._poll_ms is None or time_ms < self._poll_ms:
+            self._poll_ms = time_ms
 
-    def _look(self, now_ms: int) -> None:
+    def _poll(self, now_ms: int) -> None:
         if self._due_height == self._run.height or self._run.state.phase is Phase.FINISHED:
             return
         if not self._core.is_voting:
-            self._look_at(now_ms + LOOK_AGAIN_MS)  # it may get its vote back at this height
-        elif not self._is_worth_looking(now_ms):
+            self._poll_at(
+                now_ms + POLL_INTERVAL_MS
+            )  # it may be allowed to vote again at this height
+        elif not self._may_be_due(now_ms):
             due_ms = self._run.next_due_ms(now_ms)
-            self._look_at(min(due_ms or now_ms + LOOK_AGAIN_MS, now_ms + LOOK_AGAIN_MS))
-        elif self._is_our_turn_to_look(now_ms) and self._is_due(now_ms):
+            self._poll_at(min(due_ms or now_ms + POLL_INTERVAL_MS, now_ms + POLL_INTERVAL_MS))
+        elif self._is_our_turn_to_poll(now_ms) and self._is_due(now_ms):
             self._due_height = self._run.height
             self._core.on_due(now_ms)
         else:
-            self._look_at(now_ms + OTHERS_LOOK_MS)
+            self._poll_at(now_ms + FOLLOWER_POLL_MS)
 
     def _is_due(self, now_ms: int) -> bool:
-        """Whether there is something to decide: a costly question, not asked twice in vain."""
+        """Return True if a block is due. The check is costly, so a negative result is cached."""
         if self._not_due_until_ms is None or now_ms < self._not_due_until_ms:
             return False
         is_due = self._run.is_due(now_ms)
         self._not_due_until_ms = self._run.next_due_ms(now_ms)
-        if not self._run.state.usual_round_ms:  # what the first round's witnesses say sets its time
-            self._not_due_until_ms = now_ms + LOOK_AGAIN_MS
-        self._worth_since = (self._run.height, now_ms)
+        if not self._run.state.usual_round_ms:  # the first round's attestations set its timeout
+            self._not_due_until_ms = now_ms + POLL_INTERVAL_MS
+        self._may_be_due_since = (self._run.height, now_ms)
         return is_due
 
-    def _is_our_turn_to_look(self, now_ms: int) -> bool:
-        """The proposer looks at once, the others when it did not speak within a while.
+    def _is_our_turn_to_poll(self, now_ms: int) -> bool:
+        """Return True at once on the proposer, and after a delay on the other peers.
 
-        Looking costs as much as proposing, and the others only need it to start their timers.
+        The check costs as much as proposing, and the others need it only to start their timers.
         """
         if self._run.proposer(View(0)) == self._me:
             return True
-        height, since_ms = self._worth_since
+        height, since_ms = self._may_be_due_since
         if height != self._run.height:
-            self._worth_since = (self._run.height, now_ms)
+            self._may_be_due_since = (self._run.height, now_ms)
             return False
-        return now_ms - since_ms >= OTHERS_LOOK_MS
+        return now_ms - since_ms >= FOLLOWER_POLL_MS
 
-    def _is_worth_looking(self, now_ms: int) -> bool:
-        """Whether a block may be due, found out cheaply."""
+    def _may_be_due(self, now_ms: int) -> bool:
+        """Return True if a block may be due, by a cheap check."""
         if self._mempool.has_urgent:
             return True
         is_late = self._run.next_due_ms(now_ms) is None
@@ -194,16 +211,16 @@ class Voting:
         if state.phase is Phase.WARMUP:
             return is_late or self._mempool.warm_count >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
-            if self._mempool.has_joins and is_door_open(state, self._run.wall_ms(now_ms)):
+            if self._mempool.has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)
         return is_late
 
     def _is_witnessed(self, opened: OpenRound, now_ms: int) -> bool:
-        """Whether a quorum of witnesses holds everything, and the others had a moment more.
+        """Return True if a quorum has attested everything, and the rest have had some more time.
 
-        Closing at the very quorum would for ever leave out the slowest, who would seem silent.
-        A round that lacks a contribution is not due before its grace is over.
+        Closing at the bare quorum would always omit the slowest witnesses, which would appear
+        silent. A round that lacks a contribution is not due before its grace period ends.
         """
         state, count = self._run.state, self._mempool.witness_counts.get(opened.round, 0)
         quorum = compute_quorum(len(get_present(state, opened.committee)))
@@ -215,18 +232,18 @@ class Voting:
             return False
         if self._run.witnessed[0] != opened.round:
             self._run.witnessed = (opened.round, now_ms)
-        prompt = {one.peer for one in state.voters if one.silent_rounds == 0}
+        prompt = {voter.peer for voter in state.voters if voter.silent_rounds == 0}
         if count >= len(prompt.intersection(opened.committee)):
             return True
-        until_ms = self._run.witnessed[1] + state.usual_round_ms // _MOMENT
+        until_ms = self._run.witnessed[1] + state.usual_round_ms // _SLACK_DIVISOR
         if until_ms > now_ms:
-            self._look_at(until_ms)
+            self._poll_at(until_ms)
         return until_ms <= now_ms
 
-    # What the core wants done
+    # Effects of the core
 
     def pass_on(self) -> list[AppendBlock]:
-        """Its effects, in their order, as the member's; the blocks among them are returned too."""
+        """Forward the core's effects as the member's, in order, and return the decided blocks."""
         steps = []
         for effect in self._core.take_effects():
             match effect:
@@ -252,11 +269,11 @@ class Voting:
         command = make_ejection(evidence.first, evidence.second)
         if command is not None:
             self._mempool.accuse(evidence.offender, command)
-            self.look_soon()
+            self.poll_soon()
 
 
 def _halted(height: Height, reason: str) -> StorageError:
     return StorageError(
         f"a quorum decided what this peer cannot accept at height {height}: {reason}",
-        "update this software, or move the run's folder away and start again",
+        "update this software, or move the run's directory away and start again",
     )

@@ -1,1 +1,1 @@
-"""Tests of agreement."""
+"""Tests of the consensus core."""

@@ -1,4 +1,4 @@
-"""Messages that no honest peer sends, and far too many of them."""
+"""Validation of Byzantine consensus messages, and memory bounds under flooding."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def _peer() -> ToyPeer:
     return peer
 
 
-def _judge(envelope: Envelope) -> Verdict:
+def _validate(envelope: Envelope) -> Verdict:
     return _peer().core.on_message(envelope, 0)
 
 
 def _kept_steps(book: VoteBook, voter: PeerId | None = None) -> int:
-    """How many votes are kept of one voter, a value each; of everyone, in how many steps any is."""
+    """Count one voter's stored votes, or without `voter` the steps that have any vote."""
     tallies = (book.tally(View(view), step) for view in range(2400) for step in VoteStep)
     if voter is None:
         return sum(bool(tally.by_value) for tally in tallies)
@@ -62,7 +62,7 @@ def _proposal(in_view: int = 0, **changes: object) -> Envelope:
         (make_vote(SIGNERS[0], PREVOTE, None, height=0), Outcome.IGNORE, "already decided"),
         (make_vote(SIGNERS[0], PREVOTE, None, height=2), Outcome.IGNORE, "kept for later"),
         (make_vote(SIGNERS[0], PREVOTE, None, height=99), Outcome.IGNORE, "later height"),
-        (make_vote(SIGNERS[4], PREVOTE, None, height=2), Outcome.IGNORE, "stranger"),
+        (make_vote(SIGNERS[4], PREVOTE, None, height=2), Outcome.IGNORE, "non-member"),
         (make_vote(SIGNERS[4], PREVOTE, None), Outcome.REJECT, "committee"),
         (_proposal(), Outcome.ACCEPT, ""),
         (_proposal(height=Height(2)), Outcome.REJECT, "height 2, not 1"),
@@ -72,29 +72,29 @@ def _proposal(in_view: int = 0, **changes: object) -> Envelope:
         (_proposal(40), Outcome.IGNORE, "too far ahead"),
     ],
 )
-def test_every_message_is_judged_with_a_reason(
+def test_every_message_gets_an_outcome_and_a_reason(
     envelope: Envelope, outcome: Outcome, reason: str
 ) -> None:
-    verdict = _judge(envelope)
+    verdict = _validate(envelope)
     assert verdict.outcome is outcome
     assert reason in verdict.reason
 
 
 def test_a_proposal_out_of_turn_is_rejected() -> None:
     made = make_proposal(SIGNERS[2], _peer().app, 0)
-    assert "not the proposer" in _judge(made).reason
+    assert "not the proposer" in _validate(made).reason
 
 
 @pytest.mark.parametrize(("valid_view", "block_view"), [(1, 0), (2, 0), (0, 1)])
 def test_views_of_a_repeated_block_must_be_in_order(valid_view: int, block_view: int) -> None:
     made = make_proposal(SIGNERS[(1 + block_view) % 4], _peer().app, block_view)
     again = Proposal(Height(1), View(1), View(valid_view), made.message.block)
-    assert "out of order" in _judge(SIGNERS[2].seal(again)).reason
+    assert "out of order" in _validate(SIGNERS[2].seal(again)).reason
 
 
-def test_what_is_not_agreement_is_rejected() -> None:
+def test_non_consensus_message_is_rejected() -> None:
     commitment = replace(make_vote(SIGNERS[0], PREVOTE, None), message=Commitment)
-    assert "not a message of agreement" in _judge(commitment).reason
+    assert "not a consensus message" in _validate(commitment).reason
 
 
 def test_a_rejected_message_changes_nothing() -> None:
@@ -124,22 +124,22 @@ def test_any_messages_from_anyone_leave_a_working_peer(
             peer.core.on_due(0)
         peer.core.on_message(SIGNERS[sender].seal(vote), number)
         peer.core.on_timer(number)
-    said: dict[object, object] = {}
+    cast: dict[object, object] = {}
     for envelope in peer.take_sent():
         message = envelope.message
         if envelope.sender == SIGNERS[3].peer and isinstance(message, Vote):
             key = (message.height, message.view, message.step)
-            assert said.setdefault(key, message.block_hash) == message.block_hash
+            assert cast.setdefault(key, message.block_hash) == message.block_hash
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_nobody_takes_a_committee_to_the_last_view_there_is(size: int) -> None:
-    """In a small committee one voter's word is enough to be followed to a later view."""
+def test_one_vote_cannot_jump_to_the_maximum_view(size: int) -> None:
+    """In a small committee a single vote is enough to skip to a later view."""
     peer = ToyPeer(SIGNERS[0], MEMBERS[:size])
     peer.core.on_due(0)
     for step in VoteStep:
-        said = make_vote(SIGNERS[1], step, None, view=2**63 - 1)
-        assert peer.core.on_message(said, 0).reason == "a view too far ahead"
+        vote = make_vote(SIGNERS[1], step, None, view=2**63 - 1)
+        assert peer.core.on_message(vote, 0).reason == "a view too far ahead"
     while (deadline := peer.core.next_deadline()) is not None and deadline < 120_000:
         peer.core.on_timer(deadline)
     assert peer.core.state.view == 0
@@ -192,8 +192,8 @@ def test_the_next_height_holds_few_messages_of_one_sender() -> None:
     assert early.take_all() == []
 
 
-def test_a_quorum_that_a_liar_unmakes_is_no_quorum() -> None:
-    """Its precommit counted until it filled its room with others; the block came only then."""
+def test_quorum_is_void_once_a_byzantine_precommit_is_evicted() -> None:
+    """The voter's later votes evicted its precommit before the block arrived."""
     peer = _peer()
     made = make_proposal(SIGNERS[2], peer.app, 1)
     votes_for_it = [make_vote(signer, PRECOMMIT, hash_of(made), view=1) for signer in SIGNERS[:3]]
@@ -207,7 +207,7 @@ def test_a_quorum_that_a_liar_unmakes_is_no_quorum() -> None:
     assert peer.core.state.height == 1
 
 
-def test_one_liar_alone_moves_nobody_to_another_view() -> None:
+def test_one_byzantine_voter_cannot_force_a_view_change() -> None:
     peer = _peer()
     for step in VoteStep:
         peer.core.on_message(make_vote(SIGNERS[0], step, None, view=7), 0)
@@ -232,17 +232,17 @@ def test_messages_of_the_next_height_count_once_we_are_there() -> None:
 
 
 def test_a_second_vote_counts_as_soon_as_its_block_is_known() -> None:
-    """Somebody honest may be bound to that block, and the vote may not come again."""
+    """An honest peer may be locked on that block, and the vote may not be delivered again."""
     peer = _peer()
     proposal = _proposal()
     wanted = hash_of(proposal)
-    liar = SIGNERS[0]
+    equivocator = SIGNERS[0]
     for value in (None, wanted):
-        peer.core.on_message(make_vote(liar, PREVOTE, value), 0)
+        peer.core.on_message(make_vote(equivocator, PREVOTE, value), 0)
     tally = peer.core.state.votes.tally(View(0), PREVOTE)
     assert tally.count(wanted) == 0
     peer.core.on_message(proposal, 0)
-    assert peer.core.state.votes.tally(View(0), PREVOTE).has_counted(liar.peer, wanted)
+    assert peer.core.state.votes.tally(View(0), PREVOTE).has_counted(equivocator.peer, wanted)
 
 
 def test_votes_that_wait_for_a_block_are_bounded() -> None:

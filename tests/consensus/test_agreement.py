@@ -1,4 +1,4 @@
-"""One height decided by a few peers, in every way that it can come about."""
+"""Consensus on one height among a few peers: view changes, locking and equivocation."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def test_a_dead_proposer_costs_one_wait_for_its_proposal() -> None:
     assert {peer.decided[0].certificate.view for peer in network.reachable()} == {1}
 
 
-def test_blocks_that_are_no_good_cost_no_wait_at_all() -> None:
-    """However many such proposers follow each other."""
+def test_invalid_proposals_cost_no_timeout() -> None:
+    """That holds for any number of consecutive faulty proposers."""
     network = ToyNetwork(7)
     app = network.peers[0].app
     for view in (0, 1):
@@ -99,6 +99,7 @@ class TestLocking:
         members = [signer.peer for signer in self.signers]
         self.peer = ToyPeer(self.signers[3], members)
         self.first = make_proposal(self.signers[1], self.peer.app, 0, b"first")
+        self.halts: list[Halted] = []
         self.peer.core.on_due(0)
 
     def feed(self, *envelopes: Envelope) -> None:
@@ -117,7 +118,7 @@ class TestLocking:
         self.feed(*(make_vote(signer, PRECOMMIT, None, view=view) for signer in voters))
         assert self.peer.core.state.view == view
 
-    def test_a_locked_peer_prevotes_nothing_for_another_new_block(self) -> None:
+    def test_locked_peer_prevotes_nil_for_another_new_block(self) -> None:
         self.lock_first()
         self.enter_view(1)
         self.feed(make_proposal(self.signers[2], self.peer.app, 1, b"second"))
@@ -163,7 +164,7 @@ class TestLocking:
         assert [(p.view, p.valid_view) for p in proposals] == [(2, 0)]
         assert compute_block_hash(proposals[0].block) == hash_of(self.first)
 
-    def test_a_vote_said_twice_counts_once(self) -> None:
+    def test_duplicate_vote_counts_once(self) -> None:
         first = hash_of(self.first)
         vote = make_vote(self.signers[0], PREVOTE, first)
         self.feed(self.first, vote, vote, vote)
@@ -200,13 +201,13 @@ class TestLocking:
         first = make_vote(self.signers[0], PREVOTE, hash_of(self.first))
         self.feed(first, make_vote(self.signers[0], PREVOTE, None))
         self.feed(make_vote(self.signers[0], PREVOTE, None))
-        assert [one.offender for one in self.peer.evidence] == [self.signers[0].peer]
+        assert [evidence.offender for evidence in self.peer.evidence] == [self.signers[0].peer]
         assert self.peer.evidence[0].first == first
         assert self.peer.evidence[0].second.message.block_hash is None
 
     def test_two_proposals_of_one_view_are_evidence(self) -> None:
         self.feed(self.first, make_proposal(self.signers[1], self.peer.app, 0, b"other"))
-        assert [one.offender for one in self.peer.evidence] == [self.signers[1].peer]
+        assert [evidence.offender for evidence in self.peer.evidence] == [self.signers[1].peer]
 
     def test_votes_of_different_views_do_not_add_up(self) -> None:
         first = hash_of(self.first)
@@ -217,7 +218,7 @@ class TestLocking:
         )
         assert self.peer.votes(PRECOMMIT) == []
 
-    def test_a_liars_second_vote_counts_once_its_block_is_known(self) -> None:
+    def test_equivocating_vote_counts_once_its_block_is_known(self) -> None:
         first = hash_of(self.first)
         second_vote = make_vote(self.signers[0], PREVOTE, first)
         self.feed(make_vote(self.signers[0], PREVOTE, None), second_vote)
@@ -226,7 +227,7 @@ class TestLocking:
         self.feed(self.first)
         assert self.peer.votes(PRECOMMIT) == [first]
 
-    def test_a_liars_second_vote_that_its_noise_drove_out_counts_when_it_is_repeated(self) -> None:
+    def test_evicted_equivocating_vote_counts_when_retransmitted(self) -> None:
         first = hash_of(self.first)
         second_vote = make_vote(self.signers[0], PREVOTE, first)
         noise = (
@@ -239,8 +240,8 @@ class TestLocking:
         self.feed(second_vote)
         assert self.peer.votes(PRECOMMIT) == [first]
 
-    def test_a_liars_second_vote_counts_for_its_own_value(self) -> None:
-        """Others saw a quorum with it; whoever heard the other vote first must see it too."""
+    def test_equivocating_vote_counts_for_its_own_value(self) -> None:
+        """Others saw a quorum with it, so a peer that got the other vote first must too."""
         first = hash_of(self.first)
         self.feed(
             self.first,

@@ -44,7 +44,7 @@ def test_the_chain_is_followed_through_a_change_of_membership() -> None:
         peer.app.commands = ()
     network.run_due()
     blocks = network.peers[0].decided
-    assert MEMBERS[3] not in {one.voter for one in blocks[1].certificate.signatures}
+    assert MEMBERS[3] not in {signature.voter for signature in blocks[1].certificate.signatures}
     assert len(blocks[1].certificate.signatures) == 2
     verify_chain(_genesis(), blocks, CHECKER)
     unaware = _genesis()
@@ -65,7 +65,7 @@ def _repeat_signer(certificate: Certificate) -> Certificate:
     return replace(certificate, signatures=(first, *certificate.signatures[:2]))
 
 
-def _add_stranger(certificate: Certificate) -> Certificate:
+def _add_non_member(certificate: Certificate) -> Certificate:
     stranger = replace(certificate.signatures[2], voter=max(s.peer for s in signers(13)))
     return replace(certificate, signatures=(*certificate.signatures[:2], stranger))
 
@@ -76,30 +76,30 @@ def _forge(certificate: Certificate) -> Certificate:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "reason"),
+    ("corrupt", "reason"),
     [
-        (_repeat_signer, "strictly rising"),
-        (_add_stranger, "not in the committee"),
+        (_repeat_signer, "strictly ascending"),
+        (_add_non_member, "not in the committee"),
         (_forge, "did not sign"),
-        (lambda one: replace(one, view=View(one.view + 1)), "did not sign"),
-        (lambda one: replace(one, block_hash=BlockHash(bytes(32))), "did not sign"),
+        (lambda certificate: replace(certificate, view=View(certificate.view + 1)), "did not sign"),
+        (lambda certificate: replace(certificate, block_hash=BlockHash(bytes(32))), "did not sign"),
     ],
 )
-def test_a_spoiled_certificate_is_refused(
-    spoil: Callable[[Certificate], Certificate], reason: str
+def test_corrupted_certificate_is_rejected(
+    corrupt: Callable[[Certificate], Certificate], reason: str
 ) -> None:
     (decided, *_) = _decided(1)
     committee = _genesis().committee()
-    fault = find_certificate_fault(spoil(decided.certificate), committee, CHECKER)
+    fault = find_certificate_fault(corrupt(decided.certificate), committee, CHECKER)
     assert fault is not None
     assert reason in fault
 
 
 def test_the_first_broken_block_is_named() -> None:
     app, blocks = _genesis(), _decided()
-    spoiled = replace(blocks[1], block=replace(blocks[1].block, time_ms=99))
+    corrupted = replace(blocks[1], block=replace(blocks[1].block, time_ms=99))
     with pytest.raises(InvalidChain) as caught:
-        verify_chain(app, [blocks[0], spoiled, blocks[2]], CHECKER)
+        verify_chain(app, [blocks[0], corrupted, blocks[2]], CHECKER)
     assert caught.value.height == 2
     assert app.blocks == [blocks[0].block]
 

@@ -1,4 +1,4 @@
-"""Crashes between any two effects, with memory, without it, and what may be said afterwards."""
+"""Crash recovery between any two effects, with and without the write-ahead log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import Broadcast, Decided, Effect, Persist, WalRecord
 from psyche_p2p.consensus.height import MAX_PROPOSAL_VIEWS_AHEAD
-from psyche_p2p.consensus.wal import Memory
+from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from tests.consensus.toy import (
@@ -25,7 +25,7 @@ SIGNERS = signers(4)
 MEMBERS = [signer.peer for signer in SIGNERS]
 
 
-def _said(effects: Sequence[Effect]) -> list[Envelope]:
+def _broadcasts(effects: Sequence[Effect]) -> list[Envelope]:
     return [effect.envelope for effect in effects if isinstance(effect, Broadcast)]
 
 
@@ -45,8 +45,8 @@ EFFECT_COUNT = len(_script()[1])
 
 
 @pytest.mark.parametrize("crash_after", range(EFFECT_COUNT + 1))
-def test_no_crash_makes_a_peer_contradict_itself(crash_after: int) -> None:
-    """After a restart the peer meets the tempting other block, in the view it had voted in."""
+def test_no_crash_makes_a_peer_equivocate(crash_after: int) -> None:
+    """After a restart the peer is offered another block in the view that it voted in."""
     _, effects = _script()
     done = effects[:crash_after]
     wal = [effect.record for effect in done if isinstance(effect, Persist)]
@@ -57,14 +57,14 @@ def test_no_crash_makes_a_peer_contradict_itself(crash_after: int) -> None:
     again.core.on_due(0)
     for envelope in (other, *tempting):
         again.core.on_message(envelope, 0)
-    said: dict[object, object] = {}
-    for envelope in (*_said(done), *_said(again.core.take_effects())):
+    signed: dict[object, object] = {}
+    for envelope in (*_broadcasts(done), *_broadcasts(again.core.take_effects())):
         if envelope.sender != SIGNERS[3].peer:
             continue
         message = envelope.message
         step = message.step if isinstance(message, Vote) else None
         content = message.block_hash if isinstance(message, Vote) else hash_of(envelope)
-        assert said.setdefault((message.view, step), content) == content
+        assert signed.setdefault((message.view, step), content) == content
 
 
 def test_every_statement_is_written_before_it_is_sent() -> None:
@@ -95,18 +95,20 @@ def test_a_restart_repeats_what_may_not_have_been_sent() -> None:
     assert record.own in again.take_sent()
 
 
-def test_who_proposed_after_views_it_had_missed_proposes_nothing_else() -> None:
-    """It was away while the others got far, and dies as soon as it has spoken."""
+def test_restarted_proposer_of_a_skipped_to_view_does_not_equivocate() -> None:
+    """It skips many views to catch up, proposes, and crashes at once."""
     peer = ToyPeer(SIGNERS[3], MEMBERS)
     view = 2 + 4 * MAX_PROPOSAL_VIEWS_AHEAD
     for other in SIGNERS[:2]:
         peer.core.on_message(make_vote(other, VoteStep.PREVOTE, None, view), 0)
-    (record, *_) = [one.record for one in peer.collect() if isinstance(one, Persist)]
+    (record, *_) = [effect.record for effect in peer.collect() if isinstance(effect, Persist)]
     assert isinstance(record.own.message, Proposal)
     again = ToyPeer(SIGNERS[3], MEMBERS)
     again.core.restore([record], 1000)
-    said = [one for one in again.take_sent() if isinstance(one.message, Proposal)]
-    assert set(said) == {record.own}
+    proposals = [
+        envelope for envelope in again.take_sent() if isinstance(envelope.message, Proposal)
+    ]
+    assert set(proposals) == {record.own}
 
 
 def test_records_of_decided_heights_are_not_replayed() -> None:
@@ -118,22 +120,22 @@ def test_records_of_decided_heights_are_not_replayed() -> None:
     assert again.core.take_effects() == []
 
 
-class TestWithoutMemory:
+class TestWithoutWal:
     """A peer whose write-ahead log is gone or damaged."""
 
     def setup_method(self) -> None:
         self.network = ToyNetwork(4)
         for _ in range(3):
             self.network.run_due()
-        self.lost = ToyPeer(SIGNERS[3], MEMBERS, Memory(is_complete=False))
+        self.lost = ToyPeer(SIGNERS[3], MEMBERS, WalState(is_complete=False))
 
     def catch_up(self, blocks: Sequence[DecidedBlock]) -> None:
         for decided in blocks:
             assert self.lost.core.on_decided(decided, 0).reason == ""
 
-    def hear(self, *peers: PeerId, height: int = 4) -> None:
+    def report_heights(self, *peers: PeerId, height: int = 4) -> None:
         for peer in peers:
-            self.lost.core.on_heard(peer, Height(height))
+            self.lost.core.on_peer_height(peer, Height(height))
 
     def test_it_does_not_vote(self) -> None:
         self.catch_up(self.network.peers[0].decided)
@@ -144,13 +146,13 @@ class TestWithoutMemory:
 
     def test_less_than_a_quorum_of_answers_is_not_enough(self) -> None:
         self.catch_up(self.network.peers[0].decided)
-        self.hear(*MEMBERS[:2])
-        self.hear(PeerId("a stranger"))
+        self.report_heights(*MEMBERS[:2])
+        self.report_heights(PeerId("a non-member"))
         assert not self.lost.core.is_voting
 
     def test_it_votes_two_heights_above_what_a_quorum_was_deciding(self) -> None:
         self.catch_up(self.network.peers[0].decided)
-        self.hear(*MEMBERS[:3])
+        self.report_heights(*MEMBERS[:3])
         for expected in (False, False, True):
             assert self.lost.core.is_voting is expected
             self.network.cut = {MEMBERS[3]}
@@ -158,26 +160,26 @@ class TestWithoutMemory:
             self.network.pass_time(self.network.now_ms + 5000)
             self.catch_up([self.network.peers[0].decided[len(self.lost.app.blocks)]])
 
-    def test_a_height_that_nobody_reaches_keeps_no_vote_away(self) -> None:
-        committee = Committee(tuple(one.peer for one in signers(7)), quorum=5)
-        liar, *honest = committee.members[1:]
-        memory = Memory(is_complete=False)
-        memory.hear(liar, Height(1 << 62))
+    def test_false_huge_height_does_not_block_voting(self) -> None:
+        committee = Committee(tuple(signer.peer for signer in signers(7)), quorum=5)
+        byzantine, *honest = committee.members[1:]
+        wal_state = WalState(is_complete=False)
+        wal_state.record_height(byzantine, Height(1 << 62))
         for peer in honest:
-            memory.settle(Height(4), committee)
-            assert not memory.may_vote_at(Height(6))
-            memory.hear(peer, Height(4))
-        memory.settle(Height(4), committee)
-        assert [memory.may_vote_at(Height(height)) for height in (5, 6)] == [False, True]
+            wal_state.settle(Height(4), committee)
+            assert not wal_state.may_vote_at(Height(6))
+            wal_state.record_height(peer, Height(4))
+        wal_state.settle(Height(4), committee)
+        assert [wal_state.may_vote_at(Height(height)) for height in (5, 6)] == [False, True]
 
-    def test_hearing_alone_is_not_catching_up(self) -> None:
-        self.hear(*MEMBERS[:3])
+    def test_height_reports_alone_do_not_restore_voting(self) -> None:
+        self.report_heights(*MEMBERS[:3])
         assert not self.lost.core.is_voting
         self.catch_up(self.network.peers[0].decided)
         assert not self.lost.core.is_voting
 
 
-def test_decided_comes_before_anything_said_about_the_next_height() -> None:
+def test_decided_effect_precedes_messages_of_the_next_height() -> None:
     network = ToyNetwork(1)
     peer = network.peers[0]
     peer.core.on_due(0)

@@ -1,4 +1,4 @@
-"""A run small enough to see through: its state is the list of decided blocks."""
+"""A minimal application and network for consensus tests: the state is the list of blocks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from psyche_p2p.consensus.agreement import Agreement
+from psyche_p2p.consensus.agreement import ConsensusCore
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import (
     Broadcast,
@@ -18,7 +18,7 @@ from psyche_p2p.consensus.effects import (
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker
 from psyche_p2p.consensus.timeouts import Timeouts
-from psyche_p2p.consensus.wal import Memory
+from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.identity import Identity
@@ -112,21 +112,21 @@ class ToyApplication:
 
 
 class ToyPeer:
-    """A core with its toy run and what came out of it, sorted by kind."""
+    """A consensus core with its toy application, and its effects sorted by kind."""
 
     def __init__(
         self,
         signer: IdentitySigner,
         members: Sequence[PeerId],
-        memory: Memory | None = None,
+        wal_state: WalState | None = None,
         decided: Sequence[DecidedBlock] = (),
     ) -> None:
         self.signer = signer
         self.app = ToyApplication(members, signer.peer)
-        for one in decided:
-            self.app.apply_block(one.block)
-        self.core = Agreement(
-            self.app, signer, CHECKER, TIMEOUTS, memory or Memory(is_complete=True)
+        for entry in decided:
+            self.app.apply_block(entry.block)
+        self.core = ConsensusCore(
+            self.app, signer, CHECKER, TIMEOUTS, wal_state or WalState(is_complete=True)
         )
         self.decided = list(decided)
         self.wal: list[WalRecord] = []
@@ -134,7 +134,7 @@ class ToyPeer:
         self.evidence: list[EvidenceFound] = []
 
     def collect(self) -> list[Effect]:
-        """Carry out the effects as a driver would; they are also returned."""
+        """Perform the pending effects as a driver would, and return them."""
         effects = self.core.take_effects()
         for effect in effects:
             if isinstance(effect, Persist):
@@ -153,14 +153,14 @@ class ToyPeer:
         return sent
 
     def votes(self, step: VoteStep) -> list[BlockHash | None]:
-        """What this peer sent in a step, as block hashes."""
+        """Return the block hashes of the votes that this peer sent in a step."""
         self.collect()
         messages = (envelope.message for envelope in self.sent)
         return [m.block_hash for m in messages if isinstance(m, Vote) and m.step is step]
 
 
 class ToyNetwork:
-    """Peers that hear each other at once, except those cut off."""
+    """Peers with instant message delivery, except for those that are cut off."""
 
     def __init__(self, count: int) -> None:
         self.members = [signer.peer for signer in signers(count)]

@@ -1,4 +1,4 @@
-"""Whether counts look uniform, without a statistics library."""
+"""A chi-squared test for uniformity, without a statistics library."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ Item = TypeVar("Item", bound=Hashable)
 
 
 def chi_squared_statistic(counts: Counter[Item], items: Sequence[Item]) -> float:
-    """The sum of squared deviations from equal counts, each over the expected count."""
+    """Return sum((observed - expected)^2 / expected) for equal expected counts."""
     expected = counts.total() / len(items)
     return sum((counts[item] - expected) ** 2 / expected for item in items)
 
 
 def chi_squared_bound(degrees: int) -> float:
-    """What the statistic exceeds with a chance of about one in a million.
+    """Return the critical value of the statistic for p = 1e-6.
 
     The approximation of E. Wilson and M. Hilferty (1931), with the normal quantile 4.7534.
     """

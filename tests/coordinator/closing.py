@@ -1,4 +1,4 @@
-"""A run in the middle of training, and the ways to close its round."""
+"""Helpers that start a run in mid-training and close its head round."""
 
 from __future__ import annotations
 
@@ -34,18 +34,19 @@ def head(world: World) -> OpenRound:
 
 
 def close(world: World, **changes: Any) -> CloseRound:
-    return replace(make_close_round(world.state, head(world), world.heard()), **changes)
+    return replace(make_close_round(world.state, head(world), world.statements()), **changes)
 
 
 def holding(world: World, witness: PeerId, commitments: Sequence[Signed]) -> Signed:
-    held = [(one.sender, one.message) for one in commitments]
-    return world.say(witness, world.attestation(head(world), held, witness))
+    held = [(signed.sender, signed.message) for signed in commitments]
+    return world.sign(witness, world.attestation(head(world), held, witness))
 
 
 def commitments_of(world: World) -> list[Signed]:
     opened = head(world)
     return [
-        world.say(slot.trainer, make_commitment(world.state, opened, slot)) for slot in opened.slots
+        world.sign(slot.trainer, make_commitment(world.state, opened, slot))
+        for slot in opened.slots
     ]
 
 

@@ -62,13 +62,13 @@ def join_with(world: World, guest: Identity, code: Code, **join: Any) -> State:
 
 
 def offer_joins(world: World, guests: list[Identity], code: Code | None) -> None:
-    """Let the proposers hear these keys' joins."""
+    """Put these keys' joins into the proposers' mempool."""
     commands = (make_admit(world, guest, code.ticket(guest) if code else None) for guest in guests)
-    world.pool = Statements(joins=tuple(world.say(c.peer, c.join) for c in commands))
+    world.pool = Statements(joins=tuple(world.sign(c.peer, c.join) for c in commands))
 
 
 def make_revoke(world: World, sender: Identity, code: Code) -> Revoke:
-    signed = world.say(sender.peer_id, Revocation(code.signed))
+    signed = world.sign(sender.peer_id, Revocation(code.signed))
     return Revoke(sender.peer_id, signed.message, signed.signature)
 
 

@@ -1,4 +1,4 @@
-"""Commands with one thing changed, anywhere in them: what a liar would try."""
+"""Mutates one field of a command, at any depth, as a Byzantine proposer might."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _HUGE = 2**63 - 1
 
 
 def mutate(draw: Any, value: Any) -> Any:
-    """The value with one part of it changed."""
+    """Return the value with one part changed."""
     if isinstance(value, BatchInterval):
         return BatchInterval(value.start, value.end + 1)
     if is_dataclass(value):
@@ -40,16 +40,16 @@ def _mutate_tuple(draw: Any, value: tuple[Any, ...]) -> tuple[Any, ...]:
     if not value:
         return value
     index = draw(st.integers(0, len(value) - 1))
-    before, one, after = value[:index], value[index], value[index + 1 :]
+    before, element, after = value[:index], value[index], value[index + 1 :]
     match draw(st.sampled_from(["drop", "double", "reverse", "change"])):
         case "drop":
             return (*before, *after)
         case "double":
-            return (*before, one, one, *after)
+            return (*before, element, element, *after)
         case "reverse":
             return value[::-1]
         case _:
-            return (*before, mutate(draw, one), *after)
+            return (*before, mutate(draw, element), *after)
 
 
 def _mutate_bytes(draw: Any, value: bytes) -> bytes:

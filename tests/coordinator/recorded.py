@@ -1,4 +1,4 @@
-"""A finished run with a certificate for every block, as a peer that was in it keeps it."""
+"""A finished run with a certificate for every block, as a member stores it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ JOINS = {index: make_join() for index in range(1, 5)}
 class Recorded:
     """The run of a configuration with four founders, from genesis to its end.
 
-    It is played when somebody first looks: test modules are read by every worker.
+    It is played lazily, because every test worker imports the test modules.
     """
 
     def __init__(self, config: RunConfig, joins: dict[int, Join] = JOINS) -> None:
@@ -30,13 +30,13 @@ class Recorded:
 
     @property
     def world(self) -> World:
-        """At the end of the run."""
+        """The world at the end of the run."""
         assert self.decided, "it is over"
         return self._world
 
     @cached_property
     def decided(self) -> list[DecidedBlock]:
-        """Every block."""
+        """All decided blocks."""
         world, decided = self._world, []
         while world.state.phase is not Phase.FINISHED:
             before = world.state
@@ -54,7 +54,7 @@ class Recorded:
 
 
 def certify_last(world: World, before: State) -> DecidedBlock:
-    """A world's last block, as decided by a quorum of those who voted before it."""
+    """Certify a world's last block with a quorum of the committee of the state before it."""
     voters = sorted(committee_at(before))[: quorum_at(before)]
     block = world.blocks[-1]
     certificate = certify(world, block.height, block.view, compute_block_hash(block), voters)
@@ -64,7 +64,7 @@ def certify_last(world: World, before: State) -> DecidedBlock:
 def certify(
     world: World, height: Height, view: View, of: BlockHash, voters: list[PeerId]
 ) -> Certificate:
-    """What makes a block decided: these voters' signatures."""
+    """Build a certificate from these voters' precommits."""
     vote = Vote(height, view, VoteStep.PRECOMMIT, of)
-    signatures = tuple(VoteSignature(peer, world.say(peer, vote).signature) for peer in voters)
+    signatures = tuple(VoteSignature(peer, world.sign(peer, vote).signature) for peer in voters)
     return Certificate(height, view, of, signatures)

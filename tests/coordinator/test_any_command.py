@@ -1,4 +1,4 @@
-"""Any command in any phase from anyone: accepted, or rejected with a reason and without a trace."""
+"""Stateful fuzzing: any command in any phase is accepted, or rejected without side effects."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from psyche_p2p.wire.commands import (
     CloseEpoch,
     EjectForVotes,
     Enter,
-    Judge,
+    JuryVerdict,
     OpenEpoch,
     OwnerCommand,
     PeerSignature,
@@ -53,8 +53,8 @@ ages = st.integers(-2, 2) | st.sampled_from([JOIN_LIFE_MS, JOIN_LIFE_MS + 1, -JO
 people = st.integers(1, 9).map(lambda index: identity(index).peer_id)
 
 
-def can_travel(message: Block | AnyCommand) -> bool:
-    """Whether it has bytes at all: what has none cannot come from anyone."""
+def is_encodable(message: Block | AnyCommand) -> bool:
+    """Return True if a message can be encoded; others cannot come from the network."""
     try:
         encode(message)
     except ValueError:
@@ -63,7 +63,7 @@ def can_travel(message: Block | AnyCommand) -> bool:
 
 
 class AnyCommandInAnyPhase(RuleBasedStateMachine):
-    """A run among honest peers, into which someone keeps throwing things."""
+    """A run of honest peers, into which an attacker keeps injecting commands."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -96,22 +96,22 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
 
     @rule(peer=people, epoch=st.integers(0, 3), age=ages)
     def withdraw(self, peer: PeerId, epoch: int, age: int) -> None:
-        said = self.world.say(peer, Withdraw(EpochIndex(epoch), "", self.world.clock_ms - age))
-        self.offer(Release(peer, said.message, said.signature))
+        signed = self.world.sign(peer, Withdraw(EpochIndex(epoch), "", self.world.clock_ms - age))
+        self.offer(Release(peer, signed.message, signed.signature))
 
     @rule(peer=st.sampled_from([OWNER.peer_id, OWNER.peer_id, identity(1).peer_id]), data=st.data())
     def order(self, peer: PeerId, data: st.DataObject) -> None:
         action = data.draw(st.sampled_from(list(OwnerAction)))
         nonce = self.world.state.owner_nonce + data.draw(st.integers(0, 1))
-        said = self.world.say(peer, OwnerOrder(action, nonce))
-        self.offer(OwnerCommand(said.message, said.signature))
+        signed = self.world.sign(peer, OwnerOrder(action, nonce))
+        self.offer(OwnerCommand(signed.message, signed.signature))
 
     @rule(peer=people, is_true=st.booleans())
     def accuse(self, peer: PeerId, is_true: bool) -> None:
         first = Vote(Height(1), View(0), VoteStep.PREVOTE, None)
         second = replace(first, block_hash=BlockHash(bytes(32)) if is_true else None)
-        said, again = self.world.say(peer, first), self.world.say(peer, second)
-        self.offer(EjectForVotes(peer, first, said.signature, second, again.signature))
+        signed, again = self.world.sign(peer, first), self.world.sign(peer, second)
+        self.offer(EjectForVotes(peer, first, signed.signature, second, again.signature))
 
     @precondition(lambda self: self.world.state.audits)
     @rule(is_guilty=st.booleans(), count=st.integers(0, 4), data=st.data())
@@ -119,14 +119,16 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         audit = data.draw(st.sampled_from(self.world.state.audits))
         about = Verdict(audit.peer, audit.first_round, is_failed=True)
         others = sorted(list_judges(self.world.state, audit) - {audit.auditor})
-        said = [self.world.say(one, replace(about, is_failed=is_guilty)) for one in others]
-        judges = tuple(PeerSignature(one.sender, one.signature) for one in said[:count])
-        accusation = self.world.say(audit.auditor, about).signature
-        self.offer(Judge(audit.peer, audit.first_round, accusation, is_guilty, judges))
+        verdicts = [self.world.sign(judge, replace(about, is_failed=is_guilty)) for judge in others]
+        judges = tuple(
+            PeerSignature(signed.sender, signed.signature) for signed in verdicts[:count]
+        )
+        accusation = self.world.sign(audit.auditor, about).signature
+        self.offer(JuryVerdict(audit.peer, audit.first_round, accusation, is_guilty, judges))
 
     @rule(epoch=st.integers(0, 3))
     def hurry(self, epoch: int) -> None:
-        """Commands of every phase with nothing in them."""
+        """Offer an empty command of each phase."""
         about = EpochIndex(epoch)
         self.offer(OpenEpoch(about))
         self.offer(BeginTraining(about, (), ()))
@@ -138,21 +140,21 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     def close_now(self) -> None:
         opened = self.world.state.head_round
         assert opened is not None
-        self.offer(make_close_round(self.world.state, opened, self.world.heard()))
+        self.offer(make_close_round(self.world.state, opened, self.world.statements()))
 
     @rule(data=st.data())
-    def tamper_with_what_is_due(self, data: st.DataObject) -> None:
-        commands = due_commands(self.world.state, self.world.heard(), self.world.clock_ms)
+    def tamper_with_a_due_command(self, data: st.DataObject) -> None:
+        commands = due_commands(self.world.state, self.world.statements(), self.world.clock_ms)
         if commands:
             self.offer(mutate(data.draw, data.draw(st.sampled_from(commands))))
 
     @rule(data=st.data())
     def tamper_with_a_block(self, data: st.DataObject) -> None:
-        commands = due_commands(self.world.state, self.world.heard(), self.world.clock_ms)
+        commands = due_commands(self.world.state, self.world.statements(), self.world.clock_ms)
         if not commands:
             return
         block: Block = mutate(data.draw, self.world.propose(commands))
-        if not can_travel(block):
+        if not is_encodable(block):
             return
         before = encode_state(self.world.state)
         try:
@@ -161,8 +163,8 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
             assert encode_state(self.world.state) == before
 
     def offer(self, command: AnyCommand) -> None:
-        """Both ways in: the command alone, and in a block whose header is good."""
-        if not can_travel(command):
+        """Apply a command both on its own and in a block with a valid header."""
+        if not is_encodable(command):
             return
         before = encode_state(self.world.state)
         at_now = replace(self.world.state, time_ms=self.world.clock_ms)
@@ -187,20 +189,20 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         assert totals["issued"] == totals["settled"] + totals["pending"] + totals["forfeited"]
 
     @invariant()
-    def somebody_can_decide(self) -> None:
+    def committee_is_not_empty(self) -> None:
         assert committee_at(self.world.state)
 
     @invariant()
     def rounds_follow_each_other_and_share_no_sample(self) -> None:
         state = self.world.state
-        rounds = [one.round for one in state.open_rounds]
+        rounds = [opened.round for opened in state.open_rounds]
         assert rounds == list(range(state.closed_count, state.next_round))
         assert bool(rounds) == (state.phase is Phase.TRAIN)
-        for one in state.open_rounds:
-            batches = [slot.batch for slot in one.slots]
+        for opened in state.open_rounds:
+            batches = [slot.batch for slot in opened.slots]
             taken = range(batches[0].start, batches[-1].end)
-            assert self.samples.setdefault(one.round, taken) == taken
-            earlier = self.samples.get(one.round - 1)
+            assert self.samples.setdefault(opened.round, taken) == taken
+            earlier = self.samples.get(opened.round - 1)
             assert earlier is None or earlier.stop <= taken.start
             assert taken.stop <= state.data_index
 

@@ -1,4 +1,4 @@
-"""Assignment: everything once, nothing twice, little movement, no favourites."""
+"""Batch and teacher assignment: complete, disjoint, stable under departures, and unbiased."""
 
 from __future__ import annotations
 
@@ -83,17 +83,19 @@ def test_speeds_are_clipped_around_the_median(speeds: list[int]) -> None:
             assert weight == 4 * speed
 
 
-def test_slow_hardware_gets_less_but_something() -> None:
+def test_slow_trainer_gets_a_smaller_but_nonempty_batch() -> None:
     # one each; of the other 96, 4, 4, 1 and 16 of 25 parts: 15.36, 15.36, 3.84 and 61.44
     assert compute_batch_sizes(100, [1000, 1000, 10, 10**9], is_equal=False) == [16, 16, 5, 63]
     assert compute_batch_sizes(10, [1, 2, 3], is_equal=True) == [4, 3, 3]
 
 
 @given(crowds(smallest=2), seeds, st.data())
-def test_a_leaver_moves_nobody_else(crowd: list[Member], seed: bytes, data: st.DataObject) -> None:
-    """The order of batches stays as it was, and so do the teachers of all but its students."""
+def test_departure_does_not_reorder_other_trainers(
+    crowd: list[Member], seed: bytes, data: st.DataObject
+) -> None:
+    """The batch order stays, and only the leaver's students get a new teacher."""
     leaver = data.draw(st.sampled_from(crowd))
-    rest = [one for one in crowd if one is not leaver]
+    rest = [other for other in crowd if other is not leaver]
     before = assign_slots(TAUGHT, crowd, seed, range(1000))
     after = assign_slots(TAUGHT, rest, seed, range(1000))
     order = [slot.trainer for slot in before if slot.trainer != leaver.peer]
@@ -106,7 +108,7 @@ def test_a_leaver_moves_nobody_else(crowd: list[Member], seed: bytes, data: st.D
 
 @given(crowds(), seeds)
 def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], seed: bytes) -> None:
-    full = {one.peer for one in crowd if one.join.tier == 0}
+    full = {peer.peer for peer in crowd if peer.join.tier == 0}
     for slot in assign_slots(TAUGHT, crowd, seed, range(1000)):
         if slot.tier == 0 or not full:
             assert slot.teacher is None
@@ -116,14 +118,14 @@ def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], see
 
 
 @given(crowds(), seeds, st.sets(st.integers(1, 24)))
-def test_named_teachers_teach_everybody_else_and_train_only_without_them(
+def test_named_teachers_teach_all_others_and_train_only_if_alone(
     crowd: list[Member], seed: bytes, named: set[int]
 ) -> None:
     teachers = frozenset(identity(index).peer_id for index in named)
     slots = assign_slots(replace(TAUGHT, teachers=teachers), crowd, seed, range(1000))
-    here = {one.peer for one in crowd}
+    here = {peer.peer for peer in crowd}
     assert {slot.trainer for slot in slots} == (here - teachers or here)
-    able = {one.peer for one in crowd if one.join.tier == 0} & teachers
+    able = {peer.peer for peer in crowd if peer.join.tier == 0} & teachers
     if teachers:
         for slot in slots:
             is_taught = bool(able) and slot.trainer not in teachers
@@ -147,8 +149,8 @@ def test_no_trainer_is_favoured_over_many_seeds() -> None:
         first[slots[0].trainer] += 1
         chosen.update(slot.trainer for slot in slots)
         teaching.update(slot.teacher for slot in slots if slot.teacher)
-    full = [one.peer for one in crowd if one.join.tier == 0]
-    everyone = [one.peer for one in crowd]
+    full = [peer.peer for peer in crowd if peer.join.tier == 0]
+    everyone = [peer.peer for peer in crowd]
     assert chi_squared_statistic(first, everyone) < chi_squared_bound(11)
     assert chi_squared_statistic(chosen, everyone) < chi_squared_bound(11)
     assert chi_squared_statistic(teaching, full) < chi_squared_bound(5)

@@ -37,10 +37,10 @@ def test_quorums_of_small_committees(size: int, quorum: int) -> None:
 
 
 @pytest.mark.parametrize("size", range(4, 257))
-def test_quorums_meet_in_an_honest_member_and_liars_cannot_block(size: int) -> None:
-    liars, quorum = max_faulty(size), compute_quorum(size)
-    assert 2 * quorum - size > liars
-    assert size - liars >= quorum
+def test_quorums_intersect_in_an_honest_member_and_survive_f_faults(size: int) -> None:
+    faulty, quorum = max_faulty(size), compute_quorum(size)
+    assert 2 * quorum - size > faulty
+    assert size - faulty >= quorum
 
 
 @given(st.integers(1, 60), seeds, st.data())
@@ -55,7 +55,7 @@ def test_a_leaver_changes_at_most_one_seat(count: int, seed: bytes, data: st.Dat
     ]
     leaver = data.draw(st.sampled_from(members))
     before = select_committee(RULES, members, seed)
-    after = select_committee(RULES, [one for one in members if one is not leaver], seed)
+    after = select_committee(RULES, [member for member in members if member is not leaver], seed)
     stayed = [peer for peer in before if peer != leaver.peer]
     assert [peer for peer in after if peer in stayed] == stayed
     assert len(after) <= len(stayed) + 1
@@ -74,7 +74,7 @@ def test_the_witness_role_comes_first_but_for_the_seats_kept_for_trainers(
     ]
     committee = set(select_committee(RULES, members, seed))
     assert len(committee) == min(MAX_COMMITTEE, witnesses + others)
-    chosen = sum(one.peer in committee for one in members[:witnesses])
+    chosen = sum(member.peer in committee for member in members[:witnesses])
     kept = min(others, max_faulty(MAX_COMMITTEE))
     assert chosen == min(MAX_COMMITTEE - kept, witnesses)
 
@@ -84,7 +84,7 @@ def test_the_witness_role_comes_first_but_for_the_seats_kept_for_trainers(
 def test_a_small_committee_knows_every_tier_that_a_member_holds(
     size: int, tiers: list[int | None], seed: bytes
 ) -> None:
-    """The lowest tiers have seats, as many as may lie, and at least one."""
+    """The lowest tiers get max(1, f) reserved seats."""
     rules = replace(RULES, witness_nodes=size)
     members = [
         new_member(
@@ -97,7 +97,9 @@ def test_a_small_committee_knows_every_tier_that_a_member_holds(
     assert len(committee) == min(size, len(members))
     trained = sorted(tier for tier in tiers if tier is not None)
     seated = sorted(
-        one.join.tier for one in members if one.peer in committee and Role.TRAINER in one.join.roles
+        member.join.tier
+        for member in members
+        if member.peer in committee and Role.TRAINER in member.join.roles
     )
     kept = max(1, max_faulty(size))
     assert seated[:kept] == trained[:kept]
@@ -111,7 +113,7 @@ def test_seats_and_proposals_are_shared_evenly_over_many_seeds() -> None:
         seed = BlobHash(hash_bytes(b"seat %d" % number))
         seats.update(select_committee(FIVE, members, seed))
         proposals[proposer_at(replace(state, seed=seed), View(0))] += 1
-    peers = [one.peer for one in members]
+    peers = [member.peer for member in members]
     assert chi_squared_statistic(seats, peers) < chi_squared_bound(11)
     assert chi_squared_statistic(proposals, peers) < chi_squared_bound(11)
 
@@ -130,11 +132,11 @@ def test_a_run_with_one_authority_needs_no_founders() -> None:
     assert proposer_at(world.state, View(3)) == identity(50).peer_id
 
 
-def test_proposers_passed_over_come_last_until_they_are_heard_of() -> None:
+def test_skipped_proposers_come_last_until_they_respond() -> None:
     world = World.start(make_config(), 4)
     order = proposer_order(world.state)
     world.wait(2)
     world.decide(OpenEpoch(world.state.epoch), view=2)
-    late = {one.peer for one in world.state.members if one.is_late}
+    late = {member.peer for member in world.state.members if member.is_late}
     assert late == set(order[:2])
     assert set(proposer_order(world.state)[2:]) == late

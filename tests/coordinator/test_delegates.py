@@ -14,7 +14,7 @@ from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId
-from psyche_p2p.wire.commands import Judge, PeerSignature, Release
+from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, Release
 from psyche_p2p.wire.messages import OwnerAction, Verdict, Withdraw
 from psyche_p2p.wire.records import Delegation, MemberStatus
 from tests.coordinator.invited import (
@@ -41,8 +41,8 @@ def with_delegates(world: World, delegates: list[Identity]) -> World:
 
 def withdraw(world: World, key: Identity) -> None:
     world.wait(1)
-    said = world.say(key.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(key.peer_id, said.message, said.signature))
+    withdrawal = world.sign(key.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(key.peer_id, withdrawal.message, withdrawal.signature))
     world.dead.add(key.peer_id)
 
 
@@ -182,10 +182,10 @@ def convict(world: World, suspect: Identity) -> None:
                 judges = list_judges(world.state, audit)
                 assert MEMBER.peer_id not in judges, "a member does not judge its own delegate"
                 verdict = Verdict(audit.peer, audit.first_round, is_failed=True)
-                said = {peer: world.say(peer, verdict).signature for peer in sorted(judges)}
-                accusation = said.pop(audit.auditor)
-                others = tuple(PeerSignature(*item) for item in said.items())
-                world.decide(Judge(audit.peer, audit.first_round, accusation, True, others))
+                signatures = {peer: world.sign(peer, verdict).signature for peer in sorted(judges)}
+                accusation = signatures.pop(audit.auditor)
+                others = tuple(PeerSignature(*item) for item in signatures.items())
+                world.decide(JuryVerdict(audit.peer, audit.first_round, accusation, True, others))
                 return
     raise AssertionError("never drawn")
 

@@ -1,4 +1,4 @@
-"""The life of a run: phases, epochs, every way an epoch can end, pausing, finishing."""
+"""The run's lifecycle: phases, mid-epoch entry, every way an epoch ends, pause and finish."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from psyche_p2p.coordinator import (
     max_faulty,
     ready_statement,
 )
-from psyche_p2p.coordinator.proposal import DOOR_AFTER_MS
+from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify
@@ -63,9 +63,9 @@ def test_the_pipeline_keeps_its_depth(depth: int) -> None:
     world.run_until(Phase.TRAIN)
     for closed in range(18):
         world.run_until(Phase.TRAIN, rounds=closed)
-        rounds = [one.round for one in world.state.open_rounds]
+        rounds = [opened.round for opened in world.state.open_rounds]
         assert rounds == list(range(closed, closed + depth + 1))
-        assert len({one.seed for one in world.state.open_rounds}) == depth + 1
+        assert len({opened.seed for opened in world.state.open_rounds}) == depth + 1
 
 
 def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
@@ -81,31 +81,31 @@ def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
     world.wait(0.1)
     assert world.step()
     assert world.state.phase is Phase.WARMUP
-    assert newcomer.peer_id in {one.peer for one in world.state.entrants}
+    assert newcomer.peer_id in {entrant.peer for entrant in world.state.entrants}
 
 
-def test_who_leaves_does_not_stop_what_enough_have_begun() -> None:
-    """Or one of those who founded a run could end it for all others."""
+def test_later_epochs_need_only_min_members() -> None:
+    """Otherwise one founder could end the run for all the others by leaving."""
     world = World.start(make_config(members={"init_min_members": 4}), 4)
     world.run_until(Phase.TRAIN)
     leaver = world.state.members[0].peer
-    said = world.say(leaver, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(leaver, said.message, said.signature))
+    signed = world.sign(leaver, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(leaver, signed.message, signed.signature))
     world.wait(1000)
     world.run_until(Phase.TRAIN, rounds=4)
     assert world.state.epoch == 1
 
 
 def test_witnesses_alone_open_no_epoch() -> None:
-    """Or they would open and abandon one after another, and the log would never be silent."""
+    """Otherwise they would open and abandon epochs forever, and the log would never idle."""
     world = World.start(make_config(), {1: make_join((Role.WITNESS,))})
     world.wait(100)
     assert not world.step()
-    with pytest.raises(Rejected, match="with a trainer are needed"):
+    with pytest.raises(Rejected, match="needed, including a trainer"):
         world.decide(OpenEpoch(world.state.epoch))
 
 
-def test_those_not_warm_in_time_get_no_work_but_voters_keep_their_votes() -> None:
+def test_entrants_not_warm_in_time_get_no_work_but_voters_keep_voting() -> None:
     world = World.start(make_config(), 4)
     sleeper, newcomer = identity(4).peer_id, identity(5)
     world.decide(admit(newcomer, make_join(), world.run_id))
@@ -122,23 +122,23 @@ def test_those_not_warm_in_time_get_no_work_but_voters_keep_their_votes() -> Non
 
 
 @pytest.mark.parametrize("peers", [4, 7, 10, 13])
-def test_one_honest_voter_left_out_gives_the_liars_no_veto(peers: int) -> None:
-    """A proposer may leave out who is warm; the others must still be able to do without liars."""
+def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> None:
+    """A proposer may omit a warm voter; the honest voters must still form a quorum."""
     world = World.start(make_config(), peers)
     world.run_until(Phase.WARMUP)
-    everyone = sorted(one.peer for one in world.state.entrants)
-    liars, victim = everyone[: max_faulty(peers)], everyone[-1]
+    entrants = sorted(entrant.peer for entrant in world.state.entrants)
+    byzantine, victim = entrants[: max_faulty(peers)], entrants[-1]
     world.dead.add(victim)
     world.run_until(Phase.TRAIN)
     committee = committee_at(world.state)
-    assert len(set(committee).difference(liars)) >= compute_quorum(len(committee))
-    world.dead = set(liars)
+    assert len(set(committee).difference(byzantine)) >= compute_quorum(len(committee))
+    world.dead = set(byzantine)
     world.run_until(Phase.TRAIN, rounds=12)
-    assert set(committee_at(world.state)).isdisjoint(liars)
+    assert set(committee_at(world.state)).isdisjoint(byzantine)
     assert victim in committee_at(world.state)
 
 
-def test_a_trainer_that_comes_late_has_work_at_once_and_a_vote_in_the_next_epoch() -> None:
+def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
     world = World.start(make_config(optimizer={"reset_interval_rounds": 2}), 4)
     world.run_until(Phase.TRAIN, rounds=2)
     late = identity(5)
@@ -146,7 +146,7 @@ def test_a_trainer_that_comes_late_has_work_at_once_and_a_vote_in_the_next_epoch
     world.run_until(Phase.TRAIN, rounds=9)
     assert world.state.epoch == 0
     last = world.state.closed_rounds[-1]
-    assert late.peer_id in {one.trainer for one in last.accepted}
+    assert late.peer_id in {blob.trainer for blob in last.accepted}
     assert late.peer_id not in committee_at(world.state)
     world.wait(1000)
     world.run_until(Phase.TRAIN, rounds=12)
@@ -154,38 +154,38 @@ def test_a_trainer_that_comes_late_has_work_at_once_and_a_vote_in_the_next_epoch
     assert late.peer_id in committee_at(world.state)
 
 
-def test_keys_that_come_late_without_a_machine_cost_no_time() -> None:
-    """Nobody waits for them, and few are let in before they have done something."""
+def test_mid_epoch_sybils_delay_no_round() -> None:
+    """No round waits for them, and few enter before they have delivered an update."""
     world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     sleepers = [identity(index) for index in range(10, 30)]
-    for one in sleepers:
-        world.decide(admit(one, make_join(), world.run_id))
-    silent = {one.peer_id for one in sleepers}
+    for sleeper in sleepers:
+        world.decide(admit(sleeper, make_join(), world.run_id))
+    silent = {sleeper.peer_id for sleeper in sleepers}
     world.busy, before_ms = silent, world.clock_ms
     for _ in range(8):
         assert world.step(), "a round waits"
-        active = {one.peer for one in world.state.active_members}
+        active = {member.peer for member in world.state.active_members}
         assert len(active & silent) <= 2
     assert world.clock_ms == before_ms
 
 
-def test_who_is_back_is_waited_for_once_for_each_stay_with_work() -> None:
-    """In short rounds its work would always come too late. Who only comes again is no worker."""
+def test_returning_trainer_is_awaited_once_per_stay_with_work() -> None:
+    """Otherwise its updates would always be late in short rounds. Rejoining alone is no work."""
     world = World.start(make_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
-    gone = next(one for one in world.state.members if one.tokens_per_s > 1).peer
+    gone = next(member for member in world.state.members if member.tokens_per_s > 1).peer
 
     def is_waited_for_when_back() -> bool:
         world.dead.add(gone)
-        while gone in {slot.trainer for one in world.state.open_rounds for slot in one.slots}:
+        while gone in {slot.trainer for opened in world.state.open_rounds for slot in opened.slots}:
             if not world.step():
                 world.wait(0.5)
         world.dead.clear()
         world.wait(0.5)
         world.decide(admit(world.people[gone], make_join(nonce=world.clock_ms), world.run_id))
-        said = world.say(gone, ready_statement(world.state))
-        enter = Enter(world.state.epoch, (PeerSignature(gone, said.signature),))
+        signed = world.sign(gone, ready_statement(world.state))
+        enter = Enter(world.state.epoch, (PeerSignature(gone, signed.signature),))
         member = apply_command(world.state, enter, verify).find_member(gone)
         assert member is not None
         assert member.status is MemberStatus.ACTIVE
@@ -196,11 +196,11 @@ def test_who_is_back_is_waited_for_once_for_each_stay_with_work() -> None:
     assert not is_waited_for_when_back(), "it did nothing since"
 
 
-def test_newcomers_have_one_block_of_their_own_in_each_round_that_lasts() -> None:
-    """So that they have the parameters when it ends; keys without end cannot fill disks with it."""
+def test_joins_get_one_block_of_their_own_per_long_round() -> None:
+    """So joining peers have the weights when it ends, and Sybil keys cannot fill the disks."""
     world = World.start(make_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
-    world.busy = {one.peer for one in world.state.members}
+    world.busy = {member.peer for member in world.state.members}
 
     def ask(index: int) -> None:
         join = make_join(nonce=world.clock_ms)
@@ -210,30 +210,30 @@ def test_newcomers_have_one_block_of_their_own_in_each_round_that_lasts() -> Non
 
     ask(10)
     assert not world.step(), "the round may end soon"
-    world.wait(DOOR_AFTER_MS / 1000)
+    world.wait(JOIN_BLOCK_AFTER_MS / 1000)
     assert world.step()
-    assert [one.peer for one in world.state.applicants] == [identity(10).peer_id]
+    assert [applicant.peer for applicant in world.state.applicants] == [identity(10).peer_id]
     ask(11)
-    world.wait(DOOR_AFTER_MS / 1000)
+    world.wait(JOIN_BLOCK_AFTER_MS / 1000)
     assert not world.step(), "the next waits for the end of the round"
     world.busy = set()
     assert world.step()
-    assert identity(11).peer_id in {one.peer for one in world.state.applicants}
+    assert identity(11).peer_id in {applicant.peer for applicant in world.state.applicants}
 
 
-def test_the_round_that_opens_next_has_work_for_a_latecomer() -> None:
+def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
     world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     late = identity(10)
     world.decide(admit(late, make_join(nonce=world.clock_ms), world.run_id))
-    before = {one.round for one in world.state.open_rounds}
+    before = {opened.round for opened in world.state.open_rounds}
     assert world.step()
-    (opened,) = (one for one in world.state.open_rounds if one.round not in before)
+    (opened,) = (opened for opened in world.state.open_rounds if opened.round not in before)
     assert late.peer_id in {slot.trainer for slot in opened.slots}
 
 
 def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
-    """They stayed members until the epoch ended: thousands, with all that members may do."""
+    """Otherwise thousands would keep a member's privileges until the epoch ends."""
     world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     for index in range(10, 20):
@@ -241,10 +241,10 @@ def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
         world.decide(admit(key, make_join(nonce=now_ms), world.run_id))
         assert world.step()
         assert world.state.find_member(key.peer_id) is not None
-        gone = world.say(key.peer_id, Withdraw(world.state.epoch, "", now_ms + 1))
+        gone = world.sign(key.peer_id, Withdraw(world.state.epoch, "", now_ms + 1))
         world.decide(Release(key.peer_id, gone.message, gone.signature))
         world.dead.add(key.peer_id)  # it has work, and does none of it
-    assert len(world.state.members) <= 4 + 3, "those who had something to do in the open rounds"
+    assert len(world.state.members) <= 4 + 3, "only keys with a slot in an open round stay"
 
 
 @pytest.mark.parametrize(
@@ -252,22 +252,22 @@ def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
     [
         ({"ready": ()}, "0 enter, there is room for 1"),
         ({"epoch": 1}, "epoch"),
-        ({"ready": (PeerSignature(identity(1).peer_id, Signature(bytes(64))),)}, "no trainer that"),
+        ({"ready": (PeerSignature(identity(1).peer_id, Signature(bytes(64))),)}, "not a waiting"),
         ({"ready": (PeerSignature(identity(5).peer_id, Signature(bytes(64))),)}, "did not sign"),
-        ({"ready": (PeerSignature(identity(6).peer_id, Signature(bytes(64))),)}, "no trainer that"),
+        ({"ready": (PeerSignature(identity(6).peer_id, Signature(bytes(64))),)}, "not a waiting"),
     ],
-    ids=["nobody", "another epoch", "a member", "not signed", "a witness"],
+    ids=["empty", "another epoch", "a member", "not signed", "a witness"],
 )
-def test_who_may_not_enter_late(change: dict[str, Any], reason: str) -> None:
+def test_invalid_enter_command_is_rejected(change: dict[str, Any], reason: str) -> None:
     world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=1)
     world.decide(admit(identity(5), make_join(), world.run_id))
     world.decide(admit(identity(6), make_join((Role.WITNESS,)), world.run_id))
-    said = world.say(identity(5).peer_id, ready_statement(world.state))
-    good = Enter(world.state.epoch, (PeerSignature(said.sender, said.signature),))
+    signed = world.sign(identity(5).peer_id, ready_statement(world.state))
+    good = Enter(world.state.epoch, (PeerSignature(signed.sender, signed.signature),))
     with pytest.raises(Rejected, match=reason):
         apply_command(world.state, replace(good, **change), verify)
-    assert apply_command(world.state, good, verify).find_member(said.sender) is not None
+    assert apply_command(world.state, good, verify).find_member(signed.sender) is not None
 
 
 def test_too_few_warm_members_abandon_the_epoch() -> None:
@@ -282,22 +282,22 @@ def test_too_few_warm_members_abandon_the_epoch() -> None:
     world.run_until(Phase.TRAIN)
 
 
-def test_a_lying_proposer_cannot_begin_alone() -> None:
-    """It leaves out what the others said, after the time is up: the epoch is abandoned."""
+def test_byzantine_proposer_cannot_begin_training_alone() -> None:
+    """It omits the others' WarmupDone after the timeout, so the epoch is abandoned."""
     world = World.start(make_config(), 4)
     world.run_until(Phase.WARMUP)
     world.wait(10)
-    world.dead.update(one.peer for one in world.state.entrants[1:])
+    world.dead.update(entrant.peer for entrant in world.state.entrants[1:])
     assert world.step()
     assert world.state.phase is Phase.WAITING_FOR_MEMBERS
     assert len(committee_at(world.state)) == 4
 
 
-def test_warm_means_with_the_parameters_of_the_epoch() -> None:
+def test_warmup_statement_must_match_the_epochs_parameters() -> None:
     world = World.start(make_config(), 1)
     world.run_until(Phase.WARMUP)
     peer = identity(1).peer_id
-    wrong = world.say(peer, replace(world.heard().warm[0].message, param_round=1))
+    wrong = world.sign(peer, replace(world.statements().warm[0].message, param_round=1))
     command = BeginTraining(world.state.epoch, (PeerSignature(peer, wrong.signature),), (0, 0))
     with pytest.raises(Rejected, match="did not sign this Warm"):
         apply_command(world.state, command, verify)
@@ -323,7 +323,7 @@ def by_nearly_all_leaving(world: World) -> None:
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("end", [by_time, by_pause, by_too_few_members, by_nearly_all_leaving])
 def test_every_end_of_an_epoch_drains(depth: int, end: Callable[[World], None]) -> None:
-    """Rounds that were open are settled, no samples are taken for rounds that are not trained."""
+    """Open rounds are closed, and no samples are consumed by rounds that are not trained."""
     config = make_config(
         run={"owner": OWNER.peer_id},
         members={"min_members": 4, "init_min_members": 4},
@@ -347,13 +347,13 @@ def test_the_cooldown_lasts_and_needs_a_quorum_for_one_root() -> None:
     world.run_until(Phase.TRAIN)
     world.wait(61)
     world.run_until(Phase.COOLDOWN)
-    epoch, roots = world.state.epoch, world.heard().attestations[0].message.param_roots
+    epoch, roots = world.state.epoch, world.statements().attestations[0].message.param_roots
     with pytest.raises(Rejected, match="too early"):
         world.decide(CloseEpoch(epoch, roots, ()))
     world.wait(5)
     with pytest.raises(Rejected, match="0 of 3 witnesses"):
         world.decide(CloseEpoch(epoch, roots, ()))
-    world.dead.update(one.peer for one in world.state.active_members[:2])
+    world.dead.update(member.peer for member in world.state.active_members[:2])
     assert not world.step()
     world.dead.clear()
     assert world.step()
@@ -372,8 +372,8 @@ def test_parameters_need_a_quorum_even_if_the_closing_committee_is_gone() -> Non
     with pytest.raises(Rejected, match="0 of 3 witnesses"):
         world.decide(command)
     final = final_attestation(world.state, param_roots(1))
-    said = [world.say(member.peer, final) for member in world.state.active_members]
-    world.pool = replace(world.pool, attestations=tuple(said))
+    signed = [world.sign(member.peer, final) for member in world.state.active_members]
+    world.pool = replace(world.pool, attestations=tuple(signed))
     assert world.step()
     assert world.state.phase is Phase.FINISHED
     assert world.state.param_roots == param_roots(1)
@@ -406,7 +406,7 @@ def test_the_owner_pauses_and_resumes() -> None:
     world.run_until(Phase.TRAIN)
 
 
-def test_a_pause_is_immediate_when_nobody_trains_and_can_be_taken_back() -> None:
+def test_pause_is_immediate_outside_training_and_can_be_cancelled() -> None:
     world = World.start(make_config(run={"owner": OWNER.peer_id}), 4)
     order_pause(world, 1)
     assert world.state.phase is Phase.PAUSED
@@ -425,7 +425,7 @@ def test_a_pause_is_immediate_when_nobody_trains_and_can_be_taken_back() -> None
 def test_only_the_owner_orders_and_each_order_counts_once() -> None:
     world = World.start(make_config(run={"owner": OWNER.peer_id}), 4)
     order = OwnerOrder(OwnerAction.PAUSE, 1)
-    stranger = world.say(identity(1).peer_id, order)
+    stranger = world.sign(identity(1).peer_id, order)
     with pytest.raises(Rejected, match="did not sign this OwnerOrder"):
         world.decide(OwnerCommand(order, stranger.signature))
     order_pause(world, 1)
@@ -449,10 +449,10 @@ def order_resume(world: World, nonce: int) -> None:
 
 
 def give_order(world: World, order: OwnerOrder) -> None:
-    world.decide(OwnerCommand(order, world.say(OWNER.peer_id, order).signature))
+    world.decide(OwnerCommand(order, world.sign(OWNER.peer_id, order).signature))
 
 
 def leave(world: World, peer: PeerId) -> None:
-    said = world.say(peer, Withdraw(world.state.epoch, "bye", START_MS + 1))
-    world.decide(Release(peer, said.message, said.signature))
+    signed = world.sign(peer, Withdraw(world.state.epoch, "bye", START_MS + 1))
+    world.decide(Release(peer, signed.message, signed.signature))
     world.dead.add(peer)

@@ -91,8 +91,8 @@ def test_bad_ticket_is_refused_by_blocks_proposers_and_the_mempool(kind: str) ->
         world.decide(command)
     assert "psyche-peer run invite" in refused.value.cure
     assert "\n" not in str(refused.value)
-    heard = replace(world.heard(), joins=(world.say(GUEST.peer_id, command.join),))
-    assert command not in due_commands(world.state, heard, world.clock_ms)
+    statements = replace(world.statements(), joins=(world.sign(GUEST.peer_id, command.join),))
+    assert command not in due_commands(world.state, statements, world.clock_ms)
     assert not Mempool(world.state).take(world.envelope(GUEST.peer_id, command.join))
 
 
@@ -111,7 +111,7 @@ def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     code = make_code(world.run_id)
     join_with(world, GUEST, code)
     world.wait(1)
-    leave = world.say(GUEST.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
+    leave = world.sign(GUEST.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
     world.decide(Release(GUEST.peer_id, leave.message, leave.signature))
     world.wait(2 * HOUR_MS / 1000)
     begin_next_epoch(world)  # which forgets idle strangers

@@ -1,4 +1,4 @@
-"""The ledger of accounts: who has one, how it is forgotten, and what it costs."""
+"""The account ledger: which peers have an account, when it is pruned, and its cost per block."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import State, apply, due_commands, membership
-from psyche_p2p.coordinator.membership import forget_strangers
+from psyche_p2p.coordinator.membership import prune_accounts
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
@@ -49,10 +49,10 @@ def end_epoch(world: World) -> None:
 
 
 def peers_with_accounts(state: State) -> set[PeerId]:
-    return {one.peer for one in state.accounts}
+    return {account.peer for account in state.accounts}
 
 
-# Who has an account
+# Retention
 
 
 def test_ten_thousand_keys_that_come_and_go_leave_nothing() -> None:
@@ -65,7 +65,7 @@ def test_ten_thousand_keys_that_come_and_go_leave_nothing() -> None:
     assert peers_with_accounts(world.state) == members
 
 
-def test_a_join_of_one_that_was_forgotten_does_not_come_back() -> None:
+def test_join_of_a_pruned_account_cannot_be_replayed() -> None:
     world, newcomer = in_training(), identity(30)
     join = admit(newcomer, make_join(nonce=world.state.time_ms), world.run_id)
     world.state = come_and_go(world.state, newcomer.peer_id)
@@ -78,8 +78,8 @@ def test_a_join_of_one_that_was_forgotten_does_not_come_back() -> None:
     world.decide(admit(newcomer, make_join(nonce=world.clock_ms), world.run_id))
 
 
-def test_a_join_that_no_block_had_does_not_bring_a_dead_member_back() -> None:
-    """It asked twice when it came, and anyone may have kept the second join."""
+def test_unused_old_join_cannot_revive_a_dead_member() -> None:
+    """It sent two joins at first, and any peer may have kept the second."""
     world, member = in_training(), identity(1)
     kept = admit(member, make_join(nonce=START_MS + 1), world.run_id)
     world.dead.add(member.peer_id)
@@ -88,7 +88,7 @@ def test_a_join_that_no_block_had_does_not_bring_a_dead_member_back() -> None:
         world.decide(kept)
 
 
-def test_who_worked_was_ejected_or_is_here_keeps_its_account() -> None:
+def test_workers_banned_peers_and_members_keep_their_accounts() -> None:
     state = in_training().state
     worker, banned, member, gone = make_peers(4)
     accounts = [
@@ -100,10 +100,10 @@ def test_who_worked_was_ejected_or_is_here_keeps_its_account() -> None:
     here = replace(state.members[0], peer=member)
     state = replace(
         state,
-        accounts=state.accounts.updated({one.peer: one for one in accounts}),
+        accounts=state.accounts.updated({account.peer: account for account in accounts}),
         members=(*state.members, here),
     )
-    lost = peers_with_accounts(state) - peers_with_accounts(forget_strangers(state))
+    lost = peers_with_accounts(state) - peers_with_accounts(prune_accounts(state))
     assert lost == {gone}
 
 
@@ -123,35 +123,35 @@ def test_a_full_ledger_has_room_again_before_the_epoch_ends(
     }
 
 
-def test_points_that_no_account_can_hold_are_refused() -> None:
+def test_points_that_overflow_an_account_are_rejected() -> None:
     state = in_training().state
-    with pytest.raises(Rejected, match="an account would hold what it cannot"):
+    with pytest.raises(Rejected, match="a number overflows an account's field"):
         membership.credit(state, {state.members[0].peer: 1 << 63})
 
 
-# What it costs
+# Cost
 
 
 def with_workers(world: World, count: int) -> State:
-    """The same run, of which so many have been members."""
+    """Return the state with `count` more accounts of former members."""
     workers = {peer: Account(peer, START_MS, 1, 0, False) for peer in make_peers(count)}
     accounts, points = world.state.accounts.updated(workers), world.state.points_issued + count
     return replace(world.state, accounts=accounts, points_issued=points)
 
 
 def time_a_block(world: World) -> float:
-    """The least of several times that it takes to make a round's last block and to apply it."""
-    heard, times = world.heard(), []
+    """Return the best of several timings of building and applying a round's last block."""
+    statements, times = world.statements(), []
     for _ in range(7):
         began = time.perf_counter()
-        block = world.propose(due_commands(world.state, heard, world.clock_ms))
+        block = world.propose(due_commands(world.state, statements, world.clock_ms))
         apply(world.state, block)
         times.append(time.perf_counter() - began)
     return min(times)
 
 
-def test_a_block_costs_much_the_same_however_many_have_worked() -> None:
-    """It took a hundred times as long when every block hashed and rebuilt the whole ledger."""
+def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
+    """Rehashing the whole ledger in every block takes a hundred times as long."""
     world, times = in_training(), []
     fresh = world.state
     for count in (100, 20_000):

@@ -1,4 +1,4 @@
-"""Joining, leaving, and who may not."""
+"""Admission and withdrawal of peers, and the limits on both."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def withdrawal(
     world: World, peer: PeerId, epoch: int | None = None, nonce: int = START_MS + 1
 ) -> Release:
     about = world.state.epoch if epoch is None else EpochIndex(epoch)
-    said = world.say(peer, Withdraw(about, "bye", nonce))
-    return Release(peer, said.message, said.signature)
+    signed = world.sign(peer, Withdraw(about, "bye", nonce))
+    return Release(peer, signed.message, signed.signature)
 
 
 def test_another_schema_is_refused_with_both_hashes() -> None:
@@ -60,7 +60,7 @@ def test_another_schema_is_refused_with_both_hashes() -> None:
     ("changes", "reason"),
     [
         ({"roles": ()}, "at least one role"),
-        ({"roles": (Role.WITNESS, Role.TRAINER)}, "rising order"),
+        ({"roles": (Role.WITNESS, Role.TRAINER)}, "ascending order"),
         ({"roles": (Role.TRAINER, Role.TRAINER)}, "each once"),
         ({"tier": Tier(3)}, "tier 3, this run allows 0 to 2"),
         ({"addresses": ("/ip4/1.2.3.4/tcp/1",) * 9}, "9 addresses"),
@@ -70,13 +70,13 @@ def test_another_schema_is_refused_with_both_hashes() -> None:
         ({"name": "x" * 33}, "more than 32 characters"),
     ],
 )
-def test_joins_that_mean_nothing(changes: dict[str, Any], reason: str) -> None:
+def test_malformed_join_is_rejected(changes: dict[str, Any], reason: str) -> None:
     world = World.start(make_config())
     with pytest.raises(Rejected, match=reason):
         world.decide(admit(NEWCOMER, replace(make_join(), **changes), world.run_id))
 
 
-def test_lists_of_invited_and_blocked_peers() -> None:
+def test_allowlist_and_denylist_refuse_joins() -> None:
     peers = [identity(index).peer_id for index in range(1, 5)]
     invited = World.start(make_config(members={"allowlist": peers}))
     with pytest.raises(Rejected, match="not invited"):
@@ -104,7 +104,9 @@ def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
         with pytest.raises(Rejected, match="not newer"):
             world.decide(admit(NEWCOMER, make_join(nonce=nonce), world.run_id))
     world.decide(admit(NEWCOMER, make_join(nonce=at + 1, tier=2), world.run_id))
-    joins = [one.join for one in world.state.applicants if one.peer == NEWCOMER.peer_id]
+    joins = [
+        applicant.join for applicant in world.state.applicants if applicant.peer == NEWCOMER.peer_id
+    ]
     assert [join.tier for join in joins] == [2]
     world.decide(withdrawal(world, NEWCOMER.peer_id, nonce=at + 3))
     for nonce in (at + 1, at + 3):
@@ -144,8 +146,8 @@ def test_a_withdrawal_of_another_epoch_is_stale(epoch: int) -> None:
         world.decide(withdrawal(world, world.state.members[0].peer, epoch))
 
 
-def test_who_comes_back_is_not_sent_away_by_what_it_said_before() -> None:
-    """Everyone has the withdrawal still, and it is of this epoch."""
+def test_old_withdrawal_cannot_be_replayed_after_a_rejoin() -> None:
+    """All peers still have the withdrawal, and it is of the current epoch."""
     world = World.start(make_config(), 5)
     world.run_until(Phase.TRAIN, rounds=1)
     leaver = world.state.members[0].peer
@@ -158,12 +160,12 @@ def test_who_comes_back_is_not_sent_away_by_what_it_said_before() -> None:
     world.decide(admit(world.people[leaver], make_join(nonce=at + 1), world.run_id))
     with pytest.raises(Rejected, match="has asked to join since"):
         world.decide(gone)
-    assert leaver in {one.peer for one in world.state.applicants}
+    assert leaver in {applicant.peer for applicant in world.state.applicants}
     world.decide(withdrawal(world, leaver, nonce=at + 2))
-    assert leaver not in {one.peer for one in world.state.applicants}
+    assert leaver not in {applicant.peer for applicant in world.state.applicants}
 
 
-def test_only_those_who_take_part_can_leave_and_only_by_themselves() -> None:
+def test_withdrawal_needs_a_participant_and_its_own_signature() -> None:
     world = World.start(make_config())
     with pytest.raises(Rejected, match="does not take part"):
         world.decide(withdrawal(world, NEWCOMER.peer_id))
@@ -180,26 +182,26 @@ def test_the_last_voter_stays() -> None:
         world.decide(withdrawal(world, last))
 
 
-def test_of_more_applicants_than_places_some_are_drawn_and_strangers_ask_again() -> None:
+def test_excess_applicants_are_sampled_and_unknown_keys_must_rejoin() -> None:
     config = make_config(members={"max_members": 6})
     world = World.start(config, 4)
     for index in range(20, 30):
         world.decide(admit(identity(index), make_join(), world.run_id))
     world.run_until(Phase.WARMUP)
-    entrants = {one.peer for one in world.state.entrants}
+    entrants = {entrant.peer for entrant in world.state.entrants}
     assert len(entrants) == 6
     assert entrants > {member.peer for member in world.state.members}
     assert not world.state.applicants
 
 
-def test_who_asks_last_displaces_the_stranger_that_asked_first(
+def test_full_queue_evicts_the_oldest_unknown_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World.start(make_config(), 2)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     first, second, third, worker = (identity(number) for number in range(20, 24))
-    for who, nonce in ((second, 2), (first, 1)):
-        world.decide(admit(who, make_join(nonce=START_MS + nonce), world.run_id))
+    for key, nonce in ((second, 2), (first, 1)):
+        world.decide(admit(key, make_join(nonce=START_MS + nonce), world.run_id))
     with pytest.raises(Rejected, match="4 peers are waiting already"):
         world.decide(admit(third, make_join(nonce=START_MS + 1), world.run_id))
     world.decide(admit(third, make_join(nonce=START_MS + 3), world.run_id))
@@ -213,30 +215,30 @@ def test_who_asks_last_displaces_the_stranger_that_asked_first(
     assert waiting(world) == {worker.peer_id, third.peer_id, *founders}
 
 
-def test_strangers_cannot_have_block_after_block_made_of_a_run_that_waits(
+def test_unknown_keys_cannot_force_endless_blocks_while_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each would stay on every member's disk."""
+    """Every block stays on every member's disk."""
     world = World.start(make_config(members={"init_min_members": 4}), 2)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 3)
     first, second = identity(20).peer_id, identity(21).peer_id
 
-    def blocks_due(who: PeerId, nonce: int) -> bool:
-        said = Statements(joins=(world.say(who, make_join(nonce=START_MS + nonce)),))
-        commands = due_commands(world.state, said, world.clock_ms)
+    def blocks_due(key: PeerId, nonce: int) -> bool:
+        statements = Statements(joins=(world.sign(key, make_join(nonce=START_MS + nonce)),))
+        commands = due_commands(world.state, statements, world.clock_ms)
         if commands:
             world.decide(*commands)
         return bool(commands)
 
     assert blocks_due(first, 1)
     assert not blocks_due(first, 2), "it is waiting already"
-    assert not blocks_due(second, 3), "it would only take the other stranger's place"
+    assert not blocks_due(second, 3), "it would only take the other unknown key's place"
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     assert blocks_due(second, 4)
 
 
-def test_strangers_do_not_take_the_places_of_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those who founded the run have not worked yet."""
+def test_unknown_keys_do_not_evict_founders(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The founders have no accepted work yet."""
     world = World.start(make_config(), 4)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     with pytest.raises(Rejected, match="4 peers are waiting already"):
@@ -250,33 +252,33 @@ def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
     passed = Account(waiting[0].peer_id, 0, 0, 0, False, has_passed_probation=True)
     world.state = replace(world.state, accounts=Ledger.of([passed]))
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 2)
-    for nonce, who in enumerate(waiting):
+    for nonce, key in enumerate(waiting):
         role = Role.WITNESS if nonce else Role.TRAINER
-        world.decide(admit(who, make_join([role], nonce=START_MS + nonce), world.run_id))
+        world.decide(admit(key, make_join([role], nonce=START_MS + nonce), world.run_id))
     return world
 
 
-def due_with(world: World, who: Identity, role: Role) -> tuple[AnyCommand, ...]:
-    """What is due when this one asks to join."""
+def due_with(world: World, key: Identity, role: Role) -> tuple[AnyCommand, ...]:
+    """Return the commands that are due when this peer joins in this role."""
     join = make_join([role], nonce=START_MS + 9)
-    said = Statements(joins=(world.say(who.peer_id, join),))
-    return due_commands(world.state, said, world.clock_ms)
+    statements = Statements(joins=(world.sign(key.peer_id, join),))
+    return due_commands(world.state, statements, world.clock_ms)
 
 
-def test_an_epoch_opens_before_strangers_take_the_places_of_its_trainers(
+def test_epoch_opens_before_unknown_keys_evict_its_trainers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     trainer, second, third = (identity(number) for number in range(20, 23))
     world = crowded(monkeypatch, trainer, second)
     world.wait(2)
     world.decide(*due_with(world, third, Role.WITNESS))
-    assert {one.peer for one in world.state.entrants} == {trainer.peer_id, second.peer_id}
+    assert {entrant.peer for entrant in world.state.entrants} == {trainer.peer_id, second.peer_id}
 
 
-def test_a_trainer_comes_back_into_a_room_full_of_strangers(
+def test_trainer_rejoins_a_queue_full_of_unknown_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They wait for a trainer, so its join does not wait for another block."""
+    """The applicants lack a trainer, so its join gets a block at once."""
     trainer, second, third = (identity(number) for number in range(20, 23))
     world = crowded(monkeypatch, trainer, second, third)
     assert waiting(world) == {second.peer_id, third.peer_id}
@@ -286,7 +288,7 @@ def test_a_trainer_comes_back_into_a_room_full_of_strangers(
 
 
 def waiting(world: World) -> set[PeerId]:
-    return {one.peer for one in world.state.applicants}
+    return {applicant.peer for applicant in world.state.applicants}
 
 
 def test_a_dropped_member_may_ask_again() -> None:
@@ -299,8 +301,8 @@ def test_a_dropped_member_may_ask_again() -> None:
     assert member is not None
     assert member.status is MemberStatus.DROPPED
     world.dead.clear()
-    who = world.people[lost]
-    world.decide(admit(who, make_join(nonce=world.clock_ms), world.run_id))
+    key = world.people[lost]
+    world.decide(admit(key, make_join(nonce=world.clock_ms), world.run_id))
     world.wait(1000)
     world.run_until(Phase.COOLDOWN)
     world.run_until(Phase.TRAIN)
@@ -314,7 +316,7 @@ def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
     genesis = make_genesis(config, {1: make_join(), 2: make_join()})
     with pytest.raises(Rejected, match="another run"):
         genesis_state(make_config(run={"name": "other", "total_rounds": 3}), genesis)
-    with pytest.raises(Rejected, match="rising public key"):
+    with pytest.raises(Rejected, match="sorted by public key"):
         genesis_state(config, replace(genesis, founders=genesis.founders[::-1]))
     with pytest.raises(Rejected, match="at least one founder"):
         genesis_state(config, replace(genesis, founders=()))
@@ -323,7 +325,7 @@ def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
         genesis_state(config, replace(genesis, founders=(forged,)))
 
 
-def test_who_can_never_be_admitted_is_told_why() -> None:
+def test_inadmissible_peer_gets_the_reason() -> None:
     invited = World.start(make_config(members={"allowlist": [identity(1).peer_id]}), 1)
     require_welcome(invited.state, identity(1).peer_id)
     with pytest.raises(Rejected, match=r"not invited to this run; only a run"):
@@ -335,5 +337,5 @@ def test_who_can_never_be_admitted_is_told_why() -> None:
     require_welcome(state, NEWCOMER.peer_id)
     ejected = eject(state, identity(1).peer_id)
     require_welcome(ejected, identity(2).peer_id)
-    with pytest.raises(Rejected, match="ejected from this run; only its owner"):
+    with pytest.raises(Rejected, match="ejected from this run; only a run"):
         require_welcome(ejected, identity(1).peer_id)

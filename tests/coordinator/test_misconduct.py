@@ -41,15 +41,15 @@ def vote(block: BlockHash | None = ONE, view: int = 0) -> Vote:
 
 
 def double_vote(world: World, peer: PeerId, first: Vote, second: Vote) -> EjectForVotes:
-    said, again = world.say(peer, first), world.say(peer, second)
-    return EjectForVotes(peer, first, said.signature, second, again.signature)
+    signed, again = world.sign(peer, first), world.sign(peer, second)
+    return EjectForVotes(peer, first, signed.signature, second, again.signature)
 
 
 def double_commitment(
     world: World, peer: PeerId, first: Commitment, second: Commitment
 ) -> EjectForCommitments:
-    said, again = world.say(peer, first), world.say(peer, second)
-    return EjectForCommitments(peer, first, said.signature, second, again.signature)
+    signed, again = world.sign(peer, first), world.sign(peer, second)
+    return EjectForCommitments(peer, first, signed.signature, second, again.signature)
 
 
 def commitment(world: World, peer: PeerId, salt: bytes = b"") -> Commitment:
@@ -97,7 +97,7 @@ def test_each_proof_ejects_for_good(index: int) -> None:
 
 def test_votes_that_prove_nothing() -> None:
     world = training()
-    peer, other = (one.peer for one in world.state.members[:2])
+    peer, other = (member.peer for member in world.state.members[:2])
     with pytest.raises(Rejected, match="agree"):
         world.decide(double_vote(world, peer, vote(ONE), vote(ONE)))
     with pytest.raises(Rejected, match="same step"):
@@ -110,8 +110,8 @@ def test_votes_that_prove_nothing() -> None:
         world.decide(double_vote(world, stranger, vote(ONE), vote(OTHER)))
 
 
-def test_a_stranger_is_not_banned_because_that_would_be_remembered_for_ever() -> None:
-    """What it says counts for nothing, and keys are free."""
+def test_unknown_key_is_not_banned() -> None:
+    """Its statements count for nothing, keys are free, and a ban is stored forever."""
     world, stranger = training(), identity(40)
     world.decide(admit(stranger, make_join(nonce=world.clock_ms), world.run_id))
     with pytest.raises(Rejected, match="has never been a member"):
@@ -119,14 +119,14 @@ def test_a_stranger_is_not_banned_because_that_would_be_remembered_for_ever() ->
     mempool = Mempool(world.state)
     soon = replace(commitment(world, world.state.members[0].peer), round=world.state.next_round)
     for size_bytes in (1, 2):
-        said = replace(soon, size_bytes=size_bytes)
-        assert mempool.take(world.envelope(stranger.peer_id, said))
+        signed = replace(soon, size_bytes=size_bytes)
+        assert mempool.take(world.envelope(stranger.peer_id, signed))
     assert not mempool.has_urgent
 
 
 def test_commitments_that_prove_nothing() -> None:
     world = training()
-    peer, other = (one.peer for one in world.state.members[:2])
+    peer, other = (member.peer for member in world.state.members[:2])
     mine = commitment(world, peer)
     with pytest.raises(Rejected, match="agree"):
         world.decide(double_commitment(world, peer, mine, mine))
@@ -137,7 +137,7 @@ def test_commitments_that_prove_nothing() -> None:
         world.decide(replace(proof, peer=other))
 
 
-def test_two_commitments_that_were_heard_become_a_command() -> None:
+def test_two_conflicting_commitments_in_the_mempool_become_an_ejection() -> None:
     world = training()
     mempool = Mempool(world.state)
     peer = world.state.members[0].peer
@@ -158,7 +158,7 @@ def test_the_last_voter_is_not_ejected() -> None:
 
 
 def begun(time_ms: int) -> World:
-    """The same configuration and keys, founded at another time."""
+    """Start a run with the same configuration and keys, but another genesis time."""
     config, joins = make_config(), {index: make_join() for index in range(1, 5)}
     world = World.start(config, joins)
     world.state = genesis_state(config, replace(make_genesis(config, joins), time_ms=time_ms))
@@ -167,17 +167,17 @@ def begun(time_ms: int) -> World:
     return world
 
 
-def test_what_was_said_in_a_first_attempt_proves_nothing_in_a_second() -> None:
+def test_statements_from_another_genesis_prove_nothing() -> None:
     first, second = begun(START_MS), begun(START_MS + 3_600_000)
     assert first.run_id == second.run_id
     peer = second.state.members[0].peer
-    said, again = first.say(peer, vote(ONE)), second.say(peer, vote(OTHER))
+    signed, again = first.sign(peer, vote(ONE)), second.sign(peer, vote(OTHER))
     with pytest.raises(Rejected, match="did not sign this Vote"):
         second.decide(
-            EjectForVotes(peer, said.message, said.signature, again.message, again.signature)
+            EjectForVotes(peer, signed.message, signed.signature, again.message, again.signature)
         )
     new = commitment(second, peer)
     old = replace(commitment(first, peer, b"first"), batch=new.batch)
-    said, again = first.say(peer, old), second.say(peer, new)
+    signed, again = first.sign(peer, old), second.sign(peer, new)
     with pytest.raises(Rejected, match="did not sign this Commitment"):
-        second.decide(EjectForCommitments(peer, old, said.signature, new, again.signature))
+        second.decide(EjectForCommitments(peer, old, signed.signature, new, again.signature))

@@ -1,4 +1,4 @@
-"""The owner's word on who takes part: above the configuration, and above what a peer once did."""
+"""The owner's bans and invitations override the configuration and a peer's past."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def start(**members: object) -> World:
 
 
 def order(world: World, action: OwnerAction, peer: PeerId | None) -> State:
-    word = OwnerOrder(action, world.state.owner_nonce + 1, peer)
-    return world.decide(OwnerCommand(word, world.say(OWNER.peer_id, word).signature))
+    statement = OwnerOrder(action, world.state.owner_nonce + 1, peer)
+    return world.decide(OwnerCommand(statement, world.sign(OWNER.peer_id, statement).signature))
 
 
 def join(world: World, nonce: int) -> State:
@@ -57,7 +57,7 @@ def test_a_banned_member_loses_its_place_and_its_pending_points() -> None:
     world.run_until(Phase.TRAIN, rounds=5)
 
 
-def test_who_was_never_there_can_be_kept_out_and_let_in_again() -> None:
+def test_unknown_peer_can_be_banned_and_invited_again() -> None:
     world = start()
     order(world, OwnerAction.BAN, GUEST.peer_id)
     with pytest.raises(Rejected, match="has been ejected from this run"):
@@ -66,7 +66,7 @@ def test_who_was_never_there_can_be_kept_out_and_let_in_again() -> None:
     join(world, START_MS + 1)
 
 
-def test_an_invitation_counts_more_than_the_configuration() -> None:
+def test_invitation_overrides_allowlist_and_denylist() -> None:
     named = [identity(index).peer_id for index in range(1, 5)]
     for members in ({"allowlist": named}, {"denylist": [GUEST.peer_id]}):
         world = start(**members)
@@ -74,7 +74,7 @@ def test_an_invitation_counts_more_than_the_configuration() -> None:
             join(world, START_MS + 1)
         order(world, OwnerAction.INVITE, GUEST.peer_id)
         state = join(world, START_MS + 1)
-        assert GUEST.peer_id in {one.peer for one in state.applicants}
+        assert GUEST.peer_id in {applicant.peer for applicant in state.applicants}
         with pytest.raises(Rejected, match="may join already"):
             order(world, OwnerAction.INVITE, GUEST.peer_id)
 
@@ -82,11 +82,11 @@ def test_an_invitation_counts_more_than_the_configuration() -> None:
 def test_an_order_names_a_peer_if_it_is_about_one() -> None:
     world = start()
     for action, peer in ((OwnerAction.PAUSE, GUEST.peer_id), (OwnerAction.BAN, None)):
-        with pytest.raises(Rejected, match="an order names a peer if it is about one"):
+        with pytest.raises(Rejected, match="ban and invite orders must name a peer"):
             order(world, action, peer)
 
 
-def test_who_is_invited_back_is_ejected_only_for_what_it_does_from_then_on() -> None:
+def test_pardoned_peer_is_ejected_only_for_later_offenses() -> None:
     world, peer = start(), MEMBER.peer_id
     world.run_until(Phase.TRAIN, rounds=2)
     old = proofs(world, peer)

@@ -26,9 +26,9 @@ WINDOW = 4
 NEWCOMER = identity(100).peer_id
 
 
-def join(world: World, indices: Iterable[int], **wishes: Any) -> set[PeerId]:
+def join(world: World, indices: Iterable[int], **fields: Any) -> set[PeerId]:
     keys = [identity(index) for index in indices]
-    request = make_join(nonce=world.clock_ms, **wishes)
+    request = make_join(nonce=world.clock_ms, **fields)
     world.decide(*(admit(key, request, world.run_id) for key in keys))
     return {key.peer_id for key in keys}
 
@@ -58,7 +58,7 @@ def list_probation_audits(world: World) -> list[Audit]:
 
 
 def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True) -> EndProbation:
-    verdict = world.say(signer, Verdict(audit.peer, audit.first_round, is_failed=not passes))
+    verdict = world.sign(signer, Verdict(audit.peer, audit.first_round, is_failed=not passes))
     return EndProbation(audit.peer, audit.first_round, verdict.signature)
 
 
@@ -105,7 +105,7 @@ def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
         (sign_pass(world, audit, NEWCOMER), "did not sign"),
         (sign_pass(world, audit, other_voter), "did not sign"),
         (sign_pass(world, audit, audit.auditor, passes=False), "did not sign"),
-        (sign_pass(world, replace(audit, first_round=head(world).round), audit.auditor), "drawn"),
+        (sign_pass(world, replace(audit, first_round=head(world).round), audit.auditor), "no open"),
         (sign_pass(world, routine, routine.auditor), "not a probation audit"),
     ):
         with pytest.raises(Rejected, match=reason):
@@ -165,7 +165,9 @@ def test_an_untrusted_copy_does_not_displace_the_original() -> None:
     train(world, 2 * WINDOW)
     *originals, own = commitments_of(world)
     assert own.sender == NEWCOMER
-    copy = world.say(NEWCOMER, replace(own.message, payload_hash=originals[0].message.payload_hash))
+    copy = world.sign(
+        NEWCOMER, replace(own.message, payload_hash=originals[0].message.payload_hash)
+    )
     attestations = [holding(world, voter, [*originals, copy]) for voter in head(world).committee]
     world.busy = {NEWCOMER}
     world.pool = replace(world.pool, commitments=(copy,), attestations=tuple(attestations))
@@ -189,16 +191,16 @@ def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("audit_fraction", "told"),
+    ("audit_fraction", "expected"),
     [
         (0.06, [("on probation", "audited 2 or more rounds"), ("left probation", "passed")]),
         (0.0, [("on probation", f"psyche-peer run invite {NEWCOMER}")]),
     ],
 )
-def test_a_newcomer_is_told_when_probation_begins_and_ends(
-    audit_fraction: float, told: list[tuple[str, str]]
+def test_start_and_end_of_probation_are_reported(
+    audit_fraction: float, expected: list[tuple[str, str]]
 ) -> None:
-    """Without audits it cannot end, and the line names the remedy."""
+    """Without audits it cannot end, and the event gives the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
     optimizer, committee = {"reset_interval_rounds": WINDOW}, {"audit_fraction": audit_fraction}
     world = World.start(make_config(run=run, optimizer=optimizer, committee=committee), 4)
@@ -209,6 +211,6 @@ def test_a_newcomer_is_told_when_probation_begins_and_ends(
         assert world.step()
         events = report_step(before, world.state, world.blocks[-1])
         changes += (event for event in events if isinstance(event, MemberChanged))
-    for event, (what, words) in zip(changes, told, strict=True):
+    for event, (what, words) in zip(changes, expected, strict=True):
         assert (event.peer, event.what) == (NEWCOMER, what)
         assert words in event.reason

@@ -1,4 +1,4 @@
-"""What is due, and that it always fits into a block."""
+"""Block building: which commands are due, and that they always fit into a block."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int
         witnessings,
         2**32 - 1,
         tuple(
-            RefusedTargets(replace(one, size_bytes=HUGE), signatures)
-            for one in contributions[-refused:][:refused]
+            RefusedTargets(replace(contribution, size_bytes=HUGE), signatures)
+            for contribution in contributions[-refused:][:refused]
         ),
     )
     size_bytes = len(encode_command(command))
@@ -81,22 +81,22 @@ def test_the_largest_admissible_join_finds_room() -> None:
         addresses=("x" * MAX_ADDRESS_CHARACTERS,) * MAX_ADDRESSES,
         capabilities=Capabilities(HUGE, HUGE, "\U0001f40c" * MAX_DEVICE_CHARACTERS),
     )
-    pool = Statements(joins=(world.say(identity(9).peer_id, big),))
+    pool = Statements(joins=(world.sign(identity(9).peer_id, big),))
     assert len(due_commands(world.state, pool, world.clock_ms)) == 1
 
 
 def test_joins_make_a_block_due_only_while_the_run_waits() -> None:
     world = World.start(make_config(), 4)
-    join = Statements(joins=(world.say(identity(9).peer_id, make_join()),))
-    assert [type(one) for one in due_commands(world.state, join, world.clock_ms)] == [Admit]
+    join = Statements(joins=(world.sign(identity(9).peer_id, make_join()),))
+    assert [type(command) for command in due_commands(world.state, join, world.clock_ms)] == [Admit]
     world.wait(2)
     due = due_commands(world.state, join, world.clock_ms)
-    assert [type(one) for one in due] == [Admit, OpenEpoch]
+    assert [type(command) for command in due] == [Admit, OpenEpoch]
     world.run_until(Phase.TRAIN)
     assert due_commands(world.state, join, world.clock_ms) == ()
-    heard = replace(world.heard(), joins=join.joins)
-    due = due_commands(world.state, heard, world.clock_ms)
-    assert [type(one) for one in due] == [Admit, CloseRound]
+    statements = replace(world.statements(), joins=join.joins)
+    due = due_commands(world.state, statements, world.clock_ms)
+    assert [type(command) for command in due] == [Admit, CloseRound]
     world.decide(*due)
 
 
@@ -105,23 +105,23 @@ def test_a_withdrawal_is_due_at_once() -> None:
     world.run_until(Phase.TRAIN)
     leaver = world.state.members[0].peer
     pool = Statements(
-        withdrawals=(world.say(leaver, Withdraw(world.state.epoch, "", START_MS + 1)),)
+        withdrawals=(world.sign(leaver, Withdraw(world.state.epoch, "", START_MS + 1)),)
     )
     due = due_commands(world.state, pool, world.clock_ms)
-    assert [type(one) for one in due] == [Release]
+    assert [type(command) for command in due] == [Release]
 
 
-def test_what_does_not_apply_is_left_out_and_holds_nothing_up() -> None:
-    """A join too large for its share of a block, a stale one and a stranger's leave."""
+def test_invalid_commands_are_skipped_and_block_nothing() -> None:
+    """Covers an oversized join, a stale join and a non-member's withdrawal."""
     world = World.start(make_config(), 2)
     big = replace(make_join(), addresses=("x" * 256,) * 16)
     pool = Statements(
         joins=(
-            world.say(identity(8).peer_id, big),
-            world.say(identity(1).peer_id, make_join()),
-            world.say(identity(9).peer_id, make_join()),
+            world.sign(identity(8).peer_id, big),
+            world.sign(identity(1).peer_id, make_join()),
+            world.sign(identity(9).peer_id, make_join()),
         ),
-        withdrawals=(world.say(identity(20).peer_id, Withdraw(EpochIndex(0), "", START_MS + 1)),),
+        withdrawals=(world.sign(identity(20).peer_id, Withdraw(EpochIndex(0), "", START_MS + 1)),),
     )
     (command,) = due_commands(world.state, pool, world.clock_ms)
     assert isinstance(command, Admit)
@@ -130,7 +130,7 @@ def test_what_does_not_apply_is_left_out_and_holds_nothing_up() -> None:
 
 def test_more_joins_than_fit_come_in_later_blocks() -> None:
     world = World.start(make_config(), 2)
-    joins = tuple(world.say(identity(index).peer_id, make_join()) for index in range(3, 60))
+    joins = tuple(world.sign(identity(index).peer_id, make_join()) for index in range(3, 60))
     pool, blocks = Statements(joins=joins), 0
     while commands := due_commands(world.state, pool, world.clock_ms):
         world.decide(*commands)
@@ -140,22 +140,22 @@ def test_more_joins_than_fit_come_in_later_blocks() -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.WAITING_FOR_MEMBERS, Phase.WARMUP, Phase.COOLDOWN])
-def test_time_alone_makes_a_block_due_when_it_was_said_to(phase: Phase) -> None:
+def test_block_becomes_due_exactly_at_its_due_time(phase: Phase) -> None:
     world = World.start(make_config(run={"total_rounds": 1}), 3)
     world.run_until(phase)
     if phase is Phase.WARMUP:
         world.dead.add(world.state.members[0].peer)
     (due_ms,) = due_times_ms(world.state)
-    assert due_commands(world.state, world.heard(), due_ms - 1) == ()
-    assert len(due_commands(world.state, world.heard(), due_ms)) == 1
+    assert due_commands(world.state, world.statements(), due_ms - 1) == ()
+    assert len(due_commands(world.state, world.statements(), due_ms)) == 1
 
 
-def test_nobody_proposes_the_order_of_a_stranger() -> None:
+def test_order_of_a_non_owner_is_not_proposed() -> None:
     owner, stranger = identity(60), identity(61)
     world = World.start(make_config(run={"owner": owner.peer_id}), 3)
     orders = tuple(
-        world.say(who.peer_id, OwnerOrder(OwnerAction.PAUSE, nonce))
-        for who, nonce in ((stranger, 1), (owner, 2), (stranger, 3))
+        world.sign(key.peer_id, OwnerOrder(OwnerAction.PAUSE, nonce))
+        for key, nonce in ((stranger, 1), (owner, 2), (stranger, 3))
     )
     due = due_commands(world.state, Statements(orders=orders), world.clock_ms)
     assert [command.order.nonce for command in due if isinstance(command, OwnerCommand)] == [2]

@@ -1,4 +1,4 @@
-"""How large rounds are: as members' lines need it, whatever a few of them say."""
+"""Adaptive local steps: round size follows transfer time, and f members cannot bias it."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ WINDOW = 4
 def playing(
     percent: int, peers: int = 4, reset_interval_rounds: int = WINDOW, **sections: Any
 ) -> World:
-    """A run in its first round, in which updates take so long to come to everybody."""
+    """Start a run in which all witnesses report this `transfer_percent`."""
     optimizer = {"reset_interval_rounds": reset_interval_rounds}
     config = make_config(run={"total_rounds": 60}, optimizer=optimizer, **sections)
     world = World.start(config, peers)
     world.run_until(Phase.TRAIN)
-    say(world, percent)
+    report_transfer(world, percent)
     return world
 
 
-def say(world: World, percent: int, count: int | None = None) -> None:
-    """So many members say this of their lines from now on; all by default."""
-    members = [one.peer for one in world.state.members]
+def report_transfer(world: World, percent: int, count: int | None = None) -> None:
+    """Make the first `count` members (default: all) report this `transfer_percent` from now on."""
+    members = [member.peer for member in world.state.members]
     world.transfer_percents |= dict.fromkeys(members[:count], percent)
 
 
 def play(world: World, rounds: int) -> list[int]:
-    """How large each of the next rounds to open is."""
+    """Close `rounds` rounds, and return the stretch of each round that opens."""
     sizes = []
     for _ in range(rounds):
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
@@ -53,17 +53,17 @@ def count_samples(opened: OpenRound) -> int:
     return sum(slot.batch.size for slot in opened.slots)
 
 
-def test_slow_lines_have_larger_rounds_and_fast_ones_the_usual_again() -> None:
-    """Twice or half the size once a window; when a round is closed, the next but one opens."""
+def test_rounds_grow_on_slow_links_and_shrink_on_fast_ones() -> None:
+    """The size doubles or halves once per window; closing round r opens round r + 2."""
     world = playing(percent=320)
     assert play(world, 12) == [1, 1, 2, 2, 2, 2, 4, 4, 4, 4, 4, 4]
     assert count_samples(newest(world)) == 4 * 24
     assert world.state.closed_rounds[-1].stretch == 4
-    say(world, 200)
+    report_transfer(world, 200)
     assert play(world, 4) == [4, 4, 4, 4]
-    say(world, 199)
+    report_transfer(world, 199)
     assert play(world, 4) == [4, 4, 2, 2]
-    say(world, 1)
+    report_transfer(world, 1)
     assert play(world, 6) == [2, 2, 1, 1, 1, 1]
     assert count_samples(newest(world)) == 24
 
@@ -81,18 +81,18 @@ def test_no_round_has_more_than_sixteen_times_the_usual_samples() -> None:
     assert newest(world).stretch == MAX_STRETCH
 
 
-@pytest.mark.parametrize(("peers", "liars"), [(4, 1), (7, 2)])
+@pytest.mark.parametrize(("peers", "faulty"), [(4, 1), (7, 2)])
 @pytest.mark.parametrize(("honest", "expected"), [(1, 1), (120, 1), (280, 2)])
-@pytest.mark.parametrize("lie", [0, 1, MAX_TRANSFER_PERCENT])
-def test_as_many_as_may_lie_move_nothing(
-    peers: int, liars: int, honest: int, expected: int, lie: int
+@pytest.mark.parametrize("false_percent", [0, 1, MAX_TRANSFER_PERCENT])
+def test_f_byzantine_witnesses_cannot_change_the_round_size(
+    peers: int, faulty: int, honest: int, expected: int, false_percent: int
 ) -> None:
     world = playing(honest, peers)
-    say(world, lie, liars)
+    report_transfer(world, false_percent, faulty)
     assert play(world, 12)[-1] == expected
 
 
-def test_nobody_can_change_what_a_witness_said_of_its_line() -> None:
+def test_transfer_percent_is_covered_by_the_witness_signature() -> None:
     world = playing(percent=1)
     command = close(world)
     first, *others = command.witnessings
@@ -101,7 +101,7 @@ def test_nobody_can_change_what_a_witness_said_of_its_line() -> None:
         world.decide(false)
 
 
-def test_what_no_line_can_be_like_is_refused_in_a_block_and_left_out_of_one() -> None:
+def test_excessive_transfer_percent_is_rejected_and_never_proposed() -> None:
     world = playing(percent=1)
     witness = world.state.members[0].peer
     world.transfer_percents[witness] = MAX_TRANSFER_PERCENT + 1
@@ -109,12 +109,12 @@ def test_what_no_line_can_be_like_is_refused_in_a_block_and_left_out_of_one() ->
     assert len(command.witnessings) == 3
     first, *others = command.witnessings
     false = replace(first, transfer_percent=MAX_TRANSFER_PERCENT + 1)
-    with pytest.raises(Rejected, match=r"says 16384% of its line, at most 16383% are allowed"):
+    with pytest.raises(Rejected, match=r"reports 16384% transfer time, at most 16383% are allowed"):
         world.decide(replace(command, witnessings=(false, *others)))
 
 
 @pytest.mark.parametrize(("longest_s", "expected"), [(29.0, 1), (31.0, 2)])
-def test_no_round_grows_for_whose_stragglers_its_deadline_has_no_room(
+def test_round_does_not_grow_if_stragglers_would_miss_the_deadline(
     longest_s: float, expected: int
 ) -> None:
     """Rounds take 10 s: larger ones would take 15, and stragglers have twice as long."""
@@ -125,20 +125,20 @@ def test_no_round_grows_for_whose_stragglers_its_deadline_has_no_room(
     assert newest(world).stretch == expected
 
 
-def test_a_round_that_came_to_its_deadline_is_followed_by_smaller_ones_at_once() -> None:
-    """Or slower trainers than those for whom rounds grew would never end one."""
+def test_rounds_shrink_at_once_after_a_deadline() -> None:
+    """Otherwise trainers slower than those for which rounds grew would never finish one."""
     world = playing(320)
     assert play(world, 7)[-1] == 4
     world.wait(60)
     assert play(world, 2) == [2, 2]
 
 
-def test_where_teachers_send_more_for_more_samples_rounds_do_not_grow() -> None:
+def test_rounds_do_not_grow_with_distillation() -> None:
     world = playing(320, distillation={"enabled": True, "targets_wait_s": 10.0})
     assert set(play(world, 8)) == {1}
 
 
-def test_a_new_epoch_goes_on_with_the_rounds_of_the_last() -> None:
+def test_new_epoch_keeps_the_round_size() -> None:
     world = playing(280, rounds={"epoch_s": 100.0})
     assert play(world, 6)[-1] == 2
     for _ in range(2):
@@ -146,4 +146,4 @@ def test_a_new_epoch_goes_on_with_the_rounds_of_the_last() -> None:
         assert world.step()
     world.run_until(Phase.COOLDOWN)
     world.run_until(Phase.TRAIN)
-    assert {one.stretch for one in world.state.open_rounds} == {2}
+    assert {opened.stretch for opened in world.state.open_rounds} == {2}

@@ -1,4 +1,4 @@
-"""Closing rounds: when, who is dropped, what is paid."""
+"""Closing rounds: timing, dropping of absent members, and points."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ def test_points_are_conserved_and_settled_at_the_epochs_end() -> None:
     assert totals["pending"] == 0
 
 
-def test_an_early_close_needs_every_trainer_that_was_heard_of() -> None:
+def test_early_close_needs_every_responsive_trainer() -> None:
     world = in_training(rounds=1)
     world.dead.add(head(world).slots[0].trainer)
-    with pytest.raises(Rejected, match="can be expected"):
+    with pytest.raises(Rejected, match="expected batches"):
         world.decide(close(world))
     world.wait(30)
     world.decide(close(world))
@@ -71,7 +71,7 @@ def test_an_early_close_needs_every_trainer_that_was_heard_of() -> None:
 
 def test_a_round_closes_at_its_deadline_with_nothing() -> None:
     world = in_training()
-    world.dead.update(one.peer for one in world.state.members)
+    world.dead.update(member.peer for member in world.state.members)
     world.wait(59.999)
     with pytest.raises(Rejected, match="deadline"):
         world.decide(close(world))
@@ -81,12 +81,12 @@ def test_a_round_closes_at_its_deadline_with_nothing() -> None:
 
 
 def test_a_block_closes_one_round_at_most() -> None:
-    """Everyone reads one round off a block: of a second one's updates nobody would know."""
+    """Peers read one closed round per block, so they would miss a second one's updates."""
     world = in_training()
     first = close(world)
     rehearsal = replace(world, state=apply_command(world.state, first, trust))
     second = close(rehearsal)
-    with pytest.raises(Rejected, match="2 commands take the run on"):
+    with pytest.raises(Rejected, match="2 phase commands"):
         world.decide(first, second)
     world.decide(first)
     world.decide(second)
@@ -95,7 +95,7 @@ def test_a_block_closes_one_round_at_most() -> None:
 
 @pytest.mark.parametrize("depth", [0, 1])
 def test_one_dead_trainer_costs_one_grace_and_is_dropped(depth: int) -> None:
-    """Not the longest time a round may take, and not again and again."""
+    """It costs neither the full deadline, nor a wait in every round."""
     config = make_config(rounds={"pipeline_depth": depth, "max_round_train_s": 600.0})
     world = World.start(config, 5)
     world.run_until(Phase.TRAIN)
@@ -120,7 +120,7 @@ def test_one_dead_trainer_costs_one_grace_and_is_dropped(depth: int) -> None:
 
 
 def train(world: World, needs_s: dict[PeerId, float]) -> float:
-    """One round in which each trainer needs so long; how long it took."""
+    """Play one round with these training times, and return its duration in seconds."""
     since = world.clock_ms
     while True:
         elapsed_s = (world.clock_ms - since) / 1000
@@ -131,7 +131,7 @@ def train(world: World, needs_s: dict[PeerId, float]) -> float:
 
 
 def steady(peers: int, epoch_s: float = 1000.0) -> tuple[World, dict[PeerId, float]]:
-    """A run after three rounds of about ten seconds, and how long each trainer needs."""
+    """Return a run after three rounds of about 10 s, and each trainer's training time."""
     rounds = {"max_round_train_s": 0.6 * epoch_s, "epoch_s": epoch_s}
     config = make_config(run={"total_rounds": 60}, rounds=rounds)
     world = World.start(config, peers)
@@ -148,8 +148,8 @@ def statuses(world: World) -> set[MemberStatus]:
 
 
 @pytest.mark.parametrize("factor", [1.5, 2.1, 2.3, 3.0, 8.0])
-def test_nobody_is_dropped_because_everything_became_slower(factor: float) -> None:
-    """Between the fastest and the slowest lie 28%; from one round to the next all take longer."""
+def test_no_member_is_dropped_when_all_slow_down(factor: float) -> None:
+    """Training times differ by 28%, and all grow from one round to the next."""
     world, needs_s = steady(8)
     slower = {peer: factor * needed for peer, needed in needs_s.items()}
     took = [train(world, slower) for _ in range(8)]
@@ -158,8 +158,8 @@ def test_nobody_is_dropped_because_everything_became_slower(factor: float) -> No
     assert all(member.missed_rounds == 0 for member in world.state.members)
 
 
-def test_nobody_is_dropped_because_rounds_have_more_steps() -> None:
-    """Updates take 6.1 s to come and 3.9 s to train, the slowest 9.9 s; then twice these."""
+def test_no_member_is_dropped_when_rounds_grow() -> None:
+    """Transfer takes 6.1 s and training 3.9 s (9.9 s on the slowest); then training doubles."""
     world, needs_s = steady(5)
     slowest = max(needs_s)
     needs_s = dict.fromkeys(needs_s, 10) | {slowest: 16.0}
@@ -170,12 +170,12 @@ def test_nobody_is_dropped_because_rounds_have_more_steps() -> None:
         train(world, needs_s)
     while (opened := world.state.head_round) is not None and opened.round < 24:
         times = opened.stretch
-        train(world, {peer: 6.1 + times * (one - 6.1) for peer, one in needs_s.items()})
+        train(world, {peer: 6.1 + times * (needed - 6.1) for peer, needed in needs_s.items()})
     assert times == 2
     assert statuses(world) == {MemberStatus.ACTIVE}
 
 
-def test_nobody_is_dropped_after_everyone_was_gone_for_a_round() -> None:
+def test_no_member_is_dropped_after_a_one_round_outage_of_all() -> None:
     world, needs_s = steady(6)
     world.dead.update(needs_s)
     world.wait(600)
@@ -188,7 +188,7 @@ def test_nobody_is_dropped_after_everyone_was_gone_for_a_round() -> None:
 
 
 def test_members_that_return_together_are_not_dropped_for_being_slower() -> None:
-    """Nobody waits for them in their first round back, so that is no miss: they were heard of."""
+    """Their first round back does not wait for them, but is no miss: they attested."""
     world, needs_s = steady(7)
     lost = [member.peer for member in world.state.members][5:]
     world.dead.update(lost)
@@ -199,8 +199,8 @@ def test_members_that_return_together_are_not_dropped_for_being_slower() -> None
     assert statuses(world) == {MemberStatus.ACTIVE}
 
 
-def test_what_trainers_do_between_epochs_is_not_taken_for_a_slower_pace() -> None:
-    """Or one that always delivers in the last moment could stretch every round of short epochs."""
+def test_work_between_epochs_does_not_inflate_the_usual_round_time() -> None:
+    """Otherwise a deliberate straggler could lengthen every round of short epochs."""
     world, needs_s = steady(5, epoch_s=150)
     while world.state.phase is Phase.TRAIN:
         train(world, needs_s)
@@ -223,8 +223,8 @@ def test_a_trainer_that_is_there_but_never_delivers_is_dropped() -> None:
     assert member.status is MemberStatus.DROPPED
 
 
-def test_who_is_dropped_from_the_work_votes_until_it_is_long_silent() -> None:
-    """Or whoever makes others miss their rounds would end as the only voter."""
+def test_dropped_member_votes_until_it_is_long_silent() -> None:
+    """Otherwise an attacker that makes others miss rounds would end up as the only voter."""
     world, needs_s = steady(5)
     idle, dead = (world.state.members[index].peer for index in (1, 3))
     needs_s[idle] = 1e9
@@ -278,13 +278,13 @@ def test_a_trainer_that_returns_in_time_is_not_dropped() -> None:
     assert (member.missed_rounds, member.silent_rounds) == (0, 0)
 
 
-def test_a_proposer_that_was_passed_over_is_late_until_it_is_heard_of() -> None:
+def test_skipped_proposer_is_late_until_it_responds() -> None:
     world = in_training()
     late = proposer_at(world.state, View(0))
     world.decide(close(world), view=1)
-    assert [one.peer for one in world.state.members if one.is_late] == [late]
+    assert [member.peer for member in world.state.members if member.is_late] == [late]
     world.step()
-    assert not any(one.is_late for one in world.state.members)
+    assert not any(member.is_late for member in world.state.members)
 
 
 def test_a_silent_witness_is_dropped_too() -> None:
@@ -299,27 +299,27 @@ def test_a_silent_witness_is_dropped_too() -> None:
     assert member.status is MemberStatus.DROPPED
 
 
-def test_not_everyone_is_dropped() -> None:
+def test_last_voters_are_not_dropped() -> None:
     world = in_training(peers=3)
-    world.dead.update(one.peer for one in world.state.members)
+    world.dead.update(member.peer for member in world.state.members)
     for _ in range(4):
         world.wait(60)
         world.decide(close(world))
     assert len(world.state.active_members) == 3
 
 
-def test_the_state_says_what_the_last_rounds_updates_are() -> None:
+def test_state_records_the_updates_of_the_last_rounds() -> None:
     world = in_training(rounds=1)
-    opened, said = head(world), commitments_of(world)
+    opened, commitments = head(world), commitments_of(world)
     world.step()
     closed = world.state.closed_rounds[-1]
     assert closed.round == opened.round
     assert closed.learning_rate_bits == opened.learning_rate_bits
     assert [(blob.trainer, blob.batch, blob.blob_hash) for blob in closed.accepted] == [
-        (one.sender, one.message.batch, one.message.blob_hash) for one in said
+        (signed.sender, signed.message.batch, signed.message.blob_hash) for signed in commitments
     ]
     world.run_until(Phase.FINISHED)
-    assert [one.round for one in world.state.closed_rounds] == [16, 17, 18, 19]
+    assert [closed.round for closed in world.state.closed_rounds] == [16, 17, 18, 19]
 
 
 @pytest.mark.parametrize(
@@ -331,7 +331,9 @@ def test_the_state_says_what_the_last_rounds_updates_are() -> None:
         ({"learning_rate_bits": None}, "0 learning rates, 1 are needed"),
     ],
 )
-def test_a_close_that_is_about_something_else(changes: dict[str, Any], reason: str) -> None:
+def test_close_with_wrong_round_epoch_or_rate_is_rejected(
+    changes: dict[str, Any], reason: str
+) -> None:
     world = in_training()
     with pytest.raises(Rejected, match=reason):
         world.decide(close(world, **changes))

@@ -1,4 +1,4 @@
-"""Learning rates as bits, and the growth of the batch."""
+"""Learning rate schedules as float32 bits, and the batch size ramp."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def test_decay_never_rises_again(kind: str) -> None:
 
 @given(st.integers(1, 50), st.data())
 def test_every_schedule_has_a_rate_for_every_round(total: int, data: st.DataObject) -> None:
-    """Also those without rounds of decay, or with nothing but warm-up."""
+    """Includes schedules without decay rounds, and those that consist only of warmup."""
     kind = data.draw(st.sampled_from(["constant", "linear", "cosine", "warmup_stable_decay"]))
     warmup = data.draw(st.integers(0, total))
     is_decaying = kind == "warmup_stable_decay"
     decay = data.draw(st.integers(0, total - warmup)) if is_decaying else 0
     of = rules(total, kind=kind, warmup_rounds=warmup, decay_rounds=decay)
     rates = [rate(of, index) for index in range(total + 3)]
-    assert all(0 < one <= 2.01e-3 for one in rates)
+    assert all(0 < value <= 2.01e-3 for value in rates)
     if warmup:
         assert rates[:warmup] == sorted(rates[:warmup])
 
@@ -92,7 +92,7 @@ def test_infinity_and_nan_are_not_learning_rates() -> None:
 
 
 @given(st.floats(min_value=2.0**-140, max_value=2.0**60, width=32))
-def test_bits_come_back(number: float) -> None:
+def test_learning_rate_bits_round_trip(number: float) -> None:
     assert learning_rate_from_bits(learning_rate_to_bits(number)) == number
 
 

@@ -1,4 +1,4 @@
-"""The state as bytes and back, in every phase, and its root."""
+"""Encoding and root hash of the state, in every phase."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BlockHash, RoundIndex, RunId, SchemaHash
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import Audit, InvitationRecord, Search, StateRecord
+from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord, SuspectSearch
 from tests.coordinator.world import (
     START_MS,
     World,
@@ -49,7 +49,7 @@ STATES = list(states())
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.phase.name)
-def test_bytes_and_back(state: State) -> None:
+def test_state_round_trips_through_its_encoding(state: State) -> None:
     again = decode_state(encode_state(state), CONFIG)
     assert again == state
     assert state_root(again) == state_root(state)
@@ -70,7 +70,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         points_forfeited=1,
         epoch_since_round=RoundIndex(1),
         audits=(Audit(identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed),),
-        searches=(Search(identity(1).peer_id, RoundIndex(0), state.seed),),
+        searches=(SuspectSearch(identity(1).peer_id, RoundIndex(0), state.seed),),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
     )
@@ -114,7 +114,7 @@ def test_junk_is_not_a_state(junk: bytes) -> None:
         decode_state(junk, CONFIG)
 
 
-def test_a_run_that_goes_on_counts_on_from_where_the_other_stopped() -> None:
+def test_resumed_run_continues_the_round_and_sample_counters() -> None:
     first = param_roots(7)
     resume = {"param_root": first[-1].hex(), "round": 7, "sample": 168}
     config = make_config(resume=resume, schedule={"cold_start_warmup_rounds": 3})

@@ -1,4 +1,4 @@
-"""Blocks: what follows a state and what does not, and that a refusal changes nothing."""
+"""Block validation in `apply`; a rejected block changes nothing."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def next_block() -> tuple[World, Block]:
     return world, world.propose([OpenEpoch(world.state.epoch)])
 
 
-def test_a_block_moves_the_chain_on() -> None:
+def test_valid_block_advances_the_state() -> None:
     world, block = next_block()
     after = apply(world.state, block)
     assert (after.height, after.block_hash) == (1, compute_block_hash(block))
@@ -66,7 +66,7 @@ def test_a_block_moves_the_chain_on() -> None:
         ({"time_ms": 2**63 - 1}, "the block ends in state"),
     ],
 )
-def test_a_block_that_does_not_follow(changes: dict[str, Any], reason: str) -> None:
+def test_invalid_block_is_rejected_with_its_reason(changes: dict[str, Any], reason: str) -> None:
     world, block = next_block()
     before = encode_state(world.state)
     changed = replace(block, **changes)
@@ -107,7 +107,7 @@ def test_every_view_has_its_proposer_and_they_take_turns() -> None:
         assert apply(world.state, block).height == 1
 
 
-def test_commands_travel_in_one_form_only() -> None:
+def test_non_canonical_command_is_rejected() -> None:
     data = encode_command(OpenEpoch(World.start(make_config()).state.epoch))
     decode_command(data)
     for damaged in (b"", data + b"\0", data[:-1], b"\x08\x63", b"\x08\x04\x12\x02\x08\x00"):

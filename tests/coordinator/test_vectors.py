@@ -1,4 +1,4 @@
-"""The same answers on every machine and in every version: golden vectors."""
+"""Golden vectors: the coordinator gives identical results on every machine and version."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def computed() -> Any:
 
 
 @pytest.mark.parametrize("name", list(STORED))
-def test_nothing_has_changed(name: str, computed: Any) -> None:
+def test_computed_vectors_match_the_stored_ones(name: str, computed: Any) -> None:
     assert computed[name] == STORED[name], CHANGED
 
 

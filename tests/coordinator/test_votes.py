@@ -1,4 +1,4 @@
-"""Who gets a vote, and when: keys that have passed probation, and few at once."""
+"""Voting rights go to keys that have passed probation, a few per epoch."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ def join(world: World, indices: Iterable[int], *, tier: int = 0) -> set[PeerId]:
     return join_as(world, indices, make_join(tier=tier))
 
 
-def join_as(world: World, indices: Iterable[int], wish: Join) -> set[PeerId]:
+def join_as(world: World, indices: Iterable[int], request: Join) -> set[PeerId]:
     people = [identity(index) for index in indices]
     world.wait(0.001)
-    wish = replace(wish, nonce=world.clock_ms)
-    world.decide(*(admit(one, wish, world.run_id) for one in people))
-    return {one.peer_id for one in people}
+    request = replace(request, nonce=world.clock_ms)
+    world.decide(*(admit(key, request, world.run_id) for key in people))
+    return {key.peer_id for key in people}
 
 
 def leave(world: World, index: int) -> None:
     peer = identity(index).peer_id
     world.wait(0.001)
-    said = world.say(peer, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(peer, said.message, said.signature))
+    withdrawal = world.sign(peer, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(peer, withdrawal.message, withdrawal.signature))
 
 
 def begin_next_epoch(world: World) -> set[PeerId]:
-    """Train a round, end the epoch, begin another; who votes then."""
+    """Train a round, close the epoch and begin the next. Return its committee."""
     if world.state.phase is Phase.TRAIN:
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
         world.wait(1000)
@@ -66,7 +66,7 @@ def finish_probation(world: World) -> None:
 
 
 def count_rounds_that_wait(world: World, rounds: int) -> int:
-    """Close so many rounds, and count those that lasted until the end of their grace."""
+    """Close `rounds` rounds, and count those that used up their grace period."""
     waits = 0
     for _ in range(rounds):
         if not world.step():
@@ -85,20 +85,20 @@ def peers(indices: Iterable[int]) -> set[PeerId]:
 
 
 @pytest.mark.parametrize("keys", [3, 9])
-def test_keys_without_machines_never_vote(keys: int) -> None:
-    """They say all that takes no work: that they are warm, and what they hold."""
+def test_sybil_keys_never_vote(keys: int) -> None:
+    """They send every statement that takes no work: WarmupDone and attestations."""
     world = World.start(LONG, 4)
     honest = begin_next_epoch(world)
     for _ in range(4):
-        fakes = join(world, range(100, 100 + keys))
-        world.busy = fakes
+        sybils = join(world, range(100, 100 + keys))
+        world.busy = sybils
         assert begin_next_epoch(world) == honest
-        assert {one.peer for one in world.state.active_members} == honest | fakes
-    world.dead = fakes
+        assert {member.peer for member in world.state.active_members} == honest | sybils
+    world.dead = sybils
     world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 10, limit=2000)
 
 
-def test_a_newcomer_works_first_and_votes_once_its_work_counted() -> None:
+def test_joining_peer_votes_once_its_work_is_accepted() -> None:
     world = World.start(LONG, 4)
     begin_next_epoch(world)
     (newcomer,) = join(world, [5])
@@ -109,14 +109,14 @@ def test_a_newcomer_works_first_and_votes_once_its_work_counted() -> None:
     assert newcomer in begin_next_epoch(world)
 
 
-def test_a_founder_alone_becomes_two_three_and_four() -> None:
+def test_single_founder_gains_one_voter_per_epoch() -> None:
     world = World.start(LONG, 1)
     join(world, [2, 3, 4, 5])
     counts = [len(begin_next_epoch(world)) for _ in range(5)]
     assert counts == [1, 2, 3, 4, 5]
 
 
-def test_who_voted_before_decides_without_those_who_are_new() -> None:
+def test_previous_voters_remain_a_quorum_without_the_new_ones() -> None:
     world = World.start(LONG, 4)
     join(world, range(5, 25))
     before = begin_next_epoch(world)
@@ -131,19 +131,19 @@ def test_who_voted_before_decides_without_those_who_are_new() -> None:
     assert sizes == [5, 7, 10, 14, 20]
 
 
-def test_newcomers_get_in_soon_after_a_flood_of_joins_is_over() -> None:
+def test_joining_peers_enter_soon_after_a_join_flood() -> None:
     world = World.start(LONG, 4)
     before = begin_next_epoch(world)
     for first in range(100, 400, 20):
         world.dead |= join(world, range(first, first + 20))
     newcomers = join(world, range(5, 10))
     begin_next_epoch(world)
-    join(world, range(5, 10))  # who was not drawn asks again
+    join(world, range(5, 10))  # those not selected join again
     begin_next_epoch(world)
-    assert {one.peer for one in world.state.active_members} == newcomers | before
+    assert {member.peer for member in world.state.active_members} == newcomers | before
 
 
-def test_who_has_done_most_is_first_to_vote() -> None:
+def test_member_with_the_most_points_gets_voting_rights_first() -> None:
     world = World.start(LONG, 4)
     join(world, range(5, 9), tier=2)
     (largest,) = join(world, [9], tier=0)
@@ -153,14 +153,14 @@ def test_who_has_done_most_is_first_to_vote() -> None:
     assert begin_next_epoch(world) - before == {largest}
 
 
-def test_who_only_witnesses_does_nothing_that_earns_a_vote() -> None:
-    """Whatever a witness says, a key without a machine can repeat."""
+def test_witnessing_alone_earns_no_voting_rights() -> None:
+    """A Sybil key can copy any witness's attestation."""
     world = World.start(LONG, 4)
     join_as(world, [5], make_join(WITNESS))
     assert begin_next_epoch(world) == begin_next_epoch(world) == peers(range(1, 5))
 
 
-def test_whom_the_configuration_names_votes_from_its_first_epoch() -> None:
+def test_allowlisted_peer_votes_from_its_first_epoch() -> None:
     allowlist = sorted(peers(range(1, 11)))
     world = World.start(make_config(members={"allowlist": allowlist}), 1)
     join(world, range(2, 10))
@@ -168,7 +168,7 @@ def test_whom_the_configuration_names_votes_from_its_first_epoch() -> None:
     assert begin_next_epoch(world) == set(allowlist)
 
 
-def test_who_had_left_and_is_back_votes_at_once() -> None:
+def test_returning_voter_votes_at_once() -> None:
     world = World.start(LONG, 4)
     before = begin_next_epoch(world)
     for index in (1, 2, 3):
@@ -178,8 +178,8 @@ def test_who_had_left_and_is_back_votes_at_once() -> None:
     assert begin_next_epoch(world) == before
 
 
-def test_newcomers_at_work_do_not_replace_the_last_voter() -> None:
-    """It neither leaves nor is dropped: nobody could decide anything any more."""
+def test_non_voters_do_not_replace_the_last_voter() -> None:
+    """It can neither withdraw nor be dropped, or no block could be decided."""
     world = World.start(LONG, 1)
     join(world, [2, 3])
     begin_next_epoch(world)
@@ -187,18 +187,18 @@ def test_newcomers_at_work_do_not_replace_the_last_voter() -> None:
         leave(world, 1)
     world.busy = peers([1])
     world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)
-    assert {one.status for one in world.state.members} == {MemberStatus.ACTIVE}
+    assert {member.status for member in world.state.members} == {MemberStatus.ACTIVE}
 
 
-def test_a_newcomer_leaves_when_it_wants_to() -> None:
+def test_non_voter_may_withdraw() -> None:
     world = World.start(LONG, 1)
     (newcomer,) = join(world, [2])
     begin_next_epoch(world)
     leave(world, 2)
-    assert newcomer not in {one.peer for one in world.state.active_members}
+    assert newcomer not in {member.peer for member in world.state.active_members}
 
 
-def test_keys_take_no_place_from_who_has_worked() -> None:
+def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
     config = make_config(
         run={"total_rounds": 4000}, members={"max_members": 6}, optimizer=SHORT_WINDOWS
     )
@@ -211,7 +211,7 @@ def test_keys_take_no_place_from_who_has_worked() -> None:
     assert trainers(world) == peers(range(1, 7))
 
 
-def test_keys_without_machines_hold_up_one_round_each_and_are_dropped() -> None:
+def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
     world = World.start(LONG, 4)
     honest = begin_next_epoch(world)
     for first in range(100, 250, 10):
@@ -220,8 +220,8 @@ def test_keys_without_machines_hold_up_one_round_each_and_are_dropped() -> None:
     assert len(trainers(world)) == len(honest) + 1
     keys = len(world.state.active_members) - len(honest)
     assert count_rounds_that_wait(world, 2 * keys + 2) <= keys
-    left = {one.peer for one in world.state.active_members} - honest
-    assert len(left) <= 1, "one at a time may try again, and nobody waits for it"
+    left = {member.peer for member in world.state.active_members} - honest
+    assert len(left) <= 1, "one at a time may retry, and no round waits for it"
 
 
 # A part of the model that no voter holds
@@ -233,7 +233,7 @@ def founded_without_the_full_model(*allowed: int) -> World:
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 
 
-def test_an_invited_newcomer_keeps_the_full_model_that_no_founder_holds() -> None:
+def test_invited_joiner_keeps_the_full_model_that_no_founder_holds() -> None:
     world = founded_without_the_full_model(5)
     join(world, [5])
     begin_next_epoch(world)
@@ -242,7 +242,7 @@ def test_an_invited_newcomer_keeps_the_full_model_that_no_founder_holds() -> Non
     assert world.state.param_roots == param_roots(world.state.param_round)
 
 
-def test_a_newcomer_that_did_nothing_vouches_for_nothing_and_stops_nobody() -> None:
+def test_joiner_without_work_neither_attests_roots_nor_blocks_the_epoch() -> None:
     world = World.start(LONG, {index: make_join(tier=1) for index in range(1, 5)})
     world.busy = join(world, [5])
     begin_next_epoch(world)

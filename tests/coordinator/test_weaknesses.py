@@ -55,7 +55,7 @@ def training(peers: int = 4, settled: int = 0, **sections: Any) -> World:
 def close(world: World, pool: Statements | None = None) -> CloseRound:
     opened = world.state.head_round
     assert opened is not None
-    return make_close_round(world.state, opened, pool or world.heard())
+    return make_close_round(world.state, opened, pool or world.statements())
 
 
 def test_weakness_1_every_field_of_a_commitment_is_signed() -> None:
@@ -73,14 +73,16 @@ def test_weakness_1_every_field_of_a_commitment_is_signed() -> None:
 
 
 def test_weakness_2_a_witness_names_exactly_what_it_holds() -> None:
-    """No filter with false positives, and setting every bit is another statement."""
+    """There is no filter with false positives, and setting more bits breaks the signature."""
     world = training()
-    heard = world.heard()
+    received = world.statements()
     opened = world.state.head_round
     assert opened is not None
-    partial = [(one.sender, one.message) for one in heard.commitments[:2]]
-    modest = world.say(opened.committee[0], world.attestation(opened, partial, opened.committee[0]))
-    pool = replace(heard, attestations=(modest, *heard.attestations[1:]))
+    partial = [(signed.sender, signed.message) for signed in received.commitments[:2]]
+    modest = world.sign(
+        opened.committee[0], world.attestation(opened, partial, opened.committee[0])
+    )
+    pool = replace(received, attestations=(modest, *received.attestations[1:]))
     command = close(world, pool)
     assert command.witnessings[0].held == b"\x03"
     greedy = replace(command.witnessings[0], held=b"\x0f")
@@ -96,9 +98,9 @@ def test_weakness_3_the_order_of_arrival_decides_nothing(seed: int) -> None:
     opened = world.state.head_round
     assert opened is not None
     rival = make_commitment(world.state, opened, opened.slots[0], b"rival")
-    heard = world.heard()
+    received = world.statements()
     pool = replace(
-        heard, commitments=(*heard.commitments, world.say(opened.slots[0].trainer, rival))
+        received, commitments=(*received.commitments, world.sign(opened.slots[0].trainer, rival))
     )
     shuffled = list(pool.commitments), list(pool.attestations)
     for statements in shuffled:
@@ -125,13 +127,17 @@ def test_weakness_5_the_last_rounds_are_settled_and_no_sample_is_wasted(depth: i
     assert taken == set(range(world.state.data_index)) == set(range(5 * 24))
 
 
-def test_weakness_6_newcomers_check_parameters_against_the_log() -> None:
+def test_weakness_6_joining_peers_check_parameters_against_the_log() -> None:
     """The root comes from a quorum of witnesses, not from the peer that serves the parameters."""
     world = training(settled=3)
-    lie = replace(world.heard().attestations[0].message, param_roots=param_roots(99))
-    liar = world.heard().attestations[0].sender
-    pool = world.heard()
-    pool = replace(pool, attestations=(world.say(liar, lie), *pool.attestations[1:]))
+    false_attestation = replace(
+        world.statements().attestations[0].message, param_roots=param_roots(99)
+    )
+    byzantine = world.statements().attestations[0].sender
+    pool = world.statements()
+    pool = replace(
+        pool, attestations=(world.sign(byzantine, false_attestation), *pool.attestations[1:])
+    )
     world.decide(close(world, pool))
     assert world.state.param_roots == param_roots(3)
 
@@ -140,8 +146,8 @@ def test_weakness_7_warm_reports_are_checked_for_membership() -> None:
     world = World.start(make_config(), 4)
     world.run_until(Phase.WARMUP)
     stranger = identity(40).peer_id
-    said = world.say(stranger, warm_statement(world.state))
-    command = BeginTraining(world.state.epoch, (PeerSignature(stranger, said.signature),), (0, 0))
+    signed = world.sign(stranger, warm_statement(world.state))
+    command = BeginTraining(world.state.epoch, (PeerSignature(stranger, signed.signature),), (0, 0))
     with pytest.raises(Rejected, match="is not entering this epoch"):
         apply_command(world.state, command, verify)
 
@@ -149,10 +155,10 @@ def test_weakness_7_warm_reports_are_checked_for_membership() -> None:
 def test_weakness_8_a_quorum_is_enough_and_is_one_of_the_committee() -> None:
     """One silent witness holds nothing up; two of seven attestations are never a quorum."""
     world = training(7, settled=2)
-    heard = world.heard()
+    received = world.statements()
     world.wait(1)
-    world.decide(close(world, replace(heard, attestations=heard.attestations[:5])))
-    few = replace(world.heard(), attestations=world.heard().attestations[:2])
+    world.decide(close(world, replace(received, attestations=received.attestations[:5])))
+    few = replace(world.statements(), attestations=world.statements().attestations[:2])
     with pytest.raises(Rejected, match="0 of 7 batches"):
         world.decide(close(world, few))
 
@@ -174,10 +180,10 @@ def test_weakness_8_one_dead_peer_does_not_cost_the_deadline_in_every_round() ->
 
 
 def test_weakness_9_no_clock_goes_into_the_seed() -> None:
-    """The same commands at any time draw the same seed; another proposer draws another."""
+    """Equal commands give the same seed at any time; another proposer gives another."""
     world = World.start(make_config(), 4)
     world.wait(2)
-    commands = due_commands(world.state, world.heard(), world.clock_ms)
+    commands = due_commands(world.state, world.statements(), world.clock_ms)
     seeds = set()
     for _ in range(5):
         world.wait(1)
@@ -200,9 +206,11 @@ def test_weakness_10_misconduct_is_punished() -> None:
     slot = opened.slots[0]
     first = make_commitment(world.state, opened, slot)
     second: Commitment = make_commitment(world.state, opened, slot, b"second")
-    said, again = world.say(slot.trainer, first), world.say(slot.trainer, second)
+    signed, again = world.sign(slot.trainer, first), world.sign(slot.trainer, second)
     before = world.state.find_account(slot.trainer)
-    world.decide(EjectForCommitments(slot.trainer, first, said.signature, second, again.signature))
+    world.decide(
+        EjectForCommitments(slot.trainer, first, signed.signature, second, again.signature)
+    )
     member, account = world.state.find_member(slot.trainer), world.state.find_account(slot.trainer)
     assert before is not None
     assert member is not None

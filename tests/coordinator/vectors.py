@@ -45,7 +45,7 @@ JOINS = {
 
 
 def compute_vectors() -> dict[str, Any]:
-    """Everything that implementations must agree on, from fixed seeds."""
+    """Compute, from fixed seeds, everything that implementations must agree on."""
     rules = rules_of(CONFIG)
     return {
         "quorum": {str(size): compute_quorum(size) for size in (1, 2, 3, 4, 5, 7, 10, 32, 256)},
@@ -132,7 +132,7 @@ def _schedule(**schedule: Any) -> dict[str, Any]:
 
 
 def _world_with_bad_targets() -> World:
-    """One of its teachers is named whenever it teaches, and dropped for it."""
+    """Start a run with one teacher whose targets are always refused, until it is dropped."""
     world = World.start(CONFIG, JOINS)
     world.bad_teachers = {identity(3).peer_id}
     return world

@@ -1,7 +1,7 @@
-"""A run in memory: peers with real keys who say what they should, and a log that grows by it.
+"""An in-memory run: honest peers with real keys, and the log that their statements produce.
 
-The proposer of every height is honest and there is no agreement here: that is consensus' own
-business. `World.clock_ms` moves only when a test moves it.
+Every proposer is honest and blocks are applied without consensus, which has its own tests.
+`World.clock_ms` advances only when a test advances it.
 """
 
 from __future__ import annotations
@@ -124,13 +124,13 @@ def make_join(
 
 
 @lru_cache(maxsize=1 << 14)  # honest peers repeat themselves, and signing is most of a test's time
-def sign(who: Identity, message: Any, scope: RunId | BlockHash) -> Signed:
-    signed = bytes_to_sign(message, scope, who.peer_id)
-    return Signed(who.peer_id, message, who.sign(ENVELOPE_CONTEXT, signed))
+def sign(key: Identity, message: Any, scope: RunId | BlockHash) -> Signed:
+    signed = bytes_to_sign(message, scope, key.peer_id)
+    return Signed(key.peer_id, message, key.sign(ENVELOPE_CONTEXT, signed))
 
 
-def admit(who: Identity, join: Join, of_run: RunId) -> Admit:
-    return Admit(who.peer_id, join, sign(who, join, of_run).signature)
+def admit(key: Identity, join: Join, of_run: RunId) -> Admit:
+    return Admit(key.peer_id, join, sign(key, join, of_run).signature)
 
 
 def make_genesis(config: RunConfig, joins: dict[int, Join]) -> Genesis:
@@ -146,7 +146,7 @@ def make_genesis(config: RunConfig, joins: dict[int, Join]) -> Genesis:
 
 
 def param_roots(rounds: int, count: int = 3) -> tuple[ParamRoot, ...]:
-    """What every honest peer reaches after so many rounds, as far as it holds the model."""
+    """Return the first `count` stub roots that honest peers reach after `rounds` rounds."""
     return tuple(
         ParamRoot(hash_bytes(b"params %d at place %d" % (rounds, place))) for place in range(count)
     )
@@ -168,13 +168,13 @@ def make_commitment(state: State, opened: OpenRound, slot: Slot, salt: bytes = b
 def make_targets_commitment(
     state: State, opened: OpenRound, slot: Slot, salt: bytes = b""
 ) -> Commitment:
-    """What a slot's teacher commits to for its student."""
+    """Return the commitment of a slot's teacher to its student's targets."""
     made = make_commitment(state, opened, slot, b"targets " + salt)
     return replace(made, tokens_per_s=0)
 
 
 def quorum_at(state: State) -> int:
-    """How many of the committee must agree on the block that follows this state."""
+    """Return the quorum of the committee for the next block."""
     return compute_quorum(len(committee_at(state)))
 
 
@@ -184,7 +184,7 @@ def require_welcome(state: State, peer: PeerId) -> None:
 
 
 def total_points(state: State) -> Counter[str]:
-    """The sums of all accounts, to check that nothing was made or lost."""
+    """Sum the points of all accounts, to check that they are conserved."""
     return Counter(
         issued=state.points_issued,
         forfeited=state.points_forfeited,
@@ -195,7 +195,7 @@ def total_points(state: State) -> Counter[str]:
 
 @dataclass
 class World:
-    """The state that honest peers share, and what they would say next."""
+    """The state that honest peers share, and the statements that they would sign next."""
 
     state: State
     clock_ms: int
@@ -205,14 +205,14 @@ class World:
     busy: set[PeerId] = field(default_factory=set)
     """Trainers that are not done with their batch yet, but witness."""
     bad_teachers: set[PeerId] = field(default_factory=set)
-    """Tier-0 trainers whose targets are no good; everything else that they do is."""
+    """Tier-0 trainers that produce invalid targets, and are otherwise honest."""
     cheats: set[PeerId] = field(default_factory=set)
     """Trainers whose updates are delivered, but pass no probation audit."""
     pool: Statements = field(default_factory=Statements)
     most_held_ms: dict[RoundIndex, int] = field(default_factory=dict)
-    """When all but as many updates of a round as may be late were seen first."""
+    """By round, the time at which all but f of its updates were first seen."""
     transfer_percents: dict[PeerId, int] = field(default_factory=dict)
-    """What witnesses say of their lines; those of the others are fast."""
+    """Each witness's reported `transfer_percent`; the default is a fast link."""
 
     @classmethod
     def start(cls, config: RunConfig, joins: dict[int, Join] | int = 4) -> World:
@@ -226,14 +226,14 @@ class World:
     def run_id(self) -> RunId:
         return self.state.run_id
 
-    def say(self, peer: PeerId, message: Any) -> Signed:
-        is_founding = isinstance(message, Vote) and message.height == 0
-        is_of_run = is_founding or isinstance(message, Join)
+    def sign(self, peer: PeerId, message: Any) -> Signed:
+        is_genesis_vote = isinstance(message, Vote) and message.height == 0
+        is_of_run = is_genesis_vote or isinstance(message, Join)
         scope = self.run_id if is_of_run else self.state.genesis
         return sign(self.people[peer], message, scope)
 
     def envelope(self, peer: PeerId, message: Any) -> Envelope:
-        """The same as it travels."""
+        """Sign a message as this peer, and return its verified envelope."""
         sealed = seal(message, self.run_id, self.people[peer], self.state.genesis)
         return open_envelope(sealed, self.run_id)
 
@@ -259,12 +259,12 @@ class World:
         return self.state
 
     def settled_rounds(self) -> list[int]:
-        """The rounds that the log settles, in its order."""
+        """Return the rounds that the log closes, in order."""
         commands = (decode_command(data) for block in self.blocks for data in block.commands)
-        return [one.round for one in commands if isinstance(one, CloseRound)]
+        return [command.round for command in commands if isinstance(command, CloseRound)]
 
-    def heard(self) -> Statements:
-        """Everything that living honest peers say in this state, added to what tests put in."""
+    def statements(self) -> Statements:
+        """Return the statements of all live honest peers in this state, plus those in `pool`."""
         return replace(
             self.pool,
             warm=self.pool.warm + self._warm(),
@@ -275,14 +275,14 @@ class World:
         )
 
     def step(self) -> bool:
-        """Decide whatever is due; False if nothing is."""
-        commands = due_commands(self.state, self.heard(), self.clock_ms)
+        """Decide the block that is due. Return False if none is."""
+        commands = due_commands(self.state, self.statements(), self.clock_ms)
         if commands:
             self.decide(*commands)
         return bool(commands)
 
     def run_until(self, phase: Phase, *, rounds: int | None = None, limit: int = 500) -> None:
-        """Let time pass, half a second at a time, until a phase and so many settled rounds."""
+        """Advance in steps of 0.5 s until this phase, with at least `rounds` rounds closed."""
         for _ in range(limit):
             if self.state.phase is phase and self.state.closed_count >= (rounds or 0):
                 return
@@ -295,7 +295,7 @@ class World:
 
     def _passing_verdicts(self) -> tuple[Signed, ...]:
         return tuple(
-            self.say(audit.auditor, Verdict(audit.peer, audit.first_round, is_failed=False))
+            self.sign(audit.auditor, Verdict(audit.peer, audit.first_round, is_failed=False))
             for audit in self.state.audits
             if audit.is_probation and audit.auditor not in self.dead
             if audit.peer not in self.cheats
@@ -305,7 +305,10 @@ class World:
         is_late = self.state.phase is Phase.TRAIN
         statement = (ready_statement if is_late else warm_statement)(self.state)
         coming = self.state.applicants if is_late else self.state.entrants
-        return tuple(self.say(peer, statement) for peer in self._alive(one.peer for one in coming))
+        return tuple(
+            self.sign(peer, statement)
+            for peer in self._alive(applicant.peer for applicant in coming)
+        )
 
     def _commitments(self) -> tuple[Signed, ...]:
         opened = self.state.head_round
@@ -314,29 +317,29 @@ class World:
         return (*self._contributions(opened), *self._bad_targets(opened))
 
     def _contributions(self, opened: OpenRound) -> tuple[Signed, ...]:
-        """Whoever lives and can commits to its work: a student cannot without good targets."""
+        """Return the live trainers' commitments; students of bad teachers have none."""
         return tuple(
-            self.say(slot.trainer, make_commitment(self.state, opened, slot))
+            self.sign(slot.trainer, make_commitment(self.state, opened, slot))
             for slot in opened.slots
             if slot.trainer not in self.dead | self.busy
             if slot.teacher not in self.bad_teachers
         )
 
     def _bad_targets(self, opened: OpenRound) -> tuple[Signed, ...]:
-        """What bad teachers commit to."""
+        """Return the bad teachers' commitments."""
         return tuple(
-            self.say(slot.teacher, make_targets_commitment(self.state, opened, slot))
+            self.sign(slot.teacher, make_targets_commitment(self.state, opened, slot))
             for slot in opened.slots
             if slot.teacher in self.bad_teachers and slot.teacher not in self.dead
         )
 
     def _refusals(self) -> tuple[Signed, ...]:
-        """Every living witness refuses what bad teachers committed to, but they themselves."""
+        """Return the refusals of bad targets by every live witness except the bad teachers."""
         opened = self.state.head_round
         if opened is None:
             return ()
         return tuple(
-            self.say(witness, refusal_of(targets.message, targets.sender))
+            self.sign(witness, refusal_of(targets.message, targets.sender))
             for targets in self._bad_targets(opened)
             for witness in self._alive(opened.committee)
             if witness not in self.bad_teachers
@@ -346,37 +349,39 @@ class World:
         opened = self.state.head_round
         if opened is None:
             return tuple(
-                self.say(peer, final_attestation(self.state, self.roots_of(peer)))
+                self.sign(peer, final_attestation(self.state, self.roots_of(peer)))
                 for peer in self._alive(closing_voters(self.state))
             )
-        held = [(one.sender, one.message) for one in self._contributions(opened)]
+        held = [(signed.sender, signed.message) for signed in self._contributions(opened)]
         return tuple(
-            self.say(peer, self.attestation(opened, held, peer))
+            self.sign(peer, self.attestation(opened, held, peer))
             for peer in self._alive(opened.committee)
         )
 
     def _measure_pace(self, opened: OpenRound, held: int) -> int:
-        """What witnesses measure of a round, agreement taking no time."""
+        """Return a round's `pace_ms`, with zero consensus latency."""
         if held < count_awaited(opened):
             return 0
         since_ms = self.most_held_ms.setdefault(opened.round, self.clock_ms)
         return max(1, since_ms - self.state.head_since_ms)
 
     def roots_of(self, peer: PeerId) -> tuple[ParamRoot, ...]:
-        """What an honest member has computed of the parameters."""
+        """Return the param roots that this member computes if it is honest."""
         return param_roots(self.state.closed_count, self.state.root_count_of(peer))
 
     def attestation(
         self, opened: OpenRound, held: Iterable[tuple[PeerId, Commitment]], witness: PeerId
     ) -> Attestation:
-        """What an honest witness says who holds these blobs."""
+        """Return the attestation of an honest witness that holds these blobs."""
         held = list(held)
         return Attestation(
             epoch=self.state.epoch,
             round=opened.round,
             blobs=order_blobs(
-                AttestedBlob(one.batch, trainer, one.blob_hash, one.payload_hash)
-                for trainer, one in held
+                AttestedBlob(
+                    commitment.batch, trainer, commitment.blob_hash, commitment.payload_hash
+                )
+                for trainer, commitment in held
             ),
             param_round=RoundIndex(self.state.closed_count),
             param_roots=self.roots_of(witness),

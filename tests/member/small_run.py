@@ -1,4 +1,4 @@
-"""Members of one run that hear each other in a moment and train in no time, all in memory."""
+"""An in-memory run of whole members, with fixed short network and training delays."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from tests.coordinator.world import (
     param_roots,
 )
 
-HEARD_MS = 2
+LATENCY_MS = 2
 TRAINED_MS = 50
 _KNOWN_ROOTS = 4
 
 
 @dataclass
 class Place:
-    """A member, and everything that it ever wanted done, in its order."""
+    """A member and all the effects that it has emitted, in order."""
 
     member: Member
     effects: list[Effect]
@@ -56,23 +56,23 @@ class Place:
 
 
 class SmallRun:
-    """The run of a configuration, from its genesis on; people by their number, each with a tier."""
+    """A run from its genesis on. `tiers` maps identity numbers to tiers."""
 
     def __init__(self, config: RunConfig, tiers: dict[int, int]) -> None:
-        world = World.start(config, {who: make_join(tier=tier) for who, tier in tiers.items()})
+        world = World.start(config, {index: make_join(tier=tier) for index, tier in tiers.items()})
         self.genesis = world.state
         self.places: dict[PeerId, Place] = {}
         for founder in self.genesis.members or self.genesis.applicants:
             history = RoundHistory()
             history.on_state(self.genesis)
-            setting = MemberConfig(
+            member_config = MemberConfig(
                 IdentitySigner(world.people[founder.peer], world.run_id, world.state.genesis),
                 founder.join,
                 config.distillation,
                 SignatureChecker(world.state.genesis),
                 START_MS,
             )
-            member = Member(setting, self.genesis, history, PersistedState())
+            member = Member(member_config, self.genesis, history, PersistedState())
             self.places[founder.peer] = Place(member, [])
         self._now_ms = 0
         self._count = 0
@@ -83,7 +83,7 @@ class SmallRun:
         return all(place.member.is_finished for place in self.places.values())
 
     def run(self, limit_ms: int) -> None:
-        """Until everybody knows that the run is finished."""
+        """Run until every member has finished."""
         for peer, place in self.places.items():
             self._perform_all(peer, place.member.start(0))
             self._later(TRAINED_MS, peer, self._parameters_of(peer))
@@ -108,28 +108,28 @@ class SmallRun:
         match effect:
             case Send(envelope):
                 for peer in self.places:  # ourselves included: gossip may bring it back
-                    self._later(HEARD_MS, peer, MessageReceived(envelope))
+                    self._later(LATENCY_MS, peer, MessageReceived(envelope))
             case FetchUpdate(signed) | FetchTargets(signed):
-                self._later(HEARD_MS, me, BlobHeld(signed))
+                self._later(LATENCY_MS, me, BlobHeld(signed))
             case Train(opened=opened, slot=slot):
                 made = make_commitment(self.places[me].member.state, opened, slot)
                 self._later(TRAINED_MS, me, UpdateTrained(made))
             case MakeTargets(round=index, batch=batch):
                 state = self.places[me].member.state
-                opened = next(one for one in state.open_rounds if one.round == index)
-                slot = next(one for one in opened.slots if one.batch == batch)
+                opened = next(opened for opened in state.open_rounds if opened.round == index)
+                slot = next(slot for slot in opened.slots if slot.batch == batch)
                 made = make_targets_commitment(state, opened, slot)
-                self._later(HEARD_MS, me, TargetsMade(made))
+                self._later(LATENCY_MS, me, TargetsMade(made))
             case ApplyRounds():
-                self._later(HEARD_MS, me, self._parameters_of(me))
+                self._later(LATENCY_MS, me, self._parameters_of(me))
             case AskForBlocks(peer):
-                self._later(HEARD_MS, me, self._blocks_of(peer, self.places[me].member))
+                self._later(LATENCY_MS, me, self._blocks_of(peer, self.places[me].member))
             case SetTimer(time_ms):
                 self.places[me].timer_ms = time_ms
                 self._later(max(0, time_ms - self._now_ms), me, TimerFired())
 
     def _parameters_of(self, peer: PeerId) -> ParametersChanged:
-        """Everything that was settled by now is applied."""
+        """Return the input that reports all closed rounds as applied."""
         state = self.places[peer].member.state
         applied, count = state.closed_count, state.root_count_of(peer)
         known = range(max(0, applied - _KNOWN_ROOTS), applied + 1)
@@ -137,6 +137,10 @@ class SmallRun:
         return ParametersChanged(applied, roots)
 
     def _blocks_of(self, peer: PeerId, member: Member) -> BlocksReceived:
-        appended = [one for one in self.places[peer].effects if isinstance(one, AppendBlock)]
+        appended = [
+            effect for effect in self.places[peer].effects if isinstance(effect, AppendBlock)
+        ]
         first = Height(member.state.height + 1)
-        return BlocksReceived([one.decided for one in appended if one.after.height >= first])
+        return BlocksReceived(
+            [effect.decided for effect in appended if effect.after.height >= first]
+        )

@@ -1,4 +1,4 @@
-"""The order of what a member wants done, and calls that come at their time."""
+"""The member's outbox: order of effects, and timers."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ STATE = World.start(make_config()).state
 SIGNER = IdentitySigner(identity(1), RunId(b"r" * 32))
 
 
-def test_every_word_is_signed_heard_by_ourselves_and_sent_in_its_turn() -> None:
+def test_published_statement_is_signed_pooled_and_sent_in_order() -> None:
     mempool = Mempool(STATE)
     actions = Actions(SIGNER, mempool)
-    said = [actions.say(Withdraw(EpochIndex(1), reason, 2)) for reason in ("one", "another")]
+    envelopes = [
+        actions.publish(Withdraw(EpochIndex(1), reason, 2)) for reason in ("one", "another")
+    ]
     actions.do(ApplyRounds())
-    assert actions.take_effects() == [*map(Send, said), ApplyRounds()]
-    assert [envelope.message.reason for envelope in said] == ["one", "another"]
-    assert mempool.statements().withdrawals == (as_signed(said[1]),)
+    assert actions.take_effects() == [*map(Send, envelopes), ApplyRounds()]
+    assert [envelope.message.reason for envelope in envelopes] == ["one", "another"]
+    assert mempool.statements().withdrawals == (as_signed(envelopes[1]),)
     assert actions.take_effects() == []
 
 
-def test_calls_come_in_the_order_of_their_times_and_then_of_asking() -> None:
+def test_calls_fire_in_order_of_time_then_of_scheduling() -> None:
     called: list[str] = []
     actions = Actions(SIGNER, Mempool(STATE))
     for name, delay_ms in (("late", 30), ("first", 10), ("second", 10), ("never", 31)):
@@ -44,7 +46,7 @@ def test_a_timer_is_set_again_only_for_an_earlier_time() -> None:
 
     def armed(deadline_ms: int | None) -> list[int]:
         actions.arm(deadline_ms)
-        return [one.time_ms for one in actions.take_effects() if isinstance(one, SetTimer)]
+        return [effect.time_ms for effect in actions.take_effects() if isinstance(effect, SetTimer)]
 
     assert armed(None) == []
     assert armed(50) == [50]

@@ -1,4 +1,4 @@
-"""What a member has repeated: each trainer's work once."""
+"""A member re-executes each audit only once."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from psyche_p2p.wire.records import MemberStatus
 from tests.coordinator.test_audits import audited
 
 
-def test_whoever_seemed_odd_and_comes_back_is_not_audited_again() -> None:
-    """Its work was repeated before; and the trainers' time is short when somebody comes back."""
+def test_suspect_that_rejoins_is_not_audited_again() -> None:
+    """Its work was re-executed already, and trainers are short of time when a peer returns."""
     world = audited()
     state = replace(world.state, audits=())
     (search, *_) = state.searches
-    odd = next(one for one in state.members if one.peer != search.auditor)
+    suspect = next(member for member in state.members if member.peer != search.auditor)
     mempool = Mempool(state)
     signer = IdentitySigner(world.people[search.auditor], state.run_id, state.genesis)
     actions = Actions(signer, mempool)
     audits = AuditDuties(search.auditor, mempool, actions)
 
-    def take_up(now: State) -> list[type]:
-        audits.take_up(now)
-        return [type(one) for one in actions.take_effects()]
+    def on_state(now: State) -> list[type]:
+        audits.on_state(now)
+        return [type(effect) for effect in actions.take_effects()]
 
-    assert FindSuspect in take_up(state)
-    audits.on_found(SuspectFound(search.first_round, odd.peer))
-    assert take_up(state) == [RepeatWork]
-    gone = replace(odd, status=MemberStatus.DROPPED)
-    assert take_up(with_members(state, {odd.peer: gone})) == []
-    assert take_up(state) == []
+    assert FindSuspect in on_state(state)
+    audits.on_found(SuspectFound(search.first_round, suspect.peer))
+    assert on_state(state) == [RepeatWork]
+    gone = replace(suspect, status=MemberStatus.DROPPED)
+    assert on_state(with_members(state, {suspect.peer: gone})) == []
+    assert on_state(state) == []

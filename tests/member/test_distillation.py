@@ -22,7 +22,7 @@ from psyche_p2p.member.effects import (
     Train,
 )
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, TargetsMade
-from psyche_p2p.member.rounds import PATIENCE_MS
+from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS
 from psyche_p2p.wire import Attestation, Commitment, Refusal
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.coordinator.world import (
@@ -31,7 +31,7 @@ from tests.coordinator.world import (
     make_config,
     make_targets_commitment,
 )
-from tests.member.follower import Follower, in_training, of_kind, repeated, said
+from tests.member.follower import Follower, in_training, of_kind, published, repeated
 
 TIERS = {1: 0, 2: 0, 3: 1}
 MANY = {1: 0, 2: 0, 3: 0, 4: 0, 5: 1, 6: 1, 7: 1}
@@ -43,7 +43,7 @@ WAIT_S = 30.0
 REASON = "52.1 of the probability"
 
 
-class Lesson:
+class Scenario:
     """A round with a student (off the committee, if there is one), and its teacher's targets."""
 
     def __init__(self, tiers: Mapping[int, int] = TIERS, **sections: Any) -> None:
@@ -54,35 +54,37 @@ class Lesson:
         opened = self.world.state.head_round
         assert opened is not None
         self.opened: OpenRound = opened
-        taught = [one for one in opened.slots if one.teacher is not None]
-        self.slot: Slot = min(taught, key=lambda one: one.trainer in opened.committee)
+        taught = [slot for slot in opened.slots if slot.teacher is not None]
+        self.slot: Slot = min(taught, key=lambda slot: slot.trainer in opened.committee)
         assert self.slot.teacher is not None
         self.student, self.teacher = self.slot.trainer, self.slot.teacher
         self.targets = self.commit()
 
     @property
     def witness(self) -> PeerId:
-        """Someone on the committee who neither teaches nor learns."""
+        """A committee member that is neither the teacher nor the student."""
         busy = (self.teacher, self.student)
         return next(peer for peer in self.opened.committee if peer not in busy)
 
     @property
     def bystander(self) -> PeerId:
-        """Someone who has no seat on the committee, and neither teaches nor learns."""
+        """A member outside the committee that is neither the teacher nor the student."""
         busy = (*self.opened.committee, self.student, self.teacher)
-        return next(one.peer for one in self.world.state.active_members if one.peer not in busy)
+        return next(
+            member.peer for member in self.world.state.active_members if member.peer not in busy
+        )
 
     def commit(self, by: PeerId | None = None, **changes: Any) -> Signed:
         made = make_targets_commitment(self.world.state, self.opened, self.slot)
-        return self.world.say(by or self.teacher, replace(made, **changes))
+        return self.world.sign(by or self.teacher, replace(made, **changes))
 
     def seen_by(self, me: PeerId) -> Follower:
         return Follower(self.world, self.config, me)
 
 
 def trained(effects: list[Effect], opened: OpenRound) -> list[BlobHash | None]:
-    """With which targets the round's batch is trained."""
-    return [one.targets for one in of_kind(Train, effects) if one.opened == opened]
+    """Return the targets with which the round's batch is trained."""
+    return [train.targets for train in of_kind(Train, effects) if train.opened == opened]
 
 
 # Teaching
@@ -90,219 +92,241 @@ def trained(effects: list[Effect], opened: OpenRound) -> list[BlobHash | None]:
 
 def test_a_teacher_is_a_round_ahead_of_its_students() -> None:
     """With a pipeline, targets are made when a round opens: its students train another then."""
-    at = Lesson({1: 0, 2: 1})
-    teacher = at.seen_by(at.teacher)
+    scenario = Scenario({1: 0, 2: 1})
+    teacher = scenario.seen_by(scenario.teacher)
 
     def work(effects: list[Effect]) -> list[tuple[str, int]]:
-        asked = [one for one in effects if isinstance(one, (MakeTargets, Train))]
+        requests = [effect for effect in effects if isinstance(effect, (MakeTargets, Train))]
         return [
-            ("teach", one.round) if isinstance(one, MakeTargets) else ("train", one.opened.round)
-            for one in asked
+            ("teach", effect.round)
+            if isinstance(effect, MakeTargets)
+            else ("train", effect.opened.round)
+            for effect in requests
         ]
 
     assert work(teacher.start()) == [("teach", 0), ("train", 0), ("teach", 1), ("train", 1)]
     later = teacher.follow()
-    head = at.world.state.head_round
+    head = scenario.world.state.head_round
     assert head is not None
     assert head.round == 1  # what its students train now
     assert work(later) == [("teach", 2), ("train", 2)]
 
 
 def test_targets_are_committed_to_and_are_no_contribution_of_the_teacher() -> None:
-    at = Lesson()
-    teacher = at.seen_by(at.teacher)
+    scenario = Scenario()
+    teacher = scenario.seen_by(scenario.teacher)
     teacher.start()
-    effects = teacher.tell(TargetsMade(at.targets.message))
-    assert said(Commitment, effects) == [at.targets.message]
-    for slot in at.opened.slots:
-        made = at.world.say(slot.trainer, make_commitment(at.world.state, at.opened, slot))
-        effects = teacher.tell(BlobHeld(made))
-    held = {one.trainer for one in said(Attestation, effects)[-1].blobs}
-    assert held == {slot.trainer for slot in at.opened.slots}
+    effects = teacher.handle(TargetsMade(scenario.targets.message))
+    assert published(Commitment, effects) == [scenario.targets.message]
+    for slot in scenario.opened.slots:
+        made = scenario.world.sign(
+            slot.trainer, make_commitment(scenario.world.state, scenario.opened, slot)
+        )
+        effects = teacher.handle(BlobHeld(made))
+    held = {blob.trainer for blob in published(Attestation, effects)[-1].blobs}
+    assert held == {slot.trainer for slot in scenario.opened.slots}
 
 
 # Learning
 
 
 def test_a_student_trains_once_its_targets_are_here() -> None:
-    at = Lesson()
-    student = at.seen_by(at.student)
-    assert trained(student.start(), at.opened) == []
-    asked = student.hear(at.targets)
-    assert of_kind(FetchTargets, asked) == [FetchTargets(at.targets, is_needed=True)]
-    assert trained(asked, at.opened) == []
-    held = student.tell(BlobHeld(at.targets))
-    assert trained(held, at.opened) == [at.targets.message.blob_hash]
-    again = [*student.hear(at.targets), *student.tell(BlobHeld(at.targets))]
-    assert trained([*again, *student.wait(int(WAIT_S * 1000))], at.opened) == []
+    scenario = Scenario()
+    student = scenario.seen_by(scenario.student)
+    assert trained(student.start(), scenario.opened) == []
+    requests = student.receive(scenario.targets)
+    assert of_kind(FetchTargets, requests) == [FetchTargets(scenario.targets, is_needed=True)]
+    assert trained(requests, scenario.opened) == []
+    held = student.handle(BlobHeld(scenario.targets))
+    assert trained(held, scenario.opened) == [scenario.targets.message.blob_hash]
+    again = [*student.receive(scenario.targets), *student.handle(BlobHeld(scenario.targets))]
+    assert trained([*again, *student.wait(int(WAIT_S * 1000))], scenario.opened) == []
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_student_trains_rounds_in_their_order_however_targets_come(is_closed: bool) -> None:
-    at = Lesson()
-    student, following = at.seen_by(at.student), at.world.state.open_rounds[1]
-    (slot,) = (one for one in following.slots if one.trainer == at.student)
+    scenario = Scenario()
+    student, following = scenario.seen_by(scenario.student), scenario.world.state.open_rounds[1]
+    (slot,) = (slot for slot in following.slots if slot.trainer == scenario.student)
     assert slot.teacher is not None
-    early = at.world.say(slot.teacher, make_targets_commitment(at.world.state, following, slot))
-    waited = [*student.start(), *student.hear(early), *student.tell(BlobHeld(early))]
+    early = scenario.world.sign(
+        slot.teacher, make_targets_commitment(scenario.world.state, following, slot)
+    )
+    waited = [*student.start(), *student.receive(early), *student.handle(BlobHeld(early))]
     assert of_kind(Train, waited) == []
-    student.hear(at.targets)
-    then = student.follow() if is_closed else student.tell(BlobHeld(at.targets))
-    assert [one.opened.round for one in of_kind(Train, then)] == ([1] if is_closed else [0, 1])
+    student.receive(scenario.targets)
+    then = student.follow() if is_closed else student.handle(BlobHeld(scenario.targets))
+    assert [train.opened.round for train in of_kind(Train, then)] == ([1] if is_closed else [0, 1])
 
 
 def test_targets_that_came_before_the_round_was_open_here_are_found() -> None:
-    at = Lesson()
-    student = at.seen_by(at.student)
-    student.member.mempool.take(student.envelope(at.targets))
-    assert FetchTargets(at.targets, is_needed=True) in student.start()
+    scenario = Scenario()
+    student = scenario.seen_by(scenario.student)
+    student.member.mempool.take(student.envelope(scenario.targets))
+    assert FetchTargets(scenario.targets, is_needed=True) in student.start()
 
 
-def test_a_student_trains_with_refused_targets_too_and_its_trainer_says_what_is_wrong() -> None:
-    at = Lesson()
-    student = at.seen_by(at.student)
+def test_refused_targets_are_still_passed_to_the_students_trainer() -> None:
+    scenario = Scenario()
+    student = scenario.seen_by(scenario.student)
     student.start()
-    student.hear(at.targets)
-    refused = student.tell(BlobRefused(at.targets, REASON))
-    assert trained(refused, at.opened) == [at.targets.message.blob_hash]
-    assert trained(student.wait(int(WAIT_S * 1000)), at.opened) == []
+    student.receive(scenario.targets)
+    refused = student.handle(BlobRefused(scenario.targets, REASON))
+    assert trained(refused, scenario.opened) == [scenario.targets.message.blob_hash]
+    assert trained(student.wait(int(WAIT_S * 1000)), scenario.opened) == []
 
 
 def test_a_student_whose_targets_do_not_come_goes_on_without_them_once() -> None:
-    at = Lesson()
-    student = at.seen_by(at.student)
+    scenario = Scenario()
+    student = scenario.seen_by(scenario.student)
     student.start()
-    student.hear(at.targets)
-    assert trained(student.tell(BlobMissing(at.targets)), at.opened) == []
+    student.receive(scenario.targets)
+    assert trained(student.handle(BlobMissing(scenario.targets)), scenario.opened) == []
     early = student.wait(int(WAIT_S * 1000) - 1)
-    assert trained(early, at.opened) == []
-    assert FetchTargets(at.targets, is_needed=True) in early, "it asks again"
-    assert trained(student.wait(1), at.opened) == [None]
-    late = [*student.tell(BlobHeld(at.targets)), *student.wait(int(WAIT_S * 1000))]
-    assert trained(late, at.opened) == []
+    assert trained(early, scenario.opened) == []
+    assert FetchTargets(scenario.targets, is_needed=True) in early, "it asks again"
+    assert trained(student.wait(1), scenario.opened) == [None]
+    late = [*student.handle(BlobHeld(scenario.targets)), *student.wait(int(WAIT_S * 1000))]
+    assert trained(late, scenario.opened) == []
 
 
 @pytest.mark.parametrize("start_round", [0, 5])
 def test_only_a_distilling_round_has_students(start_round: int) -> None:
-    at = Lesson(distillation={"start_round": start_round, "warmup_rounds": 0})
-    effects = at.seen_by(at.student).start()
-    assert trained(effects, at.opened) == ([] if start_round == 0 else [None])
-    assert bool(of_kind(MakeTargets, at.seen_by(at.teacher).start())) == (start_round == 0)
+    scenario = Scenario(distillation={"start_round": start_round, "warmup_rounds": 0})
+    effects = scenario.seen_by(scenario.student).start()
+    assert trained(effects, scenario.opened) == ([] if start_round == 0 else [None])
+    assert bool(of_kind(MakeTargets, scenario.seen_by(scenario.teacher).start())) == (
+        start_round == 0
+    )
 
 
 # Witnessing
 
 
-def test_bad_targets_are_refused_once_and_their_teacher_is_named() -> None:
-    at = Lesson()
-    witness = at.seen_by(at.witness)
+def test_invalid_targets_are_refused_once_and_their_teacher_is_reported() -> None:
+    scenario = Scenario()
+    witness = scenario.seen_by(scenario.witness)
     witness.start()
-    looks = [*witness.hear(at.targets), *witness.hear(at.targets), *witness.wait(3 * PATIENCE_MS)]
-    assert of_kind(FetchTargets, looks) == [FetchTargets(at.targets, is_needed=False)]
-    effects = witness.tell(BlobRefused(at.targets, REASON))
-    one: Commitment = at.targets.message
-    expected = Refusal(one.epoch, one.round, one.batch, at.teacher, one.blob_hash)
-    assert said(Refusal, effects) == [expected]
-    fault = f"round {at.opened.round}: targets for batch {one.batch}: {REASON}"
-    assert of_kind(Report, effects) == [Report(events.PeerFaulted(at.teacher, fault))]
-    later = [*witness.hear(at.targets), *witness.wait(3 * PATIENCE_MS)]
+    polled = [
+        *witness.receive(scenario.targets),
+        *witness.receive(scenario.targets),
+        *witness.wait(3 * ATTEST_TIMEOUT_MS),
+    ]
+    assert of_kind(FetchTargets, polled) == [FetchTargets(scenario.targets, is_needed=False)]
+    effects = witness.handle(BlobRefused(scenario.targets, REASON))
+    commitment: Commitment = scenario.targets.message
+    expected = Refusal(
+        commitment.epoch, commitment.round, commitment.batch, scenario.teacher, commitment.blob_hash
+    )
+    assert published(Refusal, effects) == [expected]
+    fault = f"round {scenario.opened.round}: targets for batch {commitment.batch}: {REASON}"
+    assert of_kind(Report, effects) == [Report(events.PeerFaulted(scenario.teacher, fault))]
+    later = [*witness.receive(scenario.targets), *witness.wait(3 * ATTEST_TIMEOUT_MS)]
     assert of_kind(FetchTargets, later) == []
-    assert said(Refusal, later) == []
+    assert published(Refusal, later) == []
     assert expected in repeated(Refusal, later), "it may have been lost"
 
 
-def test_of_good_targets_nothing_is_said() -> None:
-    at = Lesson()
-    witness = at.seen_by(at.witness)
+def test_valid_targets_cause_no_statement_or_event() -> None:
+    scenario = Scenario()
+    witness = scenario.seen_by(scenario.witness)
     witness.start()
-    witness.hear(at.targets)
-    effects = [*witness.tell(BlobHeld(at.targets)), *witness.hear(at.targets)]
+    witness.receive(scenario.targets)
+    effects = [*witness.handle(BlobHeld(scenario.targets)), *witness.receive(scenario.targets)]
     assert of_kind(Send, effects) == []
     assert of_kind(Report, effects) == []
-    assert of_kind(FetchTargets, [*effects, *witness.wait(3 * PATIENCE_MS)]) == []
+    assert of_kind(FetchTargets, [*effects, *witness.wait(3 * ATTEST_TIMEOUT_MS)]) == []
 
 
-def test_only_teachers_with_models_of_their_own_compare_what_others_like_them_said() -> None:
-    teachers = tuple(identity(who).peer_id for who in (1, 2))
-    at = Lesson(dict.fromkeys(range(1, 5), 0), distillation={"teachers": teachers})
-    other = next(peer for peer in teachers if peer != at.teacher)
-    for who, expected in ((other, [CompareTargets(at.targets)]), (at.student, [])):
-        peer = at.seen_by(who)
-        effects = [*peer.start(), *peer.hear(at.targets), *peer.tell(BlobHeld(at.targets))]
+def test_only_named_teachers_compare_each_others_targets() -> None:
+    teachers = tuple(identity(subject).peer_id for subject in (1, 2))
+    scenario = Scenario(dict.fromkeys(range(1, 5), 0), distillation={"teachers": teachers})
+    other = next(peer for peer in teachers if peer != scenario.teacher)
+    for subject, expected in ((other, [CompareTargets(scenario.targets)]), (scenario.student, [])):
+        peer = scenario.seen_by(subject)
+        effects = [
+            *peer.start(),
+            *peer.receive(scenario.targets),
+            *peer.handle(BlobHeld(scenario.targets)),
+        ]
         assert of_kind(CompareTargets, effects) == expected
 
 
-def test_targets_that_cannot_be_had_name_nobody_and_are_asked_for_again() -> None:
-    at = Lesson()
-    witness = at.seen_by(at.witness)
+def test_missing_targets_are_retried_and_blame_no_peer() -> None:
+    scenario = Scenario()
+    witness = scenario.seen_by(scenario.witness)
     witness.start()
-    witness.hear(at.targets)
-    effects = witness.tell(BlobMissing(at.targets))
+    witness.receive(scenario.targets)
+    effects = witness.handle(BlobMissing(scenario.targets))
     assert of_kind(Send, effects) == []
     assert of_kind(Report, effects) == []
-    assert FetchTargets(at.targets, is_needed=False) in witness.wait(PATIENCE_MS)
-    assert said(Refusal, witness.tell(BlobRefused(at.targets, REASON)))
+    assert FetchTargets(scenario.targets, is_needed=False) in witness.wait(ATTEST_TIMEOUT_MS)
+    assert published(Refusal, witness.handle(BlobRefused(scenario.targets, REASON)))
 
 
-def test_who_refused_targets_does_not_wait_for_their_student() -> None:
-    at = Lesson()
-    witness = at.seen_by(at.witness)
+def test_witness_that_refused_targets_does_not_wait_for_their_student() -> None:
+    scenario = Scenario()
+    witness = scenario.seen_by(scenario.witness)
     witness.start()
-    others = [slot for slot in at.opened.slots if slot.trainer != at.student]
+    others = [slot for slot in scenario.opened.slots if slot.trainer != scenario.student]
     for slot in others:
-        made = at.world.say(slot.trainer, make_commitment(at.world.state, at.opened, slot))
-        effects = witness.tell(BlobHeld(made))
-        assert said(Attestation, effects) == []
-    witness.hear(at.targets)
-    (attestation,) = said(Attestation, witness.tell(BlobRefused(at.targets, REASON)))
-    assert {one.batch for one in attestation.blobs} == {one.batch for one in others}
+        made = scenario.world.sign(
+            slot.trainer, make_commitment(scenario.world.state, scenario.opened, slot)
+        )
+        effects = witness.handle(BlobHeld(made))
+        assert published(Attestation, effects) == []
+    witness.receive(scenario.targets)
+    (attestation,) = published(Attestation, witness.handle(BlobRefused(scenario.targets, REASON)))
+    assert {blob.batch for blob in attestation.blobs} == {slot.batch for slot in others}
 
 
-def test_only_the_committee_looks_and_only_at_what_a_teacher_owes() -> None:
-    at = Lesson(MANY, **FEW_SEATS)
-    bystander, teacher, witness = map(at.seen_by, (at.bystander, at.teacher, at.witness))
-    for who in (bystander, teacher, witness):
-        who.start()
-    effects = bystander.hear(at.targets)
-    effects += teacher.hear(at.targets)  # it would name itself
+def test_only_witnesses_fetch_and_only_assigned_targets() -> None:
+    scenario = Scenario(MANY, **FEW_SEATS)
+    bystander, teacher, witness = map(
+        scenario.seen_by, (scenario.bystander, scenario.teacher, scenario.witness)
+    )
+    for subject in (bystander, teacher, witness):
+        subject.start()
+    effects = bystander.receive(scenario.targets)
+    effects += teacher.receive(scenario.targets)  # it would name itself
     others = [
-        at.commit(by=at.student),
-        at.commit(by=at.bystander),
-        at.commit(batch=BatchInterval(900, 908)),
-        at.commit(round=RoundIndex(3)),
-        at.commit(epoch=7),
+        scenario.commit(by=scenario.student),
+        scenario.commit(by=scenario.bystander),
+        scenario.commit(batch=BatchInterval(900, 908)),
+        scenario.commit(round=RoundIndex(3)),
+        scenario.commit(epoch=7),
     ]
     for other in others:
-        effects += witness.hear(other)
+        effects += witness.receive(other)
     assert of_kind(FetchTargets, effects) == []
-    assert of_kind(FetchTargets, witness.hear(at.targets)) != []
+    assert of_kind(FetchTargets, witness.receive(scenario.targets)) != []
 
 
-def test_before_distillation_begins_nobody_looks() -> None:
-    at = Lesson(distillation={"start_round": 5})
-    witness = at.seen_by(at.witness)
-    effects = [*witness.start(), *witness.hear(at.targets)]
+def test_no_targets_are_fetched_before_distillation_begins() -> None:
+    scenario = Scenario(distillation={"start_round": 5})
+    witness = scenario.seen_by(scenario.witness)
+    effects = [*witness.start(), *witness.receive(scenario.targets)]
     assert of_kind(FetchTargets, effects) == []
 
 
-def test_a_student_off_the_committee_names_but_has_no_say() -> None:
-    drawn = (Lesson(MANY, run={"seed": seed}, **FEW_SEATS) for seed in range(100))
-    at = next(one for one in drawn if one.student not in one.opened.committee)
-    student = at.seen_by(at.student)
+def test_student_outside_the_committee_reports_but_signs_no_refusal() -> None:
+    drawn = (Scenario(MANY, run={"seed": seed}, **FEW_SEATS) for seed in range(100))
+    scenario = next(case for case in drawn if case.student not in case.opened.committee)
+    student = scenario.seen_by(scenario.student)
     student.start()
-    student.hear(at.targets)
-    effects = student.tell(BlobRefused(at.targets, REASON))
+    student.receive(scenario.targets)
+    effects = student.handle(BlobRefused(scenario.targets, REASON))
     assert len(of_kind(Report, effects)) == 1
-    assert said(Refusal, effects) == []
+    assert published(Refusal, effects) == []
 
 
 def test_a_closed_round_is_forgotten() -> None:
-    at = Lesson()
-    witness = at.seen_by(at.witness)
+    scenario = Scenario()
+    witness = scenario.seen_by(scenario.witness)
     witness.start()
-    witness.hear(at.targets)
+    witness.receive(scenario.targets)
     witness.follow()
-    effects = witness.tell(BlobRefused(at.targets, REASON))
+    effects = witness.handle(BlobRefused(scenario.targets, REASON))
     assert of_kind(Report, effects) == []
-    assert said(Refusal, effects) == []
+    assert published(Refusal, effects) == []
     assert of_kind(FetchUpdate, effects) == []

@@ -1,4 +1,4 @@
-"""Whole members in a run in memory: what binds a peer is written before it is said."""
+"""Whole members in an in-memory run: whatever binds a peer is persisted before it is sent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def finished() -> SmallRun:
     return run
 
 
-def test_a_vote_is_written_before_it_is_said(finished: SmallRun) -> None:
+def test_vote_is_persisted_before_it_is_sent(finished: SmallRun) -> None:
     for me, place in finished.places.items():
         written, count = set(), 0
         for effect in place.effects:
@@ -48,7 +48,7 @@ def test_a_vote_is_written_before_it_is_said(finished: SmallRun) -> None:
         assert count > ROUNDS
 
 
-def test_a_commitment_is_written_before_it_is_said(finished: SmallRun) -> None:
+def test_commitment_is_persisted_before_it_is_sent(finished: SmallRun) -> None:
     for me, place in finished.places.items():
         written: tuple[Commitment, ...] = ()
         committed = set()
@@ -61,10 +61,12 @@ def test_a_commitment_is_written_before_it_is_said(finished: SmallRun) -> None:
                     assert message in written
                     committed.add(message)
         assert len(committed) >= ROUNDS
-        assert len({(one.round, one.batch) for one in committed}) == len(committed)
+        assert len({(commitment.round, commitment.batch) for commitment in committed}) == len(
+            committed
+        )
 
 
-def test_a_block_is_stored_before_anything_is_said_of_what_follows_from_it(
+def test_block_is_stored_before_any_statement_that_depends_on_it(
     finished: SmallRun,
 ) -> None:
     kinds = set()
@@ -82,37 +84,37 @@ def test_a_block_is_stored_before_anything_is_said_of_what_follows_from_it(
 
 
 def follows_from(state: State, message: Any) -> bool:
-    """Whether this can be said by whoever has stored the log to this state and no further."""
+    """Return True if a peer whose stored log ends at this state may send this message."""
     match message:
         case Vote() | Proposal():
             return bool(message.height == state.height + 1)
         case Commitment() | Refusal():
-            return message.round in {one.round for one in state.open_rounds}
+            return message.round in {opened.round for opened in state.open_rounds}
         case Attestation():
             is_final = state.phase is Phase.COOLDOWN and message.round == state.next_round
-            return is_final or message.round in {one.round for one in state.open_rounds}
+            return is_final or message.round in {opened.round for opened in state.open_rounds}
         case WarmupDone():
             return state.phase is Phase.WARMUP and message.epoch == state.epoch
         case _:
             return True
 
 
-def test_nobody_fetches_its_own_work_or_trains_a_batch_twice(finished: SmallRun) -> None:
+def test_member_never_fetches_its_own_work_or_trains_a_batch_twice(finished: SmallRun) -> None:
     for me, place in finished.places.items():
-        fetched = [one.signed for one in of_kind(FetchUpdate, place.effects)]
+        fetched = [fetch.signed for fetch in of_kind(FetchUpdate, place.effects)]
         assert me not in {signed.sender for signed in fetched}
         assert len(set(fetched)) == len(fetched)
         assert len(fetched) == 3 * ROUNDS
-        trained = [one.opened.round for one in of_kind(Train, place.effects)]
+        trained = [train.opened.round for train in of_kind(Train, place.effects)]
         assert sorted(trained) == list(range(ROUNDS))
 
 
 def test_a_students_targets_are_here_before_it_trains(finished: SmallRun) -> None:
     taught = [
-        one
+        train
         for place in finished.places.values()
-        for one in of_kind(Train, place.effects)
-        if one.slot.tier > 0
+        for train in of_kind(Train, place.effects)
+        if train.slot.tier > 0
     ]
     assert len(taught) == ROUNDS
-    assert all(one.targets is not None for one in taught)
+    assert all(train.targets is not None for train in taught)

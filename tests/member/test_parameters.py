@@ -1,4 +1,4 @@
-"""What a member knows of its parameters, and what it does when the log knows better."""
+"""A member's param roots: attesting them, and resyncing when the log contradicts them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from psyche_p2p.member.effects import (
     StoreParameters,
 )
 from psyche_p2p.member.inputs import BlobHeld, ParametersChanged
-from psyche_p2p.member.rounds import PATIENCE_MS
+from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS
 from psyche_p2p.wire import Attestation, Phase, Role
 from psyche_p2p.wire.records import OpenRound
 from tests.coordinator.closing import head
@@ -30,7 +30,7 @@ from tests.coordinator.world import (
     make_join,
     param_roots,
 )
-from tests.member.follower import Follower, in_training, of_kind, said
+from tests.member.follower import Follower, in_training, of_kind, published
 
 CONFIG = make_config(run={"total_rounds": 4})
 ME = identity(1).peer_id
@@ -45,7 +45,7 @@ def member_of(roles: Sequence[Role] = (Role.TRAINER, Role.WITNESS)) -> Follower:
 
 
 def hold_everything(member: Follower) -> list[Effect]:
-    """Every update of the head round is here."""
+    """Deliver every update of the head round."""
     return hold_all(member, head(member.world))
 
 
@@ -53,11 +53,11 @@ def hold_all(member: Follower, opened: OpenRound) -> list[Effect]:
     effects = []
     for slot in opened.slots:
         made = make_commitment(member.world.state, opened, slot)
-        effects += member.tell(BlobHeld(member.world.say(slot.trainer, made)))
+        effects += member.handle(BlobHeld(member.world.sign(slot.trainer, made)))
     return effects
 
 
-def test_parameters_that_the_log_contradicts_are_replaced_once_and_vouched_for_no_more() -> None:
+def test_diverged_weights_are_resynced_once_and_not_attested() -> None:
     member = member_of()
     member.start()
     assert of_kind(ReplaceParameters, member.follow()) == []
@@ -67,60 +67,65 @@ def test_parameters_that_the_log_contradicts_are_replaced_once_and_vouched_for_n
     (diverged,) = of_kind(Report, effects)
     assert diverged.event == events.Diverged(1, OTHERS[0].hex(), param_roots(1)[0].hex())
     assert of_kind(ReplaceParameters, effects) == [ReplaceParameters()]
-    later = [*hold_everything(member), *member.wait(3 * PATIENCE_MS), *member.follow()]
+    later = [*hold_everything(member), *member.wait(3 * ATTEST_TIMEOUT_MS), *member.follow()]
     later += hold_everything(member)
     assert of_kind(ReplaceParameters, later) == []
-    assert said(Attestation, later) == []
+    assert published(Attestation, later) == []
     effects = member.catch_up()
-    assert len(said(Attestation, effects)) == 1
+    assert len(published(Attestation, effects)) == 1
     assert of_kind(ReplaceParameters, effects) == []
 
 
-def test_parameters_that_are_being_brought_back_are_vouched_for_by_nobody() -> None:
+def test_nothing_is_attested_while_weights_are_resynced() -> None:
     member = member_of()
     member.start()
-    member.tell(ParametersChanged(RoundIndex(0), {}))
-    assert said(Attestation, [*hold_everything(member), *member.wait(3 * PATIENCE_MS)]) == []
-    assert len(said(Attestation, member.catch_up())) == 1
+    member.handle(ParametersChanged(RoundIndex(0), {}))
+    assert (
+        published(Attestation, [*hold_everything(member), *member.wait(3 * ATTEST_TIMEOUT_MS)])
+        == []
+    )
+    assert len(published(Attestation, member.catch_up())) == 1
 
 
-def test_a_witness_has_none_and_vouches_for_no_root() -> None:
+def test_witness_attests_no_roots() -> None:
     witness = member_of([Role.WITNESS])
     witness.start(is_loaded=False)
-    (attestation,) = said(Attestation, hold_everything(witness))
+    (attestation,) = published(Attestation, hold_everything(witness))
     assert (attestation.param_round, attestation.param_roots) == (0, ())
 
 
-def test_every_settled_round_is_applied_and_the_last_ones_are_kept_and_measured() -> None:
+def test_every_closed_round_is_applied_and_final_weights_are_stored_and_evaluated() -> None:
     member = member_of()
     member.start()
     effects = member.follow_until(Phase.FINISHED)
     kinds = (ApplyRounds, StoreParameters, Evaluate)
-    asked = [effect for effect in effects if isinstance(effect, kinds)]
+    requests = [effect for effect in effects if isinstance(effect, kinds)]
     kept = StoreParameters(frozenset([Tier(0)]))
-    assert asked == [*[ApplyRounds()] * 4, kept, Evaluate(is_last=True)]
+    assert requests == [*[ApplyRounds()] * 4, kept, Evaluate(is_last=True)]
     assert member.member.is_finished
 
 
-def test_who_comes_when_an_epoch_has_begun_stores_them_for_the_others() -> None:
-    """Only the first peer may have what a run begins with, and be the last to hear that it has."""
-    world = World.start(CONFIG, {who: make_join() for who in range(1, 5)})
+def test_member_started_during_warmup_stores_its_weights_for_the_others() -> None:
+    """The first peer may be the only one with the initial weights, and the last to see WARMUP."""
+    world = World.start(CONFIG, {index: make_join() for index in range(1, 5)})
     world.run_until(Phase.WARMUP)
     effects = Follower(world, CONFIG, ME).start()
     assert of_kind(StoreParameters, effects) == [StoreParameters(frozenset([Tier(0)]))]
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-def test_whoever_learns_at_an_epochs_end_that_it_diverged_replaces_before_it_evaluates(
+def test_divergence_at_an_epochs_end_resyncs_before_evaluation(
     is_right: bool,
 ) -> None:
-    """Its evaluation would be of parameters that nobody else has."""
+    """Otherwise it would evaluate weights that no other peer has."""
     member = member_of()
     member.start()
     member.follow_until(Phase.COOLDOWN)
     member.have(4, member.world.roots_of(ME) if is_right else OTHERS)
     effects = member.follow_until(Phase.FINISHED)
-    kinds = [type(one) for one in effects if isinstance(one, (ReplaceParameters, Evaluate))]
+    kinds = [
+        type(effect) for effect in effects if isinstance(effect, (ReplaceParameters, Evaluate))
+    ]
     assert kinds == ([Evaluate] if is_right else [ReplaceParameters, Evaluate])
 
 
@@ -130,24 +135,24 @@ def authority() -> Follower:
 
 
 def test_an_authority_vouches_for_no_roots_before_it_is_a_member() -> None:
-    """The log expects none of it, and what it witnessed with them would not count."""
+    """The log expects no roots from it, and would discard an attestation that has any."""
     member = authority()
     member.start(is_loaded=False)
     first, second = member.world.state.open_rounds
     effects = [*hold_all(member, first), *hold_all(member, second)]
-    assert [one.param_roots for one in said(Attestation, effects)] == [(), ()]
+    assert [attestation.param_roots for attestation in published(Attestation, effects)] == [(), ()]
     join = make_join(nonce=member.world.clock_ms)
     member.follow(admit(AUTHORITY, join, member.world.run_id))
     member.have(0, param_roots(0))
-    (again,) = said(Attestation, member.follow())
+    (again,) = published(Attestation, member.follow())
     assert (again.round, again.param_roots) == (second.round, param_roots(0))
-    heard = member.member.mempool.statements().attestations
-    assert again in [one.message for one in heard]
+    pooled = member.member.mempool.statements().attestations
+    assert again in [signed.message for signed in pooled]
 
 
-def test_nor_at_the_end_of_an_epoch() -> None:
+def test_non_member_authority_has_no_roots_in_its_final_attestation() -> None:
     member = authority()
     member.start(is_loaded=False)
     member.have(4, param_roots(4))
-    (final,) = said(Attestation, member.follow_until(Phase.COOLDOWN))
+    (final,) = published(Attestation, member.follow_until(Phase.COOLDOWN))
     assert (final.param_round, final.param_roots) == (4, ())

@@ -2,7 +2,7 @@
 
 An inviter signs an `Invitation` that names a fresh public key, and the invite code carries the
 matching secret. A joining peer signs its own peer id with that secret, so the `Ticket` in its
-join, which the whole run can read, admits no other key (docs/protocol.md, "Admission").
+join, which the whole run can read, admits no other key (docs/reference/protocol.md, "Admission").
 
 The owner's invitations make full members. A full member's invitations make its delegates: further
 machines that share its vote, its slot and its account. Delegates cannot invite.
@@ -24,7 +24,7 @@ from psyche_p2p.wire.records import Account, InvitationRecord
 
 MAX_USES = 256
 MAX_DELEGATES = 128
-"""Keys that one member may ever bring into a run: each takes an account for good."""
+"""Lifetime limit on one member's delegate keys: each takes a permanent account."""
 _INVITATION_CONTEXT, _TICKET_CONTEXT = "invitation", "ticket"
 _NEW_CODE = "ask for a new invite code, which is made with: psyche-peer run invite"
 _PARDON = "only the run's owner can undo that: psyche-peer run invite {peer}"
@@ -91,7 +91,7 @@ class Roster:
     rules: Rules
     accounts: Ledger = Ledger()  # noqa: RUF009 (immutable)
     invitations: tuple[InvitationRecord, ...] = ()
-    """Those that were used or revoked and have not expired, by rising id."""
+    """Used or revoked invitations that have not expired, sorted by id."""
 
     def is_full_member(self, peer: PeerId) -> bool:
         """Return True if the configuration names this peer or the owner invited it."""

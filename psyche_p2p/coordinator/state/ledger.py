@@ -1,4 +1,4 @@
-"""The accounts of a run, kept so that a block pays for those that it changes and not for all."""
+"""The account ledger, bucketed so that a block rehashes only the accounts that it changes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _get_peer = attrgetter("peer")
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """The accounts whose keys begin with the same byte, and their hashes one after the other."""
+    """The accounts whose keys share their first byte, and their concatenated hashes."""
 
     accounts: tuple[Account, ...] = ()
     hashes: bytes = b""
 
     def find_place(self, peer: PeerId) -> tuple[int, int]:
-        """Between which places this peer's account stands, or would stand."""
+        """Return the slice bounds of this peer's account; an empty slice if it has none."""
         start = bisect_left(self.accounts, peer, key=_get_peer)
         is_known = start < len(self.accounts) and self.accounts[start].peer == peer
         return start, start + is_known
@@ -42,7 +42,7 @@ class _Group:
 
 @dataclass(frozen=True, slots=True)
 class Ledger(Collection[Account]):
-    """Accounts by rising public key. Like the state it never changes; updates make new ones."""
+    """An immutable collection of accounts, sorted by public key."""
 
     _groups: tuple[_Group, ...] = (_Group(),) * 256
 
@@ -61,7 +61,7 @@ class Ledger(Collection[Account]):
 
     @property
     def hashes(self) -> bytes:
-        """Those of all accounts, one after the other."""
+        """The concatenated hashes of all accounts."""
         return b"".join(group.hashes for group in self._groups)
 
     def find(self, peer: PeerId) -> Account | None:
@@ -70,7 +70,7 @@ class Ledger(Collection[Account]):
         return group.accounts[start] if end > start else None
 
     def updated(self, changed: Mapping[PeerId, Account | None]) -> Ledger:
-        """With these accounts as they are now; None closes one."""
+        """Return a ledger with these accounts replaced; None deletes an account."""
         groups = list(self._groups)
         for peer, account in changed.items():
             index = _find_group(peer)
@@ -79,11 +79,11 @@ class Ledger(Collection[Account]):
 
 
 def _hash(account: Account) -> bytes:
-    """Rejected if a number in it outgrew its field."""
+    """Hash an account. Raises Rejected if a number overflows its field."""
     try:
         return hash_parts("account", encode(account))
     except ValueError as error:
-        raise Rejected(f"an account would hold what it cannot: {error}") from error
+        raise Rejected(f"a number overflows an account's field: {error}") from error
 
 
 def _find_group(peer: PeerId) -> int:

@@ -1,11 +1,12 @@
-"""The run's replicated state: what it holds, how it begins, and its bytes and root.
+"""The replicated state: its queries, genesis, encoding and root hash.
 
-A State is a StateRecord (what is hashed, stored and sent) together with the run's rules, which
-every peer has from the configuration. It never changes; transitions make new ones.
+A State is an immutable StateRecord (the part that is hashed, stored and sent) plus the run's rules,
+which every peer derives from the configuration.
 
-It names the parameters by a vector of roots, one a tier, from the smallest tier outwards: place 0
-is root(max_tier), the last is root(0), the full model's (docs/protocol.md, "Param root"). Each
-contains the one before it, so a member of tier t can compute a beginning of it, and no more.
+The weights are identified by a vector of param roots, one per tier, smallest model first: index 0
+is root(max_tier) and the last is root(0), the full model (docs/reference/protocol.md,
+"Param root"). Each root covers the previous one, so a member of tier t can compute only a prefix
+of the vector.
 """
 
 from __future__ import annotations
@@ -49,12 +50,12 @@ from psyche_p2p.wire.records import (
 )
 
 UNHELD = ParamRoot(bytes(DIGEST_BYTES))
-"""Stands where no member holds a tier's parameters any more, so that nobody vouches for them."""
-_VOTE_PATIENCE = 2
-"""Who was dropped votes until it is silent for this many times `members.max_missed_rounds`.
+"""Placeholder root of a tier whose weights no member holds any more."""
+_VOTER_SILENCE_FACTOR = 2
+"""A dropped member votes until silent for this many times `members.max_missed_rounds`.
 
-Longer, and members that are switched off one after the other for good would stop the run; shorter,
-and a few lying proposers in a row could take a vote away.
+With a larger value, members that shut down one after another would halt the run. With a smaller
+one, a few consecutive Byzantine proposers could strip a member of its voting rights.
 """
 _NO_BLOCK = BlockHash(bytes(DIGEST_BYTES))
 MemberT = TypeVar("MemberT", Member, Applicant)
@@ -78,44 +79,44 @@ class State(StateRecord):
 
     @property
     def participants(self) -> tuple[Member, ...]:
-        """Who works or votes: also voters that were dropped from the work, until long silent.
+        """The active members, plus dropped voters that have not been silent for long.
 
-        Or whoever makes others miss their rounds would end with all the votes.
+        Otherwise an attacker that makes others miss their rounds would end up with all the votes.
         """
         if self.rules.authorities:
             return self.active_members
-        most = _VOTE_PATIENCE * self.rules.max_missed_rounds
+        most = _VOTER_SILENCE_FACTOR * self.rules.max_missed_rounds
         return tuple(
-            one
-            for one in self.members
-            if one.status is MemberStatus.ACTIVE
+            member
+            for member in self.members
+            if member.status is MemberStatus.ACTIVE
             or (
-                one.status is MemberStatus.DROPPED
-                and one.has_voting_rights
-                and one.silent_rounds < most
+                member.status is MemberStatus.DROPPED
+                and member.has_voting_rights
+                and member.silent_rounds < most
             )
         )
 
     @property
     def voters(self) -> tuple[Member, ...]:
-        """Who votes and witnesses."""
+        """The participants with voting rights: they vote in consensus and act as witnesses."""
         return _select_voters(self)
 
     @property
     def active_voters(self) -> tuple[Member, ...]:
-        """Those of them that also work: without authorities there is always one."""
-        return tuple(one for one in self.active_members if one.has_voting_rights)
+        """The voters that have not been dropped; never empty in a run without authorities."""
+        return tuple(member for member in self.active_members if member.has_voting_rights)
 
     @property
     def vouchers(self) -> tuple[Member, ...]:
-        """Whose parameters count: the voters, but for those dropped that are not heard of.
+        """The voters whose param roots count: all but those that are dropped and silent.
 
-        Two may hold a tier, and when one has died the other must be able to name its parameters.
+        If a tier has two holders and one dies, the other must still be able to settle its root.
         """
         return tuple(
-            one
-            for one in self.voters
-            if one.status is MemberStatus.ACTIVE or one.silent_rounds == 0
+            member
+            for member in self.voters
+            if member.status is MemberStatus.ACTIVE or member.silent_rounds == 0
         )
 
     @property
@@ -125,12 +126,12 @@ class State(StateRecord):
 
     @property
     def closed_count(self) -> RoundIndex:
-        """How many rounds are settled, so how many updates belong to the parameters."""
+        """The number of closed rounds, which is the number of updates in the weights."""
         return RoundIndex(self.next_round - len(self.open_rounds))
 
     @property
     def stretch(self) -> int:
-        """How many times the usual samples and local steps the newest round has."""
+        """The newest round's multiplier on samples and local steps (adaptive local steps)."""
         rounds = self.open_rounds or self.closed_rounds
         return rounds[-1].stretch if rounds else 1
 
@@ -140,42 +141,42 @@ class State(StateRecord):
         return self.param_roots[-1]
 
     def param_root_of(self, tier: Tier) -> ParamRoot:
-        """The root of the model sliced to a tier."""
+        """Return the root of a tier's sub-model."""
         return self.param_roots[self.rules.max_tier - tier]
 
     @property
     def fewest_applicants(self) -> int:
-        """How many an epoch begins with: what enough have begun those who stay may go on with."""
+        """The applicants needed to open an epoch; the first epoch has its own minimum."""
         return self.rules.min_members if self.epoch else self.rules.init_min_members
 
     @property
     def largest_known_tier(self) -> Tier:
-        """The tier of the largest model whose parameters somebody vouches for."""
+        """The tier of the largest model whose root is still known."""
         return Tier(self.rules.max_tier + 1 - max(1, count_known(self.param_roots)))
 
     def is_keeper(self, join: Join) -> bool:
-        """Whether this join is a trainer's that holds the largest model that is still known."""
+        """Return True if this join is from a trainer of the largest model still known."""
         return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
 
     def root_count_of(self, peer: PeerId) -> int:
-        """How many param roots this peer's attestations name; none if it is no member."""
+        """Return the number of param roots in this peer's attestations; 0 for a non-member."""
         member = self.find_member(peer)
         return 0 if member is None else count_roots(self.rules, member.join)
 
     def root_counts(self) -> dict[PeerId, int]:
-        """How many param roots the attestations of each member name."""
-        return {one.peer: count_roots(self.rules, one.join) for one in self.members}
+        """Return the number of param roots in each member's attestations."""
+        return {member.peer: count_roots(self.rules, member.join) for member in self.members}
 
     def holders_among(self, peers: Iterable[PeerId]) -> list[frozenset[PeerId]]:
-        """By place in the vector of roots: those of these peers that can compute it."""
-        counts, asked = self.root_counts(), frozenset(peers)
+        """For each index of the root vector, return the given peers that can compute it."""
+        counts, candidates = self.root_counts(), frozenset(peers)
         return [
-            asked.intersection(peer for peer, count in counts.items() if count > place)
+            candidates.intersection(peer for peer, count in counts.items() if count > place)
             for place in range(len(self.param_roots))
         ]
 
     def find_member(self, peer: PeerId) -> Member | None:
-        return next((one for one in self.members if one.peer == peer), None)
+        return next((member for member in self.members if member.peer == peer), None)
 
     def find_account(self, peer: PeerId) -> Account | None:
         return self.accounts.find(peer)
@@ -222,7 +223,7 @@ class State(StateRecord):
     def is_on_probation(self, peer: PeerId) -> bool:
         return self.trust_of(peer) is Trust.PROBATION
 
-    def is_stranger(self, peer: PeerId) -> bool:
+    def is_unknown_key(self, peer: PeerId) -> bool:
         """Return True for a key that is not invited, not in this epoch, and has never worked."""
         is_known = self.find_member(peer) is not None or self.is_invited(peer)
         return not is_known and not self.has_worked(peer)
@@ -233,26 +234,28 @@ class State(StateRecord):
         return account is not None and account.points + account.epoch_points > 0
 
 
-@cached_by_identity(maxsize=64)  # asked for with every statement that is heard
+@cached_by_identity(maxsize=64)  # queried for every received statement
 def _select_voters(state: State) -> tuple[Member, ...]:
-    return tuple(one for one in state.participants if one.has_voting_rights)
+    return tuple(member for member in state.participants if member.has_voting_rights)
 
 
 @cached_by_identity(maxsize=64)
 def _select_active(members: tuple[Member, ...]) -> tuple[Member, ...]:
-    return tuple(one for one in members if one.status is MemberStatus.ACTIVE)
+    return tuple(member for member in members if member.status is MemberStatus.ACTIVE)
 
 
 def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_signature) -> State:
-    """The state before the first block: the founders are its first voters and applicants.
+    """Build the state before the first block, with the founders as voters and applicants.
 
-    Rejected if the genesis belongs to another run, or a founder's join is not acceptable. That all
-    founders agreed to it is for their signatures over `genesis_hash` to show.
+    The founders' signatures over `genesis_hash` are not checked here.
+
+    Raises:
+        Rejected: The genesis belongs to another run, or a founder's join is invalid.
     """
     rules = rules_of(config)
     roster = _admit_founders(rules, genesis, verify)
     require_whole_vector(rules, genesis.param_roots)
-    _require_beginning(rules, genesis)
+    _require_resume_root(rules, genesis)
     block_hash = genesis_hash(genesis)
     joins = tuple((founder.peer, founder.join) for founder in genesis.founders)
     state = State(
@@ -270,7 +273,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         is_ending=False,
         is_pause_pending=False,
         owner_nonce=0,
-        cold_since_round=rules.first_round,  # no optimizer remembers anything
+        cold_since_round=rules.first_round,  # all optimizer state is empty
         members=tuple(new_member(peer, join) for peer, join in joins),
         applicants=tuple(Applicant(peer, join) for peer, join in joins),
         entrants=(),
@@ -304,25 +307,25 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
 
 
 def genesis_hash(genesis: Genesis) -> BlockHash:
-    """What founders sign and the first block names as its predecessor."""
+    """Return the hash that founders sign and the first block has as its `prev_hash`."""
     return BlockHash(hash_parts("genesis", encode(genesis)))
 
 
 def new_member(peer: PeerId, join: Join) -> Member:
-    """A founder, or whoever else votes from the beginning, at the speed it claims."""
+    """Return an active member with voting rights, at its self-reported throughput."""
     speed = join.capabilities.tokens_per_s
     return Member(peer, join, MemberStatus.ACTIVE, 0, 0, False, speed, has_voting_rights=True)
 
 
 def note_enough(state: State) -> State:
-    """Remember since when there have been enough applicants for an epoch.
+    """Update `enough_since_ms`, the time since which an epoch has had enough applicants.
 
-    Among them must be a keeper, and a trainer that is not on probation.
+    They must include a trainer of the largest known model, and a trainer that is not on probation.
     """
     is_enough = (
         state.phase is Phase.WAITING_FOR_MEMBERS
         and len(state.applicants) >= state.fewest_applicants
-        and any(state.is_keeper(one.join) for one in state.applicants)
+        and any(state.is_keeper(applicant.join) for applicant in state.applicants)
         and any(
             Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)
             for applicant in state.applicants
@@ -336,14 +339,18 @@ def note_enough(state: State) -> State:
 
 
 def encode_state(state: State) -> bytes:
-    """The state as bytes, for the disk and for newcomers; ValueError if a number outgrew them."""
+    """Serialize the state for disk or a joining peer; ValueError if a field overflows."""
     return encode(_record(state))
 
 
 def decode_state(data: bytes, config: RunConfig) -> State:
-    """The state in bytes from anywhere; WireError, or Rejected if it is another run's.
+    """Parse a state from untrusted bytes.
 
-    What it says is only as good as its root: compare `state_root` with a certified block's.
+    The caller must authenticate the result by comparing `state_root` with a certified block's.
+
+    Raises:
+        WireError: The bytes are not a canonical StateRecord.
+        Rejected: The state belongs to another run.
     """
     rules = rules_of(config)
     record = decode(StateRecord, data)
@@ -356,9 +363,9 @@ def decode_state(data: bytes, config: RunConfig) -> State:
 
 
 def state_root(state: State) -> StateRoot:
-    """The hash of everything in the state but the hash of the block that led to it.
+    """Hash the state, with each account replaced by its hash.
 
-    That block carries this root, so it cannot be part of it. For the accounts stand their hashes.
+    `block_hash` is excluded, because that block contains this root.
     """
     record = replace(_record(state), block_hash=_NO_BLOCK, accounts=())
     return StateRoot(hash_parts("state", encode(record), state.accounts.hashes))
@@ -369,10 +376,10 @@ def _record(state: State) -> StateRecord:
 
 
 def _values(record: StateRecord) -> dict[str, Any]:
-    return {one.name: getattr(record, one.name) for one in fields(StateRecord)}
+    return {spec.name: getattr(record, spec.name) for spec in fields(StateRecord)}
 
 
-def _require_beginning(rules: Rules, genesis: Genesis) -> None:
+def _require_resume_root(rules: Rules, genesis: Genesis) -> None:
     first = rules.first_param_root
     if first is not None and genesis.param_roots[-1] != first:
         raise Rejected(
@@ -387,7 +394,7 @@ def _admit_founders(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
         raise Rejected("this is the genesis of another run", "use the configuration of that run")
     peers = [founder.peer for founder in genesis.founders]
     if peers != sorted(set(peers)):
-        raise Rejected("founders stand once each, by rising public key")
+        raise Rejected("founders must be unique and sorted by public key")
     if len(peers) > rules.max_members:
         raise Rejected(f"{len(peers)} founders, this run takes {rules.max_members} members")
     if not peers and not rules.authorities:
@@ -399,38 +406,38 @@ def _admit_founders(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
     return roster
 
 
-# The roots of the parameters, tier by tier
+# Per-tier param roots
 
 
 def count_roots(rules: Rules, join: Join) -> int:
-    """How many places of the vector a peer with this join can compute; none without a model."""
+    """Return how many roots a peer with this join can compute; 0 if it has no model."""
     return rules.max_tier - join.tier + 1 if Role.TRAINER in join.roles else 0
 
 
 def count_known(roots: Sequence[ParamRoot]) -> int:
-    """How many places of the run's vector somebody vouches for."""
+    """Return the number of roots before the first UNHELD."""
     return next((place for place, root in enumerate(roots) if root == UNHELD), len(roots))
 
 
 def require_whole_vector(rules: Rules, roots: Sequence[ParamRoot]) -> None:
-    """Rejected unless there is one root for every tier of the run."""
+    """Raise Rejected unless there is exactly one root per tier."""
     expected = rules.max_tier + 1
     if len(roots) != expected:
         raise Rejected(f"{len(roots)} param roots, this run has {expected} tiers")
 
 
 def find_agreed(
-    said: Mapping[PeerId, tuple[ParamRoot, ...]], holders: Sequence[frozenset[PeerId]]
+    reported: Mapping[PeerId, tuple[ParamRoot, ...]], holders: Sequence[frozenset[PeerId]]
 ) -> tuple[ParamRoot, ...] | None:
-    """The vector of which every place was reached by a quorum of its holders; None without one.
+    """Return the root vector backed at each tier by a quorum of its holders, or None.
 
-    A vector that differs from what was agreed for a smaller tier counts for no larger one, which
-    contains it. Where nobody holds anything stands UNHELD.
+    A vector that differs from the agreed root of a smaller model is ignored for the larger models,
+    which contain it. A tier without holders gets UNHELD.
     """
     agreed: tuple[ParamRoot, ...] = ()
     for place, peers in enumerate(holders):
-        vectors = (said[peer] for peer in peers if peer in said)
-        reached = Counter(one[place] for one in vectors if one[:place] == agreed)
+        vectors = (reported[peer] for peer in peers if peer in reported)
+        reached = Counter(vector[place] for vector in vectors if vector[:place] == agreed)
         quorum = compute_quorum(len(peers))
         settled = sorted(root for root, votes in reached.items() if votes >= quorum)
         if peers and not settled:

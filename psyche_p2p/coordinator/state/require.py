@@ -1,4 +1,4 @@
-"""The checks that many commands begin with; each raises Rejected with the reason."""
+"""Preconditions shared by the commands; each raises Rejected with the reason."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def require_elapsed(state: State, since_ms: int, wait_ms: int, what: str) -> Non
 
 
 def require_rising(values: Sequence[object], what: str) -> None:
-    """In strictly rising order, so that nothing counts twice and there is one way to say it."""
+    """Require strictly ascending order, which rules out duplicates and is canonical."""
     pairs = pairwise(values)
     if any(not first < second for first, second in pairs):  # type: ignore[operator]
-        raise Rejected(f"{what} do not stand once each in rising order")
+        raise Rejected(f"{what} are not unique and in ascending order")
 
 
 def require_account(state: State, peer: PeerId) -> Account:
-    """The account of a peer that may still be acted on."""
+    """Return a peer's account. Raises Rejected if it has none or is banned."""
     account = state.find_account(peer)
     if account is None:
         raise Rejected(f"{short_id(peer)} has never been admitted to this run")
@@ -50,13 +50,13 @@ def require_account(state: State, peer: PeerId) -> Account:
 
 
 def require_other_voter(state: State, peer: PeerId) -> None:
-    """The last voter cannot be let go: nobody could decide anything any more."""
+    """Refuse to remove the last voter, without which no block could be decided."""
     if is_last_voter(state, peer):
         raise Rejected(f"{short_id(peer)} is the last voter, and a log needs one")
 
 
 def is_last_voter(state: State, peer: PeerId) -> bool:
-    """Whether nobody but this peer votes, if anyone does. Authorities vote whoever is a member."""
+    """Return True if no other active member votes. Always False with authorities."""
     if state.rules.authorities:
         return False
     return all(member.peer == peer for member in state.active_voters)

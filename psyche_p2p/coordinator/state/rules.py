@@ -1,4 +1,4 @@
-"""The rules of a run: its configuration in whole numbers, and which joins it accepts."""
+"""The rules of a run: its configuration in integer form, and the validation of joins."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ MAX_ADDRESS_CHARACTERS = 256
 MAX_DEVICE_CHARACTERS = 128
 MAX_NAME_CHARACTERS = 32
 JOIN_LIFE_MS = 600_000
-"""How old a join may be that a block accepts. Whoever waits says a new one every few seconds."""
+"""Maximum age of a join in a block. A waiting peer renews its join every few seconds."""
 JOIN_AHEAD_MS = 10_000
-"""How far a join or a withdrawal may be ahead of the block's time, because clocks differ."""
+"""Clock skew allowance: how far a join or withdrawal may be ahead of the block's time."""
 MAX_FOUNDER_BYTES = 4096
-"""What one founder takes in a genesis at the most: its join, and whatever its own limits leave."""
+"""Upper bound on the encoded size of one founder in a genesis."""
 MAX_CONTRIBUTIONS = 264
-"""Of one round: what fits a block, with the largest committee's attestations."""
+"""Contributions per round that fit in a block with the largest committee's attestations."""
 MAX_TRANSFER_PERCENT = (1 << 14) - 1
-"""What a witness may say of its line: two bytes in a block, and far more than lets rounds grow."""
+"""Limit on `transfer_percent`: two bytes in a block, far above what makes rounds grow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """A run's rules; the same on every peer of the run."""
+    """The consensus-relevant settings of a run, identical on all its peers."""
 
     run_id: RunId
     total_rounds: int
     first_round: RoundIndex
     first_sample: int
     first_param_root: ParamRoot | None
-    """None for the model that the run's seed draws."""
+    """None if the weights are initialized from the run's seed."""
     owner: PeerId | None
     init_min_members: int
     min_members: int
@@ -63,7 +63,7 @@ class Rules:
     audit_permille: int
     has_teachers: bool
     teachers: frozenset[PeerId]
-    """Who teaches by a model of its own, and trains only if nobody else does."""
+    """Peers that teach with a model of their own; they train only if no other peer does."""
     active_parameters: tuple[int, ...]
     max_blob_bytes: int
     schedule: ScheduleConfig
@@ -84,7 +84,7 @@ class Rules:
 
 
 def rules_of(config: RunConfig) -> Rules:
-    """The rules that a configuration stands for."""
+    """Derive the rules from a run configuration."""
     members, rounds = config.members, config.rounds
     return Rules(
         run_id=run_id(config),
@@ -124,7 +124,7 @@ def rules_of(config: RunConfig) -> Rules:
 
 
 def _audit_permille(config: RunConfig) -> int:
-    """None for somebody's own program: what it does need not be the same twice."""
+    """Return the audit fraction in permille; 0 for custom, maybe nondeterministic, models."""
     is_repeatable = config.model.architecture != "custom"
     return round(1000 * config.committee.audit_fraction) if is_repeatable else 0
 
@@ -139,7 +139,7 @@ def _milliseconds(seconds: float) -> int:
 
 
 def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
-    """By tier: the entries of the weight matrices that a trainer of this tier works with."""
+    """Return, per tier, the number of weight matrix entries that are active in training."""
     width = model.hidden_size
     key_value_width = width // model.num_attention_heads * model.num_key_value_heads
     attention = 2 * width * (width + key_value_width)
@@ -153,9 +153,9 @@ def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
 
 
 def require_admissible(rules: Rules, schema_hash: SchemaHash, admit: Admit, verify: Verify) -> None:
-    """Rejected, with the reason, unless a peer that is invited may take part as it says."""
+    """Raise Rejected unless a join has a valid version, fields, schema and signature."""
     _require_same_version(admit)
-    _require_meaningful(rules, admit.join)
+    _require_well_formed(rules, admit.join)
     if admit.join.schema_hash != schema_hash:
         raise Rejected(
             f"{short_id(admit.peer)} has schema {admit.join.schema_hash.hex()}, "
@@ -178,33 +178,33 @@ def _require_same_version(admit: Admit) -> None:
 
 
 def require_timely(nonce: int, time_ms: int) -> None:
-    """Rejected unless a join was made lately: an old one might be said for a peer that is gone."""
+    """Raise Rejected unless a join is recent: an old one could be replayed for an absent peer."""
     if nonce < time_ms - JOIN_LIFE_MS:
         raise Rejected(f"this join was made {(time_ms - nonce) // 1000} s ago")
     require_made(nonce, time_ms)
 
 
 def require_made(nonce: int, time_ms: int) -> None:
-    """Rejected if a join or a withdrawal is from the future."""
+    """Raise Rejected if a join or withdrawal is dated in the future."""
     if nonce > time_ms + JOIN_AHEAD_MS:
         ahead_s = (nonce - time_ms) // 1000
-        raise Rejected(f"this comes from {ahead_s} s in the future; a clock is wrong")
+        raise Rejected(f"this is dated {ahead_s} s in the future; a clock is wrong")
 
 
 def find_size_fault(rules: Rules, size_bytes: int) -> str | None:
-    """Why no block can carry a contribution of this size; None if one can.
+    """Return why a contribution of this size is invalid, or None if it is valid.
 
-    Asked when a commitment comes, when a block is built, and when it is applied: whoever held what
-    the others leave out would attest for nothing.
+    The same check runs when a commitment arrives, when a block is built and when it is applied: an
+    attestation that lists a blob which the others omit would be unusable.
     """
     if 0 < size_bytes <= rules.max_blob_bytes:
         return None
     return f"a contribution of {size_bytes} bytes, 1 to {rules.max_blob_bytes} are allowed"
 
 
-def _require_meaningful(rules: Rules, join: Join) -> None:
+def _require_well_formed(rules: Rules, join: Join) -> None:
     if not join.roles or list(join.roles) != sorted(set(join.roles)):
-        raise Rejected("a join names at least one role, each once, in rising order")
+        raise Rejected("a join names at least one role, each once, in ascending order")
     if join.tier > rules.max_tier:
         raise Rejected(f"tier {join.tier}, this run allows 0 to {rules.max_tier}")
     if len(join.addresses) > MAX_ADDRESSES:

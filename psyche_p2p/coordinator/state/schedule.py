@@ -1,9 +1,9 @@
-"""What follows from a round's number: learning rate, batch size, and how far distillation counts.
+"""Per-round schedules: learning rate, batch size and distillation weight.
 
-Every machine computes the same. Nothing here depends on a math library: sums and products are exact
-fractions and the cosine is a series in integers, rounded once at the end. Another implementation
-may use its own cosine, so a block's learning rate is accepted within two units in the last place of
-ours (docs/protocol.md, "Learning rate").
+Results are identical on every machine, because no math library is involved: arithmetic is in exact
+fractions, and the cosine is an integer series that is rounded once at the end. Another
+implementation may use its own cosine, so a block's learning rate is accepted within 2 ULP of this
+one (docs/reference/protocol.md, "Learning rate").
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _ONE = 1 << _SERIES_BITS
 
 
 def compute_learning_rate_bits(rules: Rules, round_index: int, cold_since_round: int) -> int:
-    """The float32 learning rate of a round, as its 32 bits."""
+    """Return a round's learning rate as float32 bits, with the warmup after a pause."""
     rate = compute_learning_rate(rules.schedule, rules.total_rounds, round_index)
     cold_rounds = rules.schedule.cold_start_warmup_rounds
     if cold_since_round and round_index - cold_since_round < cold_rounds:
@@ -31,11 +31,11 @@ def compute_learning_rate_bits(rules: Rules, round_index: int, cold_since_round:
     return learning_rate_to_bits(rate)
 
 
-@lru_cache(maxsize=64)  # asked for again at every look at whether a round is over
+@lru_cache(maxsize=64)  # queried on every check of whether a round can close
 def compute_learning_rate(
     schedule: ScheduleConfig, total_rounds: int, round_index: int
 ) -> Fraction:
-    """The learning rate of a round, but for the warm-up after a pause."""
+    """Return a round's scheduled learning rate, without the warmup after a pause."""
     peak, warmup = Fraction(schedule.learning_rate), schedule.warmup_rounds
     if round_index < warmup:
         return peak * Fraction(round_index + 1, warmup)
@@ -54,17 +54,17 @@ def compute_learning_rate(
 
 
 def is_acceptable_learning_rate(bits: int, expected_bits: int) -> bool:
-    """Whether a block may carry these bits where we would have written the others."""
+    """Return True if `bits` is finite and within MAX_ULP_DISTANCE of `expected_bits`."""
     return bits < _INFINITY_BITS and abs(bits - expected_bits) <= MAX_ULP_DISTANCE
 
 
 def learning_rate_to_bits(rate: Fraction | float) -> int:
-    """The bits of the nearest float32."""
+    """Return the bit pattern of the nearest float32."""
     return int.from_bytes(struct.pack(">f", float(rate)), "big")
 
 
 def learning_rate_from_bits(bits: int) -> float:
-    """The number that a round's bits stand for; refuses what no schedule gives."""
+    """Decode float32 bits. Raises ConfigError for a negative or non-finite value."""
     if not 0 <= bits < _INFINITY_BITS:
         raise ConfigError(f"{bits:#x} is not the bit pattern of a learning rate")
     (rate,) = struct.unpack(">f", bits.to_bytes(4, "big"))
@@ -72,7 +72,7 @@ def learning_rate_from_bits(bits: int) -> float:
 
 
 def compute_batch_size(rules: Rules, data_index: int) -> int:
-    """Samples in the next round: from start to end over the warm-up's tokens, to the nearest."""
+    """Return the global batch size, ramped linearly over the warmup tokens and rounded."""
     start, end = rules.batch_size_start, rules.batch_size_end
     tokens, warmup = data_index * rules.sequence_length, rules.batch_size_warmup_tokens
     if tokens >= warmup:
@@ -81,26 +81,26 @@ def compute_batch_size(rules: Rules, data_index: int) -> int:
 
 
 def needs_targets(config: DistillationConfig, round_index: int) -> bool:
-    """Whether students wait for a teacher's targets in this round."""
-    if has_begun_answers(config, round_index):
-        return has_answers(config, round_index)
+    """Return True if students wait for teacher targets in this round."""
+    if has_begun_on_policy(config, round_index):
+        return is_on_policy_round(config, round_index)
     return compute_distillation_beta(config, round_index) > 0
 
 
-def has_answers(config: DistillationConfig, round_index: int) -> bool:
-    """Whether this round's batches are what the model itself says, and not data."""
-    every = config.answers.anchor_every
+def is_on_policy_round(config: DistillationConfig, round_index: int) -> bool:
+    """Return True if this round trains on on-policy rollouts instead of the dataset."""
+    every = config.on_policy.anchor_every
     is_anchor = bool(every) and round_index % every == every - 1
-    return has_begun_answers(config, round_index) and not is_anchor
+    return has_begun_on_policy(config, round_index) and not is_anchor
 
 
-def has_begun_answers(config: DistillationConfig, round_index: int) -> bool:
-    """Whether students learn from answers, but for the rounds in between that anchor them."""
-    return config.answers.enabled and round_index >= config.answers.start_round
+def has_begun_on_policy(config: DistillationConfig, round_index: int) -> bool:
+    """Return True once on-policy distillation has started, also in its anchor rounds."""
+    return config.on_policy.enabled and round_index >= config.on_policy.start_round
 
 
 def compute_distillation_beta(config: DistillationConfig, round_index: int) -> float:
-    """What distillation is to count beside cross-entropy: `beta_requested` of the statistics."""
+    """Return the scheduled weight of the distillation loss, reported as `beta_requested`."""
     if not config.enabled:
         return 0.0
     start, rounds = _synergy(config) or (config.start_round, config.warmup_rounds)
@@ -108,7 +108,7 @@ def compute_distillation_beta(config: DistillationConfig, round_index: int) -> f
 
 
 def compute_gate_openness(config: DistillationConfig, round_index: int) -> float:
-    """How much of the full model's suffix takes part: 1 where the run has no suffix gate."""
+    """Return the scale, from 0 to 1, of the full model's FFN suffix; 1 without a suffix gate."""
     gate = config.suffix_gate
     if not gate.enabled:
         return 1.0
@@ -118,20 +118,20 @@ def compute_gate_openness(config: DistillationConfig, round_index: int) -> float
 
 
 def _synergy(config: DistillationConfig) -> tuple[int, int] | None:
-    """Start and length of the one ramp of gate and distillation, where the run has one."""
+    """Return start and length of the ramp that gate and distillation share, if configured."""
     synergy = config.synergy
     return (synergy.phase_a_rounds, synergy.ramp_rounds) if synergy.ramp_rounds else None
 
 
 def _progress(round_index: int, start: int, end: int) -> Fraction:
-    """How far a round is between two others, from 0 to 1 and never beyond."""
+    """Return (round_index - start) / (end - start), clamped to [0, 1]."""
     if round_index < start:
         return Fraction(0)
     return Fraction(1) if round_index >= end else Fraction(round_index - start, end - start)
 
 
 def _cosine_of_pi(share: Fraction) -> Fraction:
-    """cos(pi * share) for 0 <= share <= 1, to more than a hundred bits."""
+    """Return cos(pi * share) for 0 <= share <= 1, accurate to over 100 bits."""
     if share * 2 > 1:
         return -_cosine_of_pi(1 - share)
     angle = _pi() * share.numerator // share.denominator
@@ -146,7 +146,7 @@ def _cosine_of_pi(share: Fraction) -> Fraction:
 
 @lru_cache(maxsize=1)
 def _pi() -> int:
-    """Pi times 2**128, by J. Machin's formula."""
+    """Return pi * 2**128, by Machin's formula."""
     guard = 32
     scale = _ONE << guard
     return (

@@ -1,4 +1,4 @@
-"""A statement with its signature, and how a core checks one without owning the arithmetic."""
+"""Signed statements, and the injectable functions that sign and verify them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ Sign: TypeAlias = Callable[[str, bytes], Signature]
 
 
 def trust(_signer: PeerId, _context: str, _message: bytes, _signature: bytes) -> bool:
-    """A Verify for statements whose envelopes were checked when they came."""
+    """Accept any signature: a Verify for statements whose envelopes were verified on arrival."""
     return True
 
 
 @dataclass(frozen=True, slots=True)
 class Signed:
-    """What was in an envelope: who said what, and the proof."""
+    """A message with its sender and signature."""
 
     sender: PeerId
     message: Any
@@ -31,14 +31,14 @@ class Signed:
 
 
 def as_signed(envelope: Envelope) -> Signed:
-    """What an envelope says, without its bytes."""
+    """Strip an envelope down to its sender, message and signature."""
     return Signed(envelope.sender, envelope.message, envelope.signature)
 
 
 def latest_by_sender(statements: Iterable[Signed]) -> dict[PeerId, Signed]:
-    """One statement a sender, whichever order they came in."""
+    """Keep one statement per sender, independent of arrival order: the highest signature."""
     chosen: dict[PeerId, Signed] = {}
-    for signed in sorted(statements, key=lambda one: one.signature):
+    for signed in sorted(statements, key=lambda statement: statement.signature):
         chosen[signed.sender] = signed
     return chosen
 
@@ -50,8 +50,11 @@ def require_signed(
     message: Any,
     signature: bytes,
 ) -> None:
-    """Rejected unless the sender sealed this message in this founding, or a join in this run."""
-    if verify is trust:  # spares writing the message down again
+    """Raise Rejected unless the sender signed this message in this scope.
+
+    The scope is the genesis hash, or the run id for a join.
+    """
+    if verify is trust:  # avoids re-encoding the message
         return
     try:
         signed = bytes_to_sign(message, scope, sender)
