@@ -1,9 +1,8 @@
-"""Tells the C library to keep the memory that chunks go through, and no other.
+"""Tune glibc's malloc to reuse chunk-sized buffers and to release larger ones.
 
-glibc gives a freed mebibyte back to the kernel and faults it in again, page by page, for the next:
-a third of what receiving a blob costs. What is larger than a chunk (arrays of an update that is
-checked) leaves holes that a node would collect for hours, and so does an arena for every thread
-(docs/experiments.md has the figures of all three).
+By default glibc returns a freed MiB to the kernel and faults it in again, page by page, for the
+next chunk: a third of the cost of receiving a blob. Larger allocations (arrays of an update under
+validation) would fragment the heap over hours, and so would one arena per thread.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ _ARENAS = 2
 
 
 def keep_freed_memory() -> bool:
-    """For the whole process, so called once where it starts; False where there is no glibc."""
+    """Set process-wide malloc options; call once at start-up. Return False without glibc."""
     name = ctypes.util.find_library("c")
     if name is None:
         return False
     mallopt = getattr(ctypes.CDLL(name), "mallopt", None)
     if mallopt is None:
         return False
-    wanted = (
+    options = (
         (_M_MMAP_THRESHOLD, _LARGEST_KEPT_BYTES),
         (_M_TRIM_THRESHOLD, _KEPT_BYTES),
         (_M_ARENA_MAX, _ARENAS),
     )
-    accepted = [mallopt(option, value) == 1 for option, value in wanted]
+    accepted = [mallopt(option, value) == 1 for option, value in options]
     return all(accepted)

@@ -1,7 +1,7 @@
-"""Whether others can reach this machine: ask some of them to dial it, and dial those who ask.
+"""Reachability detection by dial-back, as in libp2p's AutoNAT: both client and server.
 
-One answer can be a lie or an accident, so two that agree decide. An address says how far the answer
-holds: a peer on the same local network proves nothing about the internet.
+A single answer may be dishonest or accidental, so two that agree decide. The observed address gives
+the scope of the verdict: a dial from the LAN proves nothing about the internet.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ _log = get_logger(__name__)
 Ask = Callable[[Contact], Awaitable[DialBackReport]]
 
 
-# What the answers say (pure)
+# Verdict (pure)
 
 
 class Reach(Enum):
-    """What the answers add up to."""
+    """The combined verdict of the dial-backs."""
 
     REACHABLE = "reachable"
     UNREACHABLE = "unreachable"
@@ -58,30 +58,30 @@ class Reach(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one peer said; None if it said nothing."""
+    """One helper peer's report; None if it did not respond."""
 
     helper: PeerId
     report: DialBackReport | None
 
     def outcome(self, port: int) -> DialOutcome | None:
-        """What the peer found on this port."""
+        """Return the helper's dial outcome for a port, if it reported one."""
         entries = self.report.outcomes if self.report is not None else ()
         return next((entry.outcome for entry in entries if entry.port == port), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The verdict, and what a person should know about it."""
+    """The verdict, with an explanation and a hint for the operator."""
 
     reach: Reach
     hosts: tuple[str, ...]
-    """The addresses from which the asked peers saw us come, the most frequent first."""
+    """Our addresses as the helpers observed them, most frequent first."""
     cause: str
     cure: str
 
     @property
     def needs_relay(self) -> bool:
-        """Whether others need a detour to us, as far as anyone knows."""
+        """True unless this machine is known to be directly reachable."""
         return self.reach is not Reach.REACHABLE
 
     def __str__(self) -> str:
@@ -89,17 +89,17 @@ class Reachability:
 
 
 def is_decided(answers: Sequence[Answer], port: int) -> bool:
-    """Whether asking more peers would change nothing."""
+    """Return whether enough answers agree to stop asking."""
     reached = [outcome is DialOutcome.REACHED for outcome in _outcomes(answers, port)]
     return max(reached.count(True), reached.count(False)) >= AGREEING_ANSWERS
 
 
 def decide_reachability(answers: Sequence[Answer], port: int) -> Reachability:
-    """What these answers say about the port that this machine listens on."""
+    """Combine the answers into a verdict on the port that this machine listens on."""
     outcomes = _outcomes(answers, port)
     hosts = _observed_hosts(answers, port)
     if not outcomes:
-        cause = f"cannot tell whether others reach this machine: {_silence(answers)}"
+        cause = f"cannot tell whether others reach this machine: {_explain_no_answer(answers)}"
         cure = "others will use a relay; check the bootstrap addresses"
         return Reachability(Reach.UNKNOWN, hosts, cause, cure)
     reached = outcomes.count(DialOutcome.REACHED)
@@ -115,7 +115,7 @@ def decide_reachability(answers: Sequence[Answer], port: int) -> Reachability:
 
 
 def _outcomes(answers: Sequence[Answer], port: int) -> list[DialOutcome]:
-    """One a helper, its first: whoever answers twice counts once."""
+    """Return each helper's first outcome, so that a repeated answer counts once."""
     by_helper: dict[PeerId, DialOutcome] = {}
     for answer in answers:
         outcome = answer.outcome(port)
@@ -133,19 +133,19 @@ def _observed_hosts(answers: Sequence[Answer], port: int) -> tuple[str, ...]:
     return tuple(host for host, _ in seen.most_common())
 
 
-def _silence(answers: Sequence[Answer]) -> str:
-    return f"none of {len(answers)} peers answered" if answers else "there was nobody to ask"
+def _explain_no_answer(answers: Sequence[Answer]) -> str:
+    return f"none of {len(answers)} peers answered" if answers else "there was no peer to ask"
 
 
 def _scope(hosts: tuple[str, ...]) -> tuple[str, str]:
-    """How far the good news goes, and what to do if that is not far enough."""
+    """Describe from where this machine is reachable, with a hint if that may not suffice."""
     if len(hosts) > 1:
         listed = " and ".join(hosts)
         return "others can reach this machine", f"they see it at {listed}: announce all of them"
     if _is_local(hosts[0]):
         return (
             "peers on the same network can reach this machine",
-            "if others shall too, forward the port and announce the outer address",
+            "for access from outside, forward the port and announce the public address",
         )
     return "others can reach this machine", ""
 
@@ -155,7 +155,7 @@ def _is_local(host: str) -> bool:
         address = ip_address(host)
     except ValueError:
         return False
-    return not address.is_global  # private, shared by a provider's customers, this machine itself
+    return not address.is_global  # private, carrier-grade NAT or loopback
 
 
 def _reason(outcomes: Sequence[DialOutcome]) -> str:
@@ -164,7 +164,7 @@ def _reason(outcomes: Sequence[DialOutcome]) -> str:
         DialOutcome.REFUSED: "connections are refused",
         DialOutcome.TIMED_OUT: "connections time out",
         DialOutcome.UNREACHABLE: "there is no route",
-        DialOutcome.SOMEONE_ELSE: "someone else answers there",
+        DialOutcome.SOMEONE_ELSE: "another host answers there",
     }.get(most_common, "not always")
 
 
@@ -180,17 +180,17 @@ def _cure_for(outcomes: Sequence[DialOutcome], hosts: tuple[str, ...], port: int
     }[most_common] + "; until then others use a relay"
 
 
-# Asking and answering
+# Client and server
 
 
 async def find_reachability(helpers: Sequence[Contact], ask: Ask, port: int) -> Reachability:
-    """Ask two peers at once, and more until two agree or nobody is left."""
+    """Ask two helpers concurrently, then more until two agree or none is left."""
     answers: list[Answer] = []
     waiting = list(helpers[:MAX_HELPERS])
     while waiting and not is_decided(answers, port):
         missing = AGREEING_ANSWERS if not answers else 1
-        asked, waiting = waiting[:missing], waiting[missing:]
-        answers += await asyncio.gather(*(_ask_one(helper, ask) for helper in asked))
+        batch, waiting = waiting[:missing], waiting[missing:]
+        answers += await asyncio.gather(*(_ask_one(helper, ask) for helper in batch))
     return decide_reachability(answers, port)
 
 
@@ -205,7 +205,7 @@ async def _ask_one(helper: Contact, ask: Ask) -> Answer:
 
 
 async def ask_over_grpc(helper: Contact, request: DialBackRequest) -> DialBackReport:
-    """One question to one peer, on a connection of its own."""
+    """Request a dial-back from one helper, over a dedicated connection."""
     async with open_channel(helper.address, helper.certificate, None) as channel:
         call = channel.unary_unary(f"/{REACHABILITY_SERVICE}/DialBack")
         try:
@@ -219,35 +219,35 @@ def _require_address(helper: Contact, report: DialBackReport) -> None:
     try:
         ip_address(report.observed_host)
     except ValueError as error:
-        raise RemoteError(f"peer {helper.peer} saw us at what is no address") from error
+        raise RemoteError(f"peer {helper.peer} reported an invalid observed address") from error
 
 
 class DialBack:
-    """Dials whoever asks for it back.
+    """The dial-back server.
 
-    No address but the one the question came from, a few ports of it, rarely, and with nothing but a
-    TLS hello: it cannot be used to probe or flood anyone else.
+    It dials only the caller's source address, on a few ports, rate-limited and with nothing but a
+    TLS handshake, so it cannot be used to scan or flood third parties.
     """
 
     def __init__(
         self,
         clock: Clock,
         dial_s: float = DIAL_S,
-        is_detoured: Callable[[str], bool] = lambda _: False,
+        is_relayed: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`is_detoured`: whether a caller comes through a relay, and so from this machine."""
+        """`is_relayed` detects relayed callers, whose source address is this machine's."""
         self._clock = clock
         self._dial_s = dial_s
-        self._is_detoured = is_detoured
+        self._is_relayed = is_relayed
         self._by_host = CallerBuckets(_DIALS_PER_S, _BURST)
         self._total = TokenBucket(_TOTAL_DIALS_PER_S, _TOTAL_DIALS_PER_S)
 
     async def answer(self, call: Call, request: bytes) -> bytes:
-        """What is found on the ports the caller names, at the address it calls from."""
-        asked = decode(DialBackRequest, request)
-        if not 0 < len(asked.ports) <= MAX_PORTS or not all(0 < p < 1 << 16 for p in asked.ports):
+        """Dial the requested ports at the caller's source address and report the outcomes."""
+        query = decode(DialBackRequest, request)
+        if not 0 < len(query.ports) <= MAX_PORTS or not all(0 < p < 1 << 16 for p in query.ports):
             raise WireError(WireCode.OUT_OF_RANGE, f"1 to {MAX_PORTS} ports can be asked for")
-        if self._is_detoured(call.context.peer()):
+        if self._is_relayed(call.context.peer()):
             raise WireError(WireCode.OUT_OF_RANGE, "callers through a relay are not dialled back")
         host = caller_host(call.context.peer())
         now = self._clock.monotonic_s()
@@ -256,14 +256,14 @@ class DialBack:
         ):
             raise Unavailable("too many dial-backs", "ask another peer, or later")
         outcomes = [
-            PortOutcome(port, await dial(host, port, asked.tls_fingerprint, self._dial_s))
-            for port in asked.ports
+            PortOutcome(port, await dial(host, port, query.tls_fingerprint, self._dial_s))
+            for port in query.ports
         ]
         return encode(DialBackReport(host, tuple(outcomes)))
 
 
 def dial_back_service(wrapper: CallWrapper, dial_back: DialBack) -> grpc.GenericRpcHandler:
-    """The service for anyone who may become a member."""
+    """Build the dial-back service, which is open to prospective members."""
     return grpc.method_handlers_generic_handler(
         REACHABILITY_SERVICE, {"DialBack": wrapper.unary(dial_back.answer)}
     )
@@ -276,12 +276,12 @@ class JoinedServices(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._services = services
 
     def service(self, details: Any) -> Any:
-        found = (service.service(details) for service in self._services)
-        return next((handler for handler in found if handler is not None), None)
+        handlers = (service.service(details) for service in self._services)
+        return next((handler for handler in handlers if handler is not None), None)
 
 
 def caller_host(peer: str) -> str:
-    """The IP address in gRPC's name for a caller; WireError for a caller that has none."""
+    """Return the IP address in a gRPC peer string; raise WireError if it has none."""
     address = caller_address(peer)
     if address is None:
         raise WireError(WireCode.OUT_OF_RANGE, "only callers over TCP are dialled back")
@@ -289,7 +289,7 @@ def caller_host(peer: str) -> str:
 
 
 async def dial(host: str, port: int, fingerprint: BlobHash, timeout_s: float) -> DialOutcome:
-    """Whether the owner of this certificate answers there."""
+    """Connect over TLS and check that the server presents the expected certificate."""
     try:
         shown = await asyncio.wait_for(_shown_certificate(host, port), timeout_s)
     except asyncio.TimeoutError:
@@ -306,7 +306,7 @@ async def dial(host: str, port: int, fingerprint: BlobHash, timeout_s: float) ->
 
 
 async def _shown_certificate(host: str, port: int) -> bytes:
-    """The certificate that a TLS server shows, whoever it is."""
+    """Return the certificate that a TLS server presents, without verifying it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # not trusted: compared with the fingerprint asked for

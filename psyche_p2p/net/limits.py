@@ -1,8 +1,7 @@
-"""How much one caller may ask for, and how much this peer sends and receives (pure).
+"""Rate and concurrency limits for calls and bandwidth (pure).
 
-Token buckets for bytes and calls, counted per caller; whoever calls brings the time. What is
-remembered is bounded, so that a stranger with many addresses costs no more memory than one with
-few.
+Token buckets count bytes and calls per caller; the time is passed in. The number of tracked callers
+is bounded, so an attacker with many addresses cannot exhaust memory.
 """
 
 from __future__ import annotations
@@ -21,26 +20,26 @@ MAX_REMEMBERED_CALLERS = 4096
 
 @dataclass(frozen=True, slots=True)
 class CallLimits:
-    """What one service grants."""
+    """The rate, concurrency and time limits of one service."""
 
     calls_per_s: float = 200.0
-    """Of one caller, on average; it may save up `burst_s` seconds' worth."""
+    """Average rate per caller, with bursts of up to `burst_s` seconds' worth."""
     concurrent_calls: int = 16
-    """Of one caller at a time."""
+    """Concurrent calls per caller."""
     total_calls: int = 256
-    """Of all callers at a time; each costs at most 4 MiB. Guests get half of them at the most."""
+    """Concurrent calls of all callers, each costing up to 4 MiB. Guests get at most half."""
     bytes_per_s: float = float("inf")
-    """To one caller."""
+    """Upload bandwidth per caller."""
     total_bytes_per_s: float = float("inf")
-    """To all callers together."""
+    """Upload bandwidth for all callers together."""
     burst_s: float = 1.0
     stall_s: float = 20.0
-    """A caller that takes or sends nothing for so long loses its call."""
+    """A call is aborted if its caller neither reads nor sends for this long."""
     max_call_s: float = 600.0
 
 
 class TokenBucket:
-    """So many tokens a second, saved up to a limit."""
+    """A token bucket with a constant refill rate."""
 
     def __init__(self, rate_per_s: float, capacity: float) -> None:
         self._rate_per_s = rate_per_s
@@ -57,7 +56,7 @@ class TokenBucket:
         return True
 
     def spend(self, amount: float, now: float) -> float:
-        """Take tokens, on credit if need be; the seconds to wait until the debt is paid."""
+        """Take tokens, going into debt if needed; return the seconds until it is repaid."""
         self._refill(now)
         self._tokens -= amount
         return max(0.0, -self._tokens / self._rate_per_s)
@@ -72,7 +71,7 @@ class TokenBucket:
 
 
 class CallerBuckets:
-    """A bucket for each caller, of the callers seen last."""
+    """One token bucket per caller, with LRU eviction."""
 
     def __init__(self, rate_per_s: float, capacity: float) -> None:
         self._rate_per_s = rate_per_s
@@ -87,20 +86,20 @@ class CallerBuckets:
         return bucket
 
 
-class Pace:
-    """One rate for everything that is sent of some blobs, whoever asks and on whichever port."""
+class BlobRateLimiter:
+    """A bandwidth limit on selected blobs, shared by all callers and ports."""
 
     def __init__(self, bytes_per_s: float, covers: Callable[[BlobHash], bool]) -> None:
         self._bucket = TokenBucket(bytes_per_s, MIB)
         self._covers = covers
 
     def wait_s(self, blob_hash: BlobHash, size_bytes: int, now: float) -> float:
-        """Count bytes of a blob; the seconds to wait before they may be sent."""
+        """Account for bytes of a blob, and return the delay before they may be sent."""
         return self._bucket.spend(size_bytes, now) if self._covers(blob_hash) else 0.0
 
 
 class CallLimiter:
-    """Lets calls in and bytes out within the limits."""
+    """Enforcer of one service's `CallLimits`."""
 
     def __init__(self, limits: CallLimits) -> None:
         self.limits = limits
@@ -114,7 +113,7 @@ class CallLimiter:
 
     @contextmanager
     def enter(self, caller: str, now: float, *, is_guest: bool = False) -> Iterator[None]:
-        """Hold a place for one call; Unavailable if the caller has had its share."""
+        """Hold a slot for one call; raise Unavailable if a limit is exceeded."""
         if not self._calls.of(caller).try_take(1, now):
             raise Unavailable("too many calls a second", "ask less often")
         if self._running[caller] >= self.limits.concurrent_calls:
@@ -133,11 +132,11 @@ class CallLimiter:
                 del self._running[caller]
 
     def spend_bytes(self, caller: str, amount: int, now: float) -> float:
-        """Count bytes to a caller; the seconds to wait before they may be sent."""
+        """Account for bytes to a caller, and return the delay before they may be sent."""
         own_s = self._bytes.of(caller).spend(amount, now)
         return max(own_s, self._total.spend(amount, now))
 
 
 def _burst_bytes(rate_per_s: float, limits: CallLimits) -> float:
-    """A tenth of a second's worth, and at least a chunk: less would only make waits uneven."""
+    """Return a tenth of the burst, but at least a chunk: less would only make delays uneven."""
     return MIB if rate_per_s == float("inf") else max(MIB, rate_per_s * limits.burst_s / 10)

@@ -1,6 +1,6 @@
-"""Runs on the same local network: told of and found by multicast DNS (RFC 6762, RFC 6763).
+"""Advertisement and discovery of runs on the LAN by multicast DNS (RFC 6762, RFC 6763).
 
-What is told is a short text, here an invitation, which whoever hears it has to check.
+The payload is a short text, an invite code, which the receiver must verify.
 """
 
 from __future__ import annotations
@@ -18,50 +18,49 @@ if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 _SERVICE = "_psyche-p2p._tcp.local."
-_PLACE = ("127.0.0.1", 9)  # every service has to name one; the true ones are in the text
-_PIECE = 200  # an entry has at most 255 bytes
-_MOST_PIECES = 8
-_MOST_PEERS = 64
+_DUMMY_ADDRESS = ("127.0.0.1", 9)  # required by DNS-SD; the real addresses are in the text
+_PIECE = 200  # a TXT entry has at most 255 bytes
+_MAX_PIECES = 8
+_MAX_PEERS = 64
 _FIRST_S = 5.0
 _OTHERS_S = 1.0
-_ASK_MS = 1000
-_NO_NETWORK = (OSError, RuntimeError)  # the second is the library's, without any interface
+_RESOLVE_MS = 1000
+_NO_NETWORK = (OSError, RuntimeError)  # zeroconf raises RuntimeError if there is no interface
 _log = get_logger(__name__)
 
 
 @asynccontextmanager
-async def telling_neighbours(
+async def advertising_on_lan(
     peer: PeerId, interfaces: Sequence[str] | None = None
 ) -> AsyncIterator[Callable[[str], None]]:
-    """Answer whoever asks on the local network, while this is entered.
+    """Answer mDNS queries on the LAN inside `async with`.
 
-    Gives a function that says what to tell from now on. Where there is no such network nothing is
-    told, and that is no error.
+    Yields a function that sets the advertised text. Without a network it does nothing.
     """
-    from zeroconf import InterfaceChoice  # half a second: only who has neighbours pays for it
+    from zeroconf import InterfaceChoice  # deferred: the import takes half a second
     from zeroconf.asyncio import AsyncZeroconf
 
     texts = asyncio.Queue[str]()
     try:
         multicast = AsyncZeroconf(interfaces or InterfaceChoice.All)
     except _NO_NETWORK as error:
-        _log.info("the local network is not told of this run", cause=str(error))
+        _log.info("cannot advertise the run over mDNS", cause=str(error))
         yield texts.put_nowait
         return
-    telling = asyncio.create_task(_tell(multicast, peer, texts), name="tell-neighbours")
+    advertiser = asyncio.create_task(_advertise(multicast, peer, texts), name="mdns-advertise")
     try:
         yield texts.put_nowait
     finally:
-        await cancel_all([telling])
+        await cancel_all([advertiser])
         await multicast.async_close()
 
 
-async def ask_neighbours(interfaces: Sequence[str] | None = None) -> list[str]:
-    """What peers on the local network tell; nothing if there are none."""
+async def discover_on_lan(interfaces: Sequence[str] | None = None) -> list[str]:
+    """Return the texts that LAN peers advertise."""
     from zeroconf import InterfaceChoice, ServiceStateChange
     from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
-    names = asyncio.Queue[str](_MOST_PEERS)
+    names = asyncio.Queue[str](_MAX_PEERS)
 
     def on_change(**change: Any) -> None:
         if change["state_change"] is ServiceStateChange.Added and not names.full():
@@ -70,7 +69,7 @@ async def ask_neighbours(interfaces: Sequence[str] | None = None) -> list[str]:
     try:
         multicast = AsyncZeroconf(interfaces or InterfaceChoice.All)
     except _NO_NETWORK as error:
-        _log.info("the local network cannot be asked", cause=str(error))
+        _log.info("cannot query the LAN over mDNS", cause=str(error))
         return []
     async with multicast:
         browser = AsyncServiceBrowser(multicast.zeroconf, _SERVICE, handlers=[on_change])
@@ -80,30 +79,30 @@ async def ask_neighbours(interfaces: Sequence[str] | None = None) -> list[str]:
             await browser.async_cancel()
 
 
-async def _tell(multicast: AsyncZeroconf, peer: PeerId, texts: asyncio.Queue[str]) -> None:
+async def _advertise(multicast: AsyncZeroconf, peer: PeerId, texts: asyncio.Queue[str]) -> None:
     from zeroconf import Error
 
-    is_known = False
+    is_registered = False
     while True:
         info = _describe(peer, await texts.get())
         try:
-            if is_known:
+            if is_registered:
                 await (await multicast.async_update_service(info))
             else:
                 await (await multicast.async_register_service(info))
-            is_known = True
+            is_registered = True
         except (Error, OSError) as error:
-            _log.info("the local network is not told of this run", cause=str(error))
+            _log.info("cannot advertise the run over mDNS", cause=str(error))
 
 
 def _describe(peer: PeerId, text: str) -> AsyncServiceInfo:
     from zeroconf.asyncio import AsyncServiceInfo
 
     pieces = {
-        str(place): text[start : start + _PIECE]
-        for place, start in enumerate(range(0, len(text), _PIECE))
+        str(index): text[start : start + _PIECE]
+        for index, start in enumerate(range(0, len(text), _PIECE))
     }
-    address, port = _PLACE
+    address, port = _DUMMY_ADDRESS
     return AsyncServiceInfo(
         _SERVICE,
         f"{peer}.{_SERVICE}",
@@ -115,25 +114,25 @@ def _describe(peer: PeerId, text: str) -> AsyncServiceInfo:
 
 
 async def _collect(multicast: AsyncZeroconf, names: asyncio.Queue[str]) -> list[str]:
-    """Wait longer for the first than for others, which answer at the same time."""
+    """Resolve services, waiting longer for the first: the others respond at about the same time."""
     from zeroconf.asyncio import AsyncServiceInfo
 
-    found: list[str] = []
+    texts: list[str] = []
     clock = asyncio.get_running_loop().time
     until_s = clock() + _FIRST_S
     while True:
         try:
             name = await asyncio.wait_for(names.get(), until_s - clock())
         except asyncio.TimeoutError:
-            return found
+            return texts
         info = AsyncServiceInfo(_SERVICE, name)
-        if await info.async_request(multicast.zeroconf, _ASK_MS):
-            if not found:
+        if await info.async_request(multicast.zeroconf, _RESOLVE_MS):
+            if not texts:
                 until_s = clock() + _OTHERS_S
-            found.append(_join_pieces(info.properties))
+            texts.append(_join_pieces(info.properties))
 
 
 def _join_pieces(pieces: Mapping[bytes, bytes | None]) -> str:
-    """The text, as far as there is one: anybody may have sent this."""
-    parts = [pieces.get(str(place).encode()) or b"" for place in range(_MOST_PIECES)]
+    """Reassemble the text from untrusted, possibly incomplete TXT entries."""
+    parts = [pieces.get(str(index).encode()) or b"" for index in range(_MAX_PIECES)]
     return b"".join(parts).decode("ascii", errors="replace")

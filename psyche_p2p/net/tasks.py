@@ -1,4 +1,4 @@
-"""Background tasks: ended for good, heard when they fail, and stopped when nothing moves."""
+"""asyncio helpers: reliable cancellation, failure logging and a stall watchdog."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _log = get_logger(__name__)
 
 
 def report_bug(task: asyncio.Task[None]) -> None:
-    """For `add_done_callback` of a task that ends only when cancelled: say why it has ended."""
+    """Log the exception of a task that should end only by cancellation; a done callback."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _log.error("a background task has ended", task=task.get_name(), bug=repr(error))
 
 
 def spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Run a task that this set holds while it lives: asyncio itself keeps no reference to it."""
+    """Start a task and keep it in `tasks` while it runs; asyncio holds only a weak reference."""
     task = asyncio.create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)
@@ -30,16 +30,13 @@ def spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> as
 
 
 async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel tasks and wait until they have cleaned up; what they raise is dropped."""
+    """Cancel tasks and wait for their cleanup, discarding their exceptions."""
     await end_tasks(tasks)
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel tasks until all have ended: before Python 3.12 `wait_for` may swallow a cancellation.
-
-    A task that goes on after that would otherwise be awaited for ever.
-    """
+    """Cancel tasks until all have ended: before Python 3.12, `wait_for` can swallow one cancel."""
     while alive := [task for task in tasks if not task.done()]:
         for task in alive:
             task.cancel()
@@ -47,48 +44,48 @@ async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
 
 
 class Watchdog:
-    """Ends the block it guards with asyncio.TimeoutError when it is not patted for `limit_s`.
+    """Context manager that raises asyncio.TimeoutError after `limit_s` without a `reset`.
 
-    One timer for a whole stream: a timeout for each message of a mebibyte would cost more than
-    hashing it.
+    It uses one timer for a whole stream: a timeout per 1 MiB message would cost more than hashing
+    it.
     """
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
-        self._patted_at = 0.0
-        self._has_bitten = False
+        self._reset_at = 0.0
+        self._has_fired = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[object] | None = None
 
-    def pat(self) -> None:
-        """Something moved."""
-        self._patted_at = asyncio.get_running_loop().time()
+    def reset(self) -> None:
+        """Record progress and restart the timeout."""
+        self._reset_at = asyncio.get_running_loop().time()
 
-    def rest(self) -> None:
-        """Until patted again, stillness is nobody's fault."""
-        self._patted_at = math.inf
+    def suspend(self) -> None:
+        """Suspend the timeout until the next `reset`."""
+        self._reset_at = math.inf
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
-        self.pat()
+        self.reset()
         self._arm(self._limit_s)
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._has_bitten and isinstance(error, asyncio.CancelledError):
+        if self._has_fired and isinstance(error, asyncio.CancelledError):
             if self._task is not None and hasattr(self._task, "uncancel"):  # since Python 3.11
                 self._task.uncancel()
-            raise asyncio.TimeoutError(f"nothing moved for {self._limit_s:g} s") from error
+            raise asyncio.TimeoutError(f"no progress for {self._limit_s:g} s") from error
 
     def _arm(self, delay_s: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._look)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
 
-    def _look(self) -> None:
-        left_s = self._patted_at + self._limit_s - asyncio.get_running_loop().time()
+    def _check(self) -> None:
+        left_s = self._reset_at + self._limit_s - asyncio.get_running_loop().time()
         if left_s > 0:
             self._arm(min(left_s, self._limit_s))
         elif self._task is not None:
-            self._has_bitten = True
+            self._has_fired = True
             self._task.cancel()

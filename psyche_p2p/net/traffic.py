@@ -1,7 +1,7 @@
-"""What a peer sends and receives, as Linux counts it for each TCP connection (man 7 sock_diag).
+"""Network traffic accounting from Linux's per-connection TCP counters (man 7 sock_diag).
 
-So TLS, acknowledgements, relayed traffic and all that the libp2p daemon does are in it. Only what a
-connection carried between the last look and its end is not. Other systems count nothing.
+The totals include TLS, ACKs, relayed traffic and the libp2p daemon. They miss only what a
+connection carried between the last sample and its close. On other systems they stay zero.
 """
 
 from __future__ import annotations
@@ -35,28 +35,28 @@ class _Connection:
 
 
 class TrafficMeter:
-    """Adds up what some processes exchange with all others."""
+    """Cumulative TCP traffic between a set of processes and all others."""
 
     def __init__(self) -> None:
         self.sent_bytes = self.received_bytes = 0
         self._last: dict[int, tuple[int, int]] = {}
 
-    def look(self, pids: Iterable[int]) -> None:
-        """Count what their connections carried since the last look."""
+    def sample(self, pids: Iterable[int]) -> None:
+        """Add the traffic of the processes' connections since the last sample."""
         try:
             files = {name for pid in pids for name in _list_open_files(pid)}
-            ours = [one for one in _list_connections() if f"socket:[{one.inode}]" in files]
+            ours = [tcp for tcp in _list_connections() if f"socket:[{tcp.inode}]" in files]
         except OSError:
             return
-        inner = {one.ports[::-1] for one in ours if one.is_local}  # bridges to relays, say
-        for one in ours:
-            if not (one.is_local and one.ports in inner):
-                sent, received = self._last.get(one.inode, (0, 0))
-                self.sent_bytes += max(0, one.sent_bytes - sent)  # counts of segments wrap around
-                self.received_bytes += max(0, one.received_bytes - received)
-        # a list that is made while connections come and go may lack some that are still open
+        inner = {tcp.ports[::-1] for tcp in ours if tcp.is_local}  # e.g. bridges to relays
+        for tcp in ours:
+            if not (tcp.is_local and tcp.ports in inner):
+                sent, received = self._last.get(tcp.inode, (0, 0))
+                self.sent_bytes += max(0, tcp.sent_bytes - sent)  # counts of segments wrap around
+                self.received_bytes += max(0, tcp.received_bytes - received)
+        # a dump taken while connections change may omit some that are still open
         self._last = {k: v for k, v in self._last.items() if f"socket:[{k}]" in files}
-        self._last |= {one.inode: (one.sent_bytes, one.received_bytes) for one in ours}
+        self._last |= {tcp.inode: (tcp.sent_bytes, tcp.received_bytes) for tcp in ours}
 
 
 def _list_open_files(pid: int) -> Iterator[str]:
@@ -67,18 +67,20 @@ def _list_open_files(pid: int) -> Iterator[str]:
 
 def _list_connections() -> Iterator[_Connection]:
     for family, header_bytes in _HEADER_BYTES.items():
-        for body in _ask_kernel(family):
+        for body in _dump_sockets(family):
             port, other_port, host, other_host, inode = _SOCKET.unpack_from(body)
-            each = _HEADER_BYTES[socket.AF_INET] if host.startswith(_IPV4_AS_IPV6) else header_bytes
+            overhead = (
+                _HEADER_BYTES[socket.AF_INET] if host.startswith(_IPV4_AS_IPV6) else header_bytes
+            )
             for kind, info in _split(body[_SOCKET.size :], _ATTRIBUTE):
                 if kind == _TCP_INFO and len(info) >= _COUNTERS.size:
                     sent, received, segments_out, segments_in = _COUNTERS.unpack_from(info)
-                    totals = sent + each * segments_out, received + each * segments_in
+                    totals = sent + overhead * segments_out, received + overhead * segments_in
                     yield _Connection(inode, (port, other_port), host == other_host, *totals)
 
 
-def _ask_kernel(family: int) -> Iterator[bytes]:
-    """What it says of each connection in our network namespace."""
+def _dump_sockets(family: int) -> Iterator[bytes]:
+    """Yield the sock_diag record of each connection in our network namespace."""
     if sys.platform != "linux":
         return
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_INFO - 1, _CONNECTED)
@@ -92,7 +94,7 @@ def _ask_kernel(family: int) -> Iterator[bytes]:
 
 
 def _split(data: bytes, head: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Type and body of records that begin with their length, each padded to four bytes."""
+    """Yield the type and body of length-prefixed records, each padded to four bytes."""
     begin = 0
     while begin < len(data):
         length, kind, *_ = head.unpack_from(data, begin)

@@ -1,4 +1,4 @@
-"""Two libp2ps in one mesh: py-libp2p verifies what go-libp2p's peers gossip."""
+"""Interoperability of gossipsub: the py-libp2p observer verifies what go-libp2p peers publish."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from psyche_p2p.ids import BlockHash, Height, PeerId, RunId, View, peer_id_to_by
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
-from psyche_p2p.wire.control import decode_answer
+from psyche_p2p.wire.control import decode_response
 from psyche_p2p.wire.framing import read_frame
 from tests.net.real import daemons, kill, until
 
@@ -59,14 +59,14 @@ async def observer(daemons: Sequence[Daemon], *arguments: str) -> AsyncIterator[
 
 @dataclass
 class Observed:
-    """A peer whose messages an observer hears."""
+    """A peer that is connected to an observer."""
 
     daemon: Daemon
     gossip: Gossip
     process: Process
     heights: Iterator[int]
 
-    async def is_heard(self) -> None:
+    async def wait_until_observed(self) -> None:
         await publish_until_seen(
             self.process, self.gossip, [next(self.heights) for _ in range(200)]
         )
@@ -80,27 +80,27 @@ async def observed_alice() -> AsyncIterator[Observed]:
         observer([alice]) as process,
     ):
         observed = Observed(alice, gossip, process, count())
-        await observed.is_heard()
+        await observed.wait_until_observed()
         yield observed
 
 
-async def next_sighting(process: Process) -> dict[str, object]:
+async def next_observation(process: Process) -> dict[str, object]:
     assert process.stdout is not None
-    sighting: dict[str, object] = json.loads(await process.stdout.readline())
-    return sighting
+    observation: dict[str, object] = json.loads(await process.stdout.readline())
+    return observation
 
 
 async def publish_until_seen(process: Process, gossip: Gossip, heights: Sequence[int]) -> None:
-    """The mesh forms in its own time: say it again until the observer has heard it."""
-    seen = asyncio.create_task(next_sighting(process))
+    """Publish until the observer reports a message: the mesh takes a while to form."""
+    seen = asyncio.create_task(next_observation(process))
     for height in heights:
         await gossip.publish(precommit(height))
         if (await asyncio.wait({seen}, timeout=0.2))[0]:
             return
-    raise AssertionError("the observer hears nothing")
+    raise AssertionError("the observer received nothing")
 
 
-async def test_the_observer_verifies_what_the_daemons_gossip() -> None:
+async def test_observer_verifies_daemon_gossip() -> None:
     async with (
         daemons("alice", "bob") as (alice, bob),
         Gossip(alice, alice.config.identity, RUN, lambda _: ACCEPTED) as at_alice,
@@ -111,19 +111,19 @@ async def test_the_observer_verifies_what_the_daemons_gossip() -> None:
         await publish_until_seen(process, at_bob, range(2000, 2200))  # two hops away
         await at_bob.pass_on(b"junk")
         sent = [
-            await speaker.publish(precommit(height))
+            await publisher.publish(precommit(height))
             for height in range(10)
-            for speaker in (at_alice, at_bob)
+            for publisher in (at_alice, at_bob)
         ]
         expected = {envelope.id.hex(): envelope.sender for envelope in sent}
-        heard: dict[object, object] = {}
+        senders: dict[object, object] = {}
         counts = []
-        while len(heard) < len(expected):
-            sighting = await next_sighting(process)
-            if sighting["id"] in expected:
-                heard[sighting["id"]] = sighting["sender"]
-                counts.append(sighting["precommits"])
-        assert heard == expected
+        while len(senders) < len(expected):
+            observation = await next_observation(process)
+            if observation["id"] in expected:
+                senders[observation["id"]] = observation["sender"]
+                counts.append(observation["precommits"])
+        assert senders == expected
         assert sorted(map(str, counts)) == ["1"] * 10 + ["2"] * 10
         process.terminate()
         _, errors = await process.communicate()
@@ -134,17 +134,17 @@ async def test_the_observer_verifies_what_the_daemons_gossip() -> None:
 async def open_stream(
     daemon: Daemon, peer: PeerId, protocol: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A stream of libp2p's to a peer: a connection to the daemon becomes one when asked to."""
+    """Open a libp2p stream to a peer, by upgrading a connection to the daemon."""
     reader, writer = await asyncio.open_unix_connection(str(daemon.control.path))
-    target, spoken = encode_frame(peer_id_to_bytes(peer)), encode_frame(protocol.encode())
-    request = b"\x1a" + encode_frame(b"\x0a" + target + b"\x12" + spoken)
+    target, protocol_id = encode_frame(peer_id_to_bytes(peer)), encode_frame(protocol.encode())
+    request = b"\x1a" + encode_frame(b"\x0a" + target + b"\x12" + protocol_id)
     writer.write(encode_frame(b"\x08\x02" + request))  # STREAM_OPEN of p2pd.proto
-    answer = decode_answer(await read_frame(reader.readexactly, 1024))
+    answer = decode_response(await read_frame(reader.readexactly, 1024))
     assert answer.error is None
     return reader, writer
 
 
-async def test_a_frame_of_garbage_does_not_end_the_observer() -> None:
+async def test_observer_survives_garbage_frame() -> None:
     async with observed_alice() as alice:
         (its_id,) = await alice.daemon.control.connected_peers()
         for _ in range(3):
@@ -153,18 +153,18 @@ async def test_a_frame_of_garbage_does_not_end_the_observer() -> None:
             await writer.drain()
             assert await reader.read() == b""  # the observer has closed it
             writer.close()
-        await alice.is_heard()
+        await alice.wait_until_observed()
         assert alice.process.returncode is None
 
 
-async def test_the_observer_comes_back_to_a_peer_that_was_killed() -> None:
+async def test_observer_reconnects_to_restarted_peer() -> None:
     async with observed_alice() as alice:
         kill(alice.daemon)
         await alice.daemon.running(after_generation=0)
         await alice.gossip.subscribed()
-        await until(lambda: _is_heard_of(alice.gossip))
-        await alice.is_heard()
+        await until(lambda: _has_peers(alice.gossip))
+        await alice.wait_until_observed()
 
 
-async def _is_heard_of(gossip: Gossip) -> bool:
+async def _has_peers(gossip: Gossip) -> bool:
     return len(await gossip.peers()) > 0

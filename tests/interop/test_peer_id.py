@@ -33,7 +33,7 @@ def key(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Identity, Path]
     return identity, path
 
 
-def test_the_go_daemon_has_our_peer_id(key: tuple[Identity, Path]) -> None:
+def test_go_daemon_derives_same_peer_id(key: tuple[Identity, Path]) -> None:
     identity, path = key
     command = [
         str(_daemon()),
@@ -51,7 +51,7 @@ def test_the_go_daemon_has_our_peer_id(key: tuple[Identity, Path]) -> None:
     assert seen.split()[-1] == identity.peer_id
 
 
-def test_py_libp2p_has_our_peer_id(key: tuple[Identity, Path]) -> None:
+def test_py_libp2p_derives_same_peer_id(key: tuple[Identity, Path]) -> None:
     if importlib.util.find_spec("libp2p") is None:
         pytest.skip("the observer extra is not installed")
     identity, path = key
@@ -61,7 +61,7 @@ def test_py_libp2p_has_our_peer_id(key: tuple[Identity, Path]) -> None:
 
 
 def _daemon() -> Path:
-    """p2pd in hivemind's wheel, found without importing hivemind (which imports torch)."""
+    """Locate p2pd in hivemind's wheel without importing hivemind, and thus torch."""
     spec = importlib.util.find_spec("hivemind")
     assert spec is not None
     assert spec.submodule_search_locations is not None

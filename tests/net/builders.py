@@ -17,11 +17,11 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, Tier, View
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.bulk.client import BulkClient, Contact, Patience
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
 from psyche_p2p.net.bulk.services import (
     BlobMethods,
-    Described,
+    DescriptionSource,
     Log,
     Statements,
     download_service,
@@ -47,7 +47,7 @@ CHUNK = 1 << 20
 MakeService = Callable[[CallWrapper, ChunkReader], grpc.GenericRpcHandler]
 RUN = RunId(hash_bytes(b"run"))
 DAY_S = 86_400
-PATIENT = Patience(answer_s=20.0, stall_s=20.0)
+LONG_TIMEOUTS = CallTimeouts(answer_s=20.0, stall_s=20.0)
 NO_DIGEST = AntiEntropyDigest(Height(0), BlockHash(bytes(32)), View(0), BlobHash(bytes(32)), ())
 
 
@@ -65,7 +65,7 @@ class Person:
 
 
 def make_person(name: str, valid_s: tuple[int, int] | None = None) -> Person:
-    """Someone with a certificate that is valid now, or for the given span of Unix time."""
+    """Make an identity whose certificate is valid now, or in the given span of Unix time."""
     now = int(time.time())
     identity = Identity.from_seed(hash_bytes(name.encode()))
     span = valid_s or (now - DAY_S, now + DAY_S)
@@ -75,7 +75,7 @@ def make_person(name: str, valid_s: tuple[int, int] | None = None) -> Person:
 
 
 class NoStatements:
-    """Statements of a peer that has none."""
+    """An empty statement pool."""
 
     def digest(self) -> AntiEntropyDigest:
         return NO_DIGEST
@@ -98,8 +98,8 @@ class NoLog:
 
 
 @dataclass
-class Told:
-    """A run described just so; `asked_for` notes the wishes."""
+class FixedDescription:
+    """A fixed run description; `asked_for` records the requested tiers."""
 
     run_id: RunId
     description: RunDescription
@@ -122,17 +122,17 @@ class Host:
 
     person: Person
     store: BlobStore
-    shelf: ChunkReader
+    reader: ChunkReader
     trust: MemberTrust
     server: BulkServer
 
     async def trust_only(self, *people: Person) -> None:
-        """The members change."""
+        """Replace the trusted members and renew the server."""
         self.trust.replace(person.pinned for person in people)
         await self.server.renew()
 
-    async def break_off(self) -> None:
-        """Die as far as anyone can tell: every call ends at once."""
+    async def crash(self) -> None:
+        """Simulate a crash: abort all calls immediately."""
         await self.server._server.stop(None)
 
     def contact(self, port: int | None = None) -> Contact:
@@ -145,7 +145,7 @@ def open_store(folder: Path, max_bytes: int = 1 << 30) -> BlobStore:
 
 
 def make_blob(chunks: int, seed: int = 0) -> SealedBlob:
-    """A blob of this many chunks, the last of them short."""
+    """Make a blob of this many chunks, the last of them short."""
     return make_large((chunks - 1) * CHUNK + 1000, seed)
 
 
@@ -159,21 +159,21 @@ async def serve_members(
     server_limits: ServerLimits | None = None,
     statements: Statements | None = None,
     log: Log | None = None,
-    described: Described | None = None,
+    described: DescriptionSource | None = None,
     make_service: MakeService | None = None,
 ) -> AsyncIterator[Host]:
-    """A member's server that trusts these members."""
+    """Run a member service that trusts `members`."""
     store = open_store(folder)
     trust = MemberTrust(SystemClock())
     trust.replace(member.pinned for member in members)
-    shelf = ChunkReader(store)
-    turnstile = CallLimiter(limits or CallLimits())
-    wrapper = CallWrapper(MemberGate(trust), turnstile, SystemClock())
+    reader = ChunkReader(store)
+    limiter = CallLimiter(limits or CallLimits())
+    wrapper = CallWrapper(MemberGate(trust), limiter, SystemClock())
     if make_service is not None:
-        service = make_service(wrapper, shelf)
+        service = make_service(wrapper, reader)
     else:
         service = member_service(
-            wrapper, shelf, log or NoLog(), statements or NoStatements(), described
+            wrapper, reader, log or NoLog(), statements or NoStatements(), described
         )
     async with BulkServer(
         ("127.0.0.1:0",),
@@ -181,7 +181,7 @@ async def serve_members(
         service,
         server_limits or ServerLimits(),
     ) as server:
-        yield Host(person, store, shelf, trust, server)
+        yield Host(person, store, reader, trust, server)
 
 
 @asynccontextmanager
@@ -191,15 +191,15 @@ async def serve_joiners(
     *,
     addresses: tuple[str, ...] = ("127.0.0.1:0",),
     log: Log | None = None,
-    described: Described | None = None,
+    described: DescriptionSource | None = None,
     limits: CallLimits | None = None,
 ) -> AsyncIterator[BulkServer]:
-    """The same peer's service for joiners."""
+    """Run the joiner service of `host`."""
     wrapper = CallWrapper(AddressGate(), CallLimiter(limits or CallLimits()), SystemClock())
     is_public = public if callable(public) else set(public).__contains__
     service = JoinedServices(
         joiner_service(wrapper, log or NoLog(), described),
-        download_service(wrapper, BlobMethods(host.shelf, is_public)),
+        download_service(wrapper, BlobMethods(host.reader, is_public)),
     )
     async with BulkServer(
         addresses,
@@ -210,9 +210,9 @@ async def serve_joiners(
         yield server
 
 
-def member_client(person: Person, patience: Patience = PATIENT) -> BulkClient:
-    return BulkClient(person.tls, patience)
+def member_client(person: Person, timeouts: CallTimeouts = LONG_TIMEOUTS) -> BulkClient:
+    return BulkClient(person.tls, timeouts)
 
 
 def joiner_client() -> BulkClient:
-    return BulkClient(None, PATIENT)
+    return BulkClient(None, LONG_TIMEOUTS)

@@ -1,4 +1,4 @@
-"""Alice, who fetches a blob of a few chunks from whomever a test gives her."""
+"""A test downloader, Alice, that fetches a small blob from given contacts."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.net.builders import make_blob, make_person, open_store
 ALICE = make_person("alice")
 CHUNKS = 6
 BLOB = make_blob(CHUNKS)
-HASTY = PlanRules(stall_s=0.3)
+SHORT_STALL = PlanRules(stall_s=0.3)
 
 
 class Fetcher:
-    """Alice's side: her store and what she fetches into it."""
+    """Alice's store and swarm, with the recorded progress events."""
 
     def __init__(
         self,
@@ -34,9 +34,9 @@ class Fetcher:
         on_progress: OnProgress | None = None,
     ) -> None:
         self.store = open_store(folder / "alice", max_bytes)
-        self.shelf = ChunkReader(self.store)
+        self.reader = ChunkReader(self.store)
         limits = SwarmLimits(max_blob_bytes, deadline_s)
-        self.swarm = Swarm(self.store, self.shelf, client, SystemClock(), limits, HASTY)
+        self.swarm = Swarm(self.store, self.reader, client, SystemClock(), limits, SHORT_STALL)
         self.progress: list[FetchProgress] = []
         self._on_progress = on_progress
 
@@ -49,9 +49,9 @@ class Fetcher:
         async def find_sources() -> Sequence[Contact]:
             return contacts
 
-        await self.swarm.fetch(blob_hash, find_sources, self._note, size_bytes=size_bytes)
+        await self.swarm.fetch(blob_hash, find_sources, self._record, size_bytes=size_bytes)
 
-    def _note(self, progress: FetchProgress) -> None:
+    def _record(self, progress: FetchProgress) -> None:
         self.progress.append(progress)
         if self._on_progress is not None:
             self._on_progress(progress)

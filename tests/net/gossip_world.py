@@ -1,4 +1,4 @@
-"""Many peers in virtual time: gossip that drops, and anti-entropy over a network with delays."""
+"""Virtual-time simulation of lossy gossip and of anti-entropy with network delays."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def make_identities(number: int) -> list[Identity]:
 
 
 def make_statement(author: Identity, index: int) -> bytes:
-    """A commitment, an attestation or a vote, each index another one."""
+    """Make a commitment, attestation or vote that is distinct for each index."""
     epoch, round_index, mark = EpochIndex(1), RoundIndex(7), BlobHash(index.to_bytes(32, "big"))
     match index % 3:
         case 0:
@@ -52,15 +52,15 @@ def make_statement(author: Identity, index: int) -> bytes:
             return seal(commitment, RUN, author)
         case 1:
             roots = (ParamRoot(mark),)
-            said = Attestation(epoch, round_index, (), round_index, roots, 1, 1)
-            return seal(said, RUN, author)
+            attestation = Attestation(epoch, round_index, (), round_index, roots, 1, 1)
+            return seal(attestation, RUN, author)
         case _:
             vote = Vote(Height(10), View(index), VoteStep.PREVOTE, BlockHash(mark))
             return seal(vote, RUN, author)
 
 
 def count_held(pool: StatementPool) -> int:
-    """How many statements a pool would give to someone who has none."""
+    """Count the statements that a pool would send to a peer with none."""
     keys = pool.frontier.open_sets()
     nothing = tuple(StatementSet(key.topic, key.epoch, key.index, ()) for key in keys)
     return len(pool.lacking(PullRequest(nothing)))
@@ -85,13 +85,13 @@ class Peer:
 
 
 class GossipWorld:
-    """Publishes statements, loses some on the way to each peer, and lets peers compare."""
+    """A simulated network that drops gossip at random and runs anti-entropy."""
 
     def __init__(self, number: int, seed: int, drop: float) -> None:
         self.random = Random(seed)
         identities = make_identities(number)
-        members: set[str] = {one.peer_id for one in identities}
-        self.peers = [Peer(one, members, self.random, self._count) for one in identities]
+        members: set[str] = {identity.peer_id for identity in identities}
+        self.peers = [Peer(identity, members, self.random, self._count) for identity in identities]
         self.now = 0.0
         self.exchanges = 0
         self._by_id = {peer.identity.peer_id: peer for peer in self.peers}
@@ -119,15 +119,15 @@ class GossipWorld:
 
     def run(self, until_s: float) -> None:
         while self._events and self._events[0][0] <= until_s:
-            self.now, _, happen = heapq.heappop(self._events)
-            happen()
+            self.now, _, action = heapq.heappop(self._events)
+            action()
 
     @property
     def unfinished(self) -> int:
         return len(self._published) - len(self.complete_after)
 
-    def _at(self, time_s: float, happen: Callable[[], object]) -> None:
-        heapq.heappush(self._events, (time_s, next(self._tie), happen))
+    def _at(self, time_s: float, action: Callable[[], object]) -> None:
+        heapq.heappush(self._events, (time_s, next(self._tie), action))
 
     def _count(self, opened: Envelope) -> None:
         self._lacking[opened.id] -= 1
@@ -135,7 +135,7 @@ class GossipWorld:
             self.complete_after[opened.id] = self.now - self._published[opened.id]
 
     def _tick(self, peer: Peer) -> None:
-        others = [one for one in self._by_id if one != peer.identity.peer_id]
+        others = [other for other in self._by_id if other != peer.identity.peer_id]
         chosen = peer.core.on_due(others, self.now)
         due_at = peer.core.next_deadline()
         assert chosen is not None
@@ -150,12 +150,12 @@ class GossipWorld:
     def _compare(self, peer: Peer, other: Peer, theirs: AntiEntropyDigest) -> None:
         exchange = peer.core.on_digest(theirs)
         if exchange.pull is not None:
-            asked = exchange.pull
+            request = exchange.pull
             self.exchanges += 1
-            self._at(self.now + DELAY_S, lambda: self._serve(peer, other, asked))
+            self._at(self.now + DELAY_S, lambda: self._serve(peer, other, request))
 
-    def _serve(self, peer: Peer, other: Peer, asked: PullRequest) -> None:
-        wanted, envelopes = other.pool.wanted(asked), other.pool.lacking(asked)
+    def _serve(self, peer: Peer, other: Peer, request: PullRequest) -> None:
+        wanted, envelopes = other.pool.wanted(request), other.pool.lacking(request)
 
         def arrive() -> None:
             offered = peer.core.on_pulled(wanted, envelopes)

@@ -1,7 +1,7 @@
-"""A member that holds a blob, in a process of its own, to be killed: python -m tests.net.holder.
+"""A blob server in its own process, for tests to kill: python -m tests.net.holder.
 
-Arguments: a folder, its name, the validity of everyone's certificates, and the blob's chunks.
-Prints the port it listens on, and ends when its standard input does.
+Arguments: a directory, its name, the certificates' validity span, and the blob's chunk count.
+Prints its port, and exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from psyche_p2p.net.limits import CallLimits
 from tests.net.builders import make_blob, make_person, serve_members
 
 SLOW = CallLimits(bytes_per_s=4 << 20)
-"""So that a download is still going on when the test acts."""
+"""Keeps a download in progress until the test acts."""
 
 
 async def hold(folder: Path, name: str, valid_s: tuple[int, int], chunks: int) -> None:

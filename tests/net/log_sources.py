@@ -1,4 +1,4 @@
-"""Members whose Log is not what it should be: forged, with a gap, too much, silent, or cut off."""
+"""Faulty Log services: forged blocks, gaps, excess blocks, stalls and crashes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from psyche_p2p.wire.requests import LogRequest
 from tests.net.builders import MakeService
 
 LogTrick = Callable[[Sequence[DecidedBlock], int], AsyncIterator[DecidedBlock]]
-"""What to send of the log's rest when so many blocks of it are asked for."""
+"""Maps the rest of the log and the requested count to the blocks that are sent."""
 
 
 class BlockList:
@@ -31,12 +31,12 @@ class BlockList:
 
 
 def serving_log(decided: Sequence[DecidedBlock], trick: LogTrick) -> MakeService:
-    """A member's service with this Log and nothing else."""
+    """Build a member service whose only method is this Log."""
 
     async def log(call: Call, request: bytes) -> None:
-        asked = decode(LogRequest, request)
-        async for one in trick(decided[asked.first_height - 1 :], asked.count):
-            await call.send(encode(one))
+        query = decode(LogRequest, request)
+        async for block in trick(decided[query.first_height - 1 :], query.count):
+            await call.send(encode(block))
 
     def make_service(wrapper: CallWrapper, _: ChunkReader) -> grpc.GenericRpcHandler:
         return grpc.method_handlers_generic_handler(MEMBER_SERVICE, {"Log": wrapper.stream(log)})
@@ -45,7 +45,7 @@ def serving_log(decided: Sequence[DecidedBlock], trick: LogTrick) -> MakeService
 
 
 def counts(heights: list[int]) -> LogTrick:
-    """Is honest, and notes what it sends."""
+    """Serve honestly and record the heights sent."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         for decided in rest[:count]:
@@ -56,7 +56,7 @@ def counts(heights: list[int]) -> LogTrick:
 
 
 def forges_from(height: int) -> LogTrick:
-    """Gives certificates whose first signature is another's, from a height on."""
+    """Forge the first signature of each certificate from `height` on."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         for decided in rest[:count]:
@@ -72,17 +72,17 @@ def _forged(decided: DecidedBlock) -> DecidedBlock:
 
 
 def skips(*heights: int) -> LogTrick:
-    """Leaves blocks out."""
+    """Omit the blocks at these heights."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
-        for decided in [one for one in rest if one.block.height not in heights][:count]:
+        for decided in [other for other in rest if other.block.height not in heights][:count]:
             yield decided
 
     return trick
 
 
 def exceeds_by(more: int) -> LogTrick:
-    """Sends more blocks than were asked for."""
+    """Send more blocks than requested."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         for decided in rest[: count + more]:
@@ -92,7 +92,7 @@ def exceeds_by(more: int) -> LogTrick:
 
 
 def stalls_at(height: int) -> LogTrick:
-    """Sends nothing more from a height on, with the connection open."""
+    """Stall at `height`, keeping the connection open."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         for decided in rest[:count]:
@@ -104,7 +104,7 @@ def stalls_at(height: int) -> LogTrick:
 
 
 def drips(every_s: float) -> LogTrick:
-    """Is honest once, then seems to have all that is asked for: some block comes now and then."""
+    """Serve the first request honestly, then trickle one repeated block for each later one."""
     given: list[DecidedBlock] = []
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
@@ -118,7 +118,7 @@ def drips(every_s: float) -> LogTrick:
 
 
 def is_silent() -> LogTrick:
-    """Never answers."""
+    """Never respond."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         await asyncio.Event().wait()
@@ -129,7 +129,7 @@ def is_silent() -> LogTrick:
 
 
 def dies_at(height: int, kill: Callable[[], None]) -> LogTrick:
-    """Is killed when it should send one block."""
+    """Crash instead of sending the block at `height`."""
 
     async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
         for decided in rest[:count]:

@@ -1,4 +1,4 @@
-"""Real daemons on the loopback for tests: ports from the system, deadlines instead of sleeps."""
+"""Test helpers for real daemons on loopback, with ephemeral ports and polling instead of sleeps."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _POLL_S = 0.02
 
 
 def identity_of(name: str) -> Identity:
-    """The same identity for the same name."""
+    """Derive a deterministic identity from a name."""
     return Identity.from_seed(name.encode().ljust(32, b"."))
 
 
@@ -27,7 +27,7 @@ def daemon_of(name: str, on_event: Callable[[DaemonEvent], None] | None = None) 
 
 @asynccontextmanager
 async def daemons(*names: str) -> AsyncIterator[list[Daemon]]:
-    """Daemons, each connected to all before it."""
+    """Start a fully connected set of daemons."""
     async with AsyncExitStack() as stack:
         started = await asyncio.gather(
             *(stack.enter_async_context(daemon_of(name)) for name in names)
@@ -39,7 +39,7 @@ async def daemons(*names: str) -> AsyncIterator[list[Daemon]]:
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for something that only asking can tell; the test's own deadline bounds it."""
+    """Poll until a condition holds; the test's own deadline bounds the wait."""
     while not await _holds(condition):  # noqa: ASYNC110 - the daemon has no event for it
         await asyncio.sleep(_POLL_S)
 
@@ -47,7 +47,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 async def _holds(condition: Callable[[], Awaitable[bool]]) -> bool:
     try:
         return await condition()
-    except Unavailable:  # a daemon between two lives
+    except Unavailable:  # the daemon is restarting
         return False
 
 
@@ -59,8 +59,8 @@ def kill(daemon: Daemon) -> None:
 
 
 @contextmanager
-def standing_still(daemon: Daemon) -> Iterator[None]:
-    """SIGSTOP, and SIGCONT in the end: a laptop that sleeps, say."""
+def suspended(daemon: Daemon) -> Iterator[None]:
+    """Suspend a daemon with SIGSTOP inside `with`, like a sleeping laptop."""
     process = daemon._process
     assert process is not None
     process.send_signal(signal.SIGSTOP)
@@ -71,7 +71,7 @@ def standing_still(daemon: Daemon) -> Iterator[None]:
 
 
 def kill_for_good(daemon: Daemon) -> None:
-    """SIGKILL, and nobody to start it again."""
+    """SIGKILL a daemon and prevent its restart."""
     assert daemon._supervisor is not None
     daemon._supervisor.cancel()
     kill(daemon)

@@ -1,4 +1,4 @@
-"""A download in virtual time: sources with speeds, delays and faults, driven by the plan alone."""
+"""Virtual-time simulation of a `SwarmPlan`, with slow, distant and faulty sources."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ CHUNK_BYTES = 1 << 20
 
 @dataclass
 class Source:
-    """One holder: sends the chunks of its orders one after the other."""
+    """A simulated holder that sends the chunks of its orders sequentially."""
 
     name: str
     bytes_per_s: float = 10e6
     delay_s: float = 0.05
     chunks: set[int] | None = None
-    lies_at: frozenset[int] = frozenset()
+    corrupts: frozenset[int] = frozenset()
     silent_after: int | None = None
-    """Sends this many chunks and then nothing, with the connection open."""
+    """The source stalls after this many chunks, keeping the connection open."""
     dies_after: int | None = None
-    """Sends this many chunks and then fails every call."""
+    """The source fails every call after this many chunks."""
     sent: list[int] = field(default_factory=list)
     free_at: float = 0.0
 
@@ -36,7 +36,7 @@ class Source:
 
 
 class World:
-    """Runs one plan to its end, checking its promises at every step."""
+    """A simulation that runs one plan to completion and checks its invariants at every step."""
 
     def __init__(self, chunks: int, sources: list[Source], rules: PlanRules | None = None) -> None:
         self.rules = rules or PlanRules()
@@ -51,7 +51,7 @@ class World:
         self._tie = count()
 
     def run(self, until_s: float = 600.0) -> float:
-        """Virtual seconds until the blob is complete, or `until_s`."""
+        """Return the virtual seconds until the blob is complete, or `until_s`."""
         while not self.plan.is_complete and self.now < until_s:
             self._introduce()
             self._place_orders()
@@ -69,8 +69,8 @@ class World:
             source = self.sources[order.source]
             assert source.chunks is None or set(order.chunks) <= source.chunks
             self._orders[order.number] = order
-            mine = [one for one in self._orders.values() if one.source == order.source]
-            assert len(mine) <= self.rules.orders_per_source
+            open_orders = [other for other in self._orders.values() if other.source == order.source]
+            assert len(open_orders) <= self.rules.orders_per_source
             self._send(order, source)
 
     def _send(self, order: Order, source: Source) -> None:
@@ -86,11 +86,11 @@ class World:
             self._at(source.free_at, "chunk", order.number, chunk)
         self._at(source.free_at, "done", order.number, 0)
 
-    def _at(self, time_s: float, what: str, number: int, chunk: int) -> None:
-        heapq.heappush(self._events, (time_s, next(self._tie), what, number, chunk))
+    def _at(self, time_s: float, kind: str, number: int, chunk: int) -> None:
+        heapq.heappush(self._events, (time_s, next(self._tie), kind, number, chunk))
 
     def _advance(self, until_s: float) -> None:
-        """To the next event, stall or retry."""
+        """Advance to the next event, stall or retry."""
         stalls_at = self.plan.next_deadline()
         next_at = self._events[0][0] if self._events else self.now + 0.25
         if stalls_at is not None and stalls_at < next_at:
@@ -100,20 +100,20 @@ class World:
             return
         self.now = max(self.now, next_at)
         if self._events:
-            _, _, what, number, chunk = heapq.heappop(self._events)
-            self._happen(what, number, chunk)
+            _, _, kind, number, chunk = heapq.heappop(self._events)
+            self._handle(kind, number, chunk)
 
-    def _happen(self, what: str, number: int, chunk: int) -> None:
+    def _handle(self, kind: str, number: int, chunk: int) -> None:
         order = self._orders.get(number)
         if order is None:
-            return  # cancelled: what was on its way is thrown away
-        if what == "fail":
+            return  # cancelled: data in flight is discarded
+        if kind == "fail":
             self._drop(order.source, "broke off")
-        elif what == "done":
+        elif kind == "done":
             self._orders.pop(number)
             self.plan.close_order(number)
-        elif chunk in self.sources[order.source].lies_at:
-            self.book.note_lie(order.source, "lied")
+        elif chunk in self.sources[order.source].corrupts:
+            self.book.ban(order.source, "corrupted chunk")
             self._drop(order.source, None)
         else:
             self.copies += chunk in self.received

@@ -1,7 +1,7 @@
-"""Callers that cost as much as they can: memory stays bounded and honest traffic is served.
+"""Denial of service on the bulk plane: memory stays bounded and honest traffic is served.
 
-Figures (2 cores under load 15, client and server in one process): 2,000 idle connections cost 90
-MiB; beside a flood of 3,000 calls in 1.5 s, of which 50 were served, honest calls took 16 ms.
+Measured (2 cores under load 15, client and server in one process): 2,000 idle connections cost 90
+MiB; during a flood of 3,000 calls in 1.5 s, of which 50 were served, honest calls took 16 ms.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def memory_bytes() -> int:
 
 
 def raw_channel(host: Host) -> grpc.aio.Channel:
-    """Alice's channel without our client's good manners."""
+    """Open a channel as Alice, without the limits of `BulkClient`."""
     return grpc.aio.secure_channel(
         host.contact().address,
         grpc.ssl_channel_credentials(
@@ -74,7 +74,7 @@ def code_of(error: pytest.ExceptionInfo[grpc.aio.AioRpcError]) -> grpc.StatusCod
     return error.value.code()
 
 
-async def test_a_flood_at_fifty_times_the_limit_is_refused_and_others_are_served(
+async def test_call_flood_is_refused_and_others_are_served(
     tmp_path: Path,
 ) -> None:
     limit, seconds = 20, 1.5
@@ -90,11 +90,11 @@ async def test_a_flood_at_fifty_times_the_limit_is_refused_and_others_are_served
                 await honest.have(host.contact(), [])
                 waits.append(time.monotonic() - began)
                 await asyncio.sleep(0.1)  # the honest caller's own pace, under its limit
-            asked, served = await flood
+            attempted, served = await flood
             grown = memory_bytes() - before
         waits.sort()
         assert served <= limit * (time.monotonic() - until + seconds + 1.0) + 1
-        assert asked > served
+        assert attempted > served
         assert waits[len(waits) // 2] < 5.0
         assert grown < 64 * MIB
 
@@ -102,18 +102,18 @@ async def test_a_flood_at_fifty_times_the_limit_is_refused_and_others_are_served
 async def flood_until(
     client: BulkClient, host: Host, until: float, calls_per_s: int
 ) -> tuple[int, int]:
-    """Calls in bursts of a tenth of a second's worth: how many were made, how many served."""
-    asked = served = 0
+    """Call in bursts of 0.1 s worth; return the numbers of calls made and served."""
+    attempted = served = 0
     while time.monotonic() < until:
         burst = [client.have(host.contact(), []) for _ in range(calls_per_s // 10)]
         results = await asyncio.gather(*burst, return_exceptions=True)
-        asked += len(results)
+        attempted += len(results)
         served += sum(not isinstance(result, BaseException) for result in results)
-        assert all(isinstance(one, tuple | Busy | Unreachable) for one in results)
-    return asked, served
+        assert all(isinstance(outcome, tuple | Busy | Unreachable) for outcome in results)
+    return attempted, served
 
 
-async def test_thousands_of_idle_connections_leave_room_for_members(tmp_path: Path) -> None:
+async def test_idle_connections_do_not_block_members(tmp_path: Path) -> None:
     count = min(2000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 
     async with serve(tmp_path) as host:
@@ -137,7 +137,7 @@ def connect(host: Host) -> socket.socket:
     return socket.create_connection((address, int(port)), timeout=20)
 
 
-async def test_connections_that_never_say_who_they_are_are_closed(tmp_path: Path) -> None:
+async def test_connection_without_handshake_is_closed(tmp_path: Path) -> None:
     async with serve(tmp_path, server_limits=ServerLimits(handshake_s=0.3)) as host:
         loop = asyncio.get_running_loop()
         silent = connect(host)
@@ -146,13 +146,13 @@ async def test_connections_that_never_say_who_they_are_are_closed(tmp_path: Path
         silent.close()
 
 
-async def test_connections_beyond_the_most_are_refused(tmp_path: Path) -> None:
+async def test_connections_beyond_the_limit_are_refused(tmp_path: Path) -> None:
     async with serve(tmp_path, server_limits=ServerLimits(max_connections=4)) as host:
         loop = asyncio.get_running_loop()
         connections = [connect(host) for _ in range(8)]
         for connection in connections:
             connection.setblocking(False)
-        reads = [asyncio.ensure_future(loop.sock_recv(one, 1)) for one in connections]
+        reads = [asyncio.ensure_future(loop.sock_recv(client, 1)) for client in connections]
         done, pending = await asyncio.wait(reads, timeout=20, return_when=asyncio.FIRST_COMPLETED)
         assert done
         for read in pending:
@@ -162,7 +162,7 @@ async def test_connections_beyond_the_most_are_refused(tmp_path: Path) -> None:
             connection.close()
 
 
-async def test_junk_at_the_port_harms_nobody(tmp_path: Path) -> None:
+async def test_garbage_on_the_port_does_not_affect_members(tmp_path: Path) -> None:
     async with serve(tmp_path) as host:
         for size in (1, 5, 100, 70_000):
             for _ in range(10):
@@ -173,7 +173,7 @@ async def test_junk_at_the_port_harms_nobody(tmp_path: Path) -> None:
             await client.have(host.contact(), [])
 
 
-async def test_a_caller_that_does_not_read_loses_its_call_and_costs_little(tmp_path: Path) -> None:
+async def test_caller_that_does_not_read_is_aborted_with_bounded_memory(tmp_path: Path) -> None:
     async with serve(tmp_path, limits=CallLimits(stall_s=0.5, concurrent_calls=4)) as host:
         blob_hash = host.store.add(make_blob(64))
         request = encode(ChunkRequest(blob_hash, (ChunkRange(0, 64),)))
@@ -189,14 +189,14 @@ async def test_a_caller_that_does_not_read_loses_its_call_and_costs_little(tmp_p
 
 
 async def until_served(client: BulkClient, host: Host) -> None:
-    """Until one of the caller's places is free again."""
-    asked: Sequence[object] = [Busy("not asked yet")]
-    while any(isinstance(one, Busy) for one in asked):
+    """Wait until one of the caller's slots is free again."""
+    results: Sequence[object] = [Busy("not asked yet")]
+    while any(isinstance(result, Busy) for result in results):
         await asyncio.sleep(0.05)
-        asked = await asyncio.gather(client.have(host.contact(), []), return_exceptions=True)
+        results = await asyncio.gather(client.have(host.contact(), []), return_exceptions=True)
 
 
-async def test_a_caller_that_writes_nothing_loses_its_call(tmp_path: Path) -> None:
+async def test_caller_that_does_not_write_is_aborted(tmp_path: Path) -> None:
     async with (
         serve(tmp_path, limits=CallLimits(stall_s=0.3)) as host,
         raw_channel(host) as channel,
@@ -217,14 +217,14 @@ BAD_REQUESTS = {
         "Manifest",
         b"\x0a\x20" + b"/../../../../../../../etc/passwd"[:32].ljust(32, b"\0"),
     ),
-    "a length that is a lie": ("Manifest", b"\x0a\xff\xff\xff\xff\x0f" + b"x" * 32),
+    "a false length": ("Manifest", b"\x0a\xff\xff\xff\xff\x0f" + b"x" * 32),
     "nothing": ("Manifest", b""),
     "junk": ("Pull", bytes(range(256))),
 }
 
 
 @pytest.mark.parametrize("name", BAD_REQUESTS)
-async def test_a_bad_request_is_refused_by_its_kind(name: str, tmp_path: Path) -> None:
+async def test_bad_request_is_refused_with_status_code(name: str, tmp_path: Path) -> None:
     method, request = BAD_REQUESTS[name]
 
     async with serve(tmp_path) as host, raw_channel(host) as channel:
@@ -235,47 +235,47 @@ async def test_a_bad_request_is_refused_by_its_kind(name: str, tmp_path: Path) -
         assert code_of(caught) in expected
 
 
-async def test_a_request_that_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
+async def test_oversized_request_is_refused_before_reading(tmp_path: Path) -> None:
     async with serve(tmp_path) as host, raw_channel(host) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await channel.unary_unary(f"/{MEMBER_SERVICE}/Have")(b"x" * (64 * MIB))
         assert code_of(caught) is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_a_log_request_for_everything_is_cut_to_what_is_allowed(tmp_path: Path) -> None:
+async def test_unbounded_log_request_is_capped(tmp_path: Path) -> None:
     async with serve(tmp_path) as host, raw_channel(host) as channel:
         request = encode(LogRequest(Height(0), 2**32 - 1))
-        blocks = [one async for one in channel.unary_stream(f"/{MEMBER_SERVICE}/Log")(request)]
+        blocks = [block async for block in channel.unary_stream(f"/{MEMBER_SERVICE}/Log")(request)]
         assert blocks == []
 
 
-async def test_bandwidth_is_capped_for_one_caller(tmp_path: Path) -> None:
+async def test_bandwidth_is_limited_per_caller(tmp_path: Path) -> None:
     async with serve(tmp_path, limits=CallLimits(bytes_per_s=10 * MIB)) as host:
         blob_hash = host.store.add(make_blob(5))
         async with member_client(ALICE) as client:
             began = time.monotonic()
             async for _ in client.fetch(host.contact(), blob_hash, range(4)):
                 pass
-            assert time.monotonic() - began >= 0.25  # 4 MiB at 10 MiB/s, the first of them saved up
+            assert time.monotonic() - began >= 0.25  # 4 MiB at 10 MiB/s, the first from the burst
 
 
-async def test_too_many_calls_at_once_are_refused(tmp_path: Path) -> None:
+async def test_excess_concurrent_calls_are_refused(tmp_path: Path) -> None:
     async with (
         serve(tmp_path, limits=CallLimits(concurrent_calls=2, stall_s=0.5)) as host,
         raw_channel(host) as channel,
     ):
         waiting = [channel.stream_unary(f"/{MEMBER_SERVICE}/Push")() for _ in range(4)]
         refused = [
-            one
-            for one in await asyncio.gather(*waiting, return_exceptions=True)
-            if isinstance(one, grpc.aio.AioRpcError)
-            and one.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            result
+            for result in await asyncio.gather(*waiting, return_exceptions=True)
+            if isinstance(result, grpc.aio.AioRpcError)
+            and result.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         ]
         assert len(refused) == 2
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="needs IPv6 on loopback")
-async def test_a_flood_of_joiners_from_one_address_leaves_room_for_another(tmp_path: Path) -> None:
+async def test_joiner_flood_from_one_address_does_not_block_another(tmp_path: Path) -> None:
     async with serve(tmp_path) as host:
         public = host.store.add(make_blob(1))
         async with serve_joiners(
@@ -289,12 +289,12 @@ async def test_a_flood_of_joiners_from_one_address_leaves_room_for_another(tmp_p
             async with joiner_client() as flooder, joiner_client() as honest:
                 burst = [flooder.manifest(flooded, public) for _ in range(500)]
                 results = await asyncio.gather(*burst, return_exceptions=True)
-                assert sum(isinstance(one, Busy | Unreachable) for one in results) > 400
+                assert sum(isinstance(result, Busy | Unreachable) for result in results) > 400
                 for _ in range(5):
                     assert await honest.manifest(other, public)
 
 
-async def test_an_unreachable_peer_is_an_error_at_once(tmp_path: Path) -> None:
+async def test_unreachable_peer_fails_immediately(tmp_path: Path) -> None:
     async with serve(tmp_path) as host, member_client(ALICE) as client:
         with pytest.raises(Unreachable, match="cannot be reached"):
             await client.have(host.contact(1), [])

@@ -1,4 +1,4 @@
-"""Nobody without a trusted certificate reaches a member's service: on real sockets."""
+"""Only trusted certificates reach the member service, on real sockets."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def ask(host: Host, person: Person) -> None:
 
 
 async def ask_until_served(host: Host, person: Person) -> None:
-    """A connection that is made while the server is renewed may still meet the old one."""
+    """Retry a call, because a connection made during a renewal may reach the old server."""
     for _ in range(20):
         with contextlib.suppress(Unreachable):
             await ask(host, person)
@@ -52,12 +52,12 @@ async def ask_until_served(host: Host, person: Person) -> None:
     await ask(host, person)
 
 
-async def test_a_member_is_served(tmp_path: Path) -> None:
+async def test_member_is_served(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         await ask(host, ALICE)
 
 
-async def test_a_stranger_is_refused_and_served_once_admitted(tmp_path: Path) -> None:
+async def test_non_member_is_refused_until_admitted(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         with pytest.raises(Unreachable):
             await ask(host, BOB)
@@ -65,7 +65,7 @@ async def test_a_stranger_is_refused_and_served_once_admitted(tmp_path: Path) ->
         await ask_until_served(host, BOB)
 
 
-async def test_with_no_members_not_even_the_server_itself_is_served(tmp_path: Path) -> None:
+async def test_empty_trust_refuses_even_the_server_itself(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, []) as host:
         with pytest.raises(NotAdmitted):
             await ask(host, SERVER)
@@ -73,13 +73,13 @@ async def test_with_no_members_not_even_the_server_itself_is_served(tmp_path: Pa
             await ask(host, ALICE)
 
 
-async def test_a_caller_without_a_certificate_is_refused(tmp_path: Path) -> None:
+async def test_caller_without_certificate_is_refused(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         credentials = grpc.ssl_channel_credentials(SERVER.pinned.pem)
         await require_refused(host, credentials)
 
 
-async def test_a_stolen_certificate_with_another_key_is_refused(tmp_path: Path) -> None:
+async def test_stolen_certificate_with_another_key_is_refused(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         credentials = grpc.ssl_channel_credentials(
             SERVER.pinned.pem, BOB.tls.private_key_pem, ALICE.tls.certificate_pem
@@ -96,7 +96,7 @@ async def require_refused(host: Host, credentials: grpc.ChannelCredentials) -> N
 
 
 @pytest.mark.parametrize("span", [(-7200, -3600), (3600, 7200)], ids=["expired", "not yet valid"])
-async def test_a_members_certificate_out_of_its_time_is_refused(
+async def test_member_certificate_outside_its_validity_is_refused(
     span: tuple[int, int], tmp_path: Path
 ) -> None:
     now = int(time.time())
@@ -107,7 +107,7 @@ async def test_a_members_certificate_out_of_its_time_is_refused(
             await ask(host, late)
 
 
-def test_a_certificate_that_expires_on_an_open_channel_is_no_longer_known() -> None:
+def test_certificate_expires_on_open_channel() -> None:
     clock = ManualClock(ALICE.pinned.not_after_ms)
     trust = MemberTrust(clock)
     trust.replace([ALICE.pinned])
@@ -116,10 +116,10 @@ def test_a_certificate_that_expires_on_an_open_channel_is_no_longer_known() -> N
     assert trust.find_member(ALICE.pinned.fingerprint) is None
 
 
-async def test_a_removed_member_is_refused_on_its_open_channel(tmp_path: Path) -> None:
+async def test_removed_member_is_refused_on_open_channel(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host, member_client(ALICE) as client:
         await client.have(host.contact(), [])
-        host.trust.replace([BOB.pinned])  # the channel stays: every call asks
+        host.trust.replace([BOB.pinned])  # the channel stays open, but each call is checked
         with pytest.raises(NotAdmitted):
             await client.have(host.contact(), [])
         for method in (
@@ -131,7 +131,7 @@ async def test_a_removed_member_is_refused_on_its_open_channel(tmp_path: Path) -
                 await method
 
 
-async def test_a_member_removed_in_the_middle_of_a_stream_gets_no_more(tmp_path: Path) -> None:
+async def test_removing_member_aborts_its_stream(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         blob_hash = host.store.add(make_blob(30))
         received = []
@@ -147,7 +147,7 @@ async def test_a_member_removed_in_the_middle_of_a_stream_gets_no_more(tmp_path:
         assert 0 < len(received) < 30
 
 
-async def test_calls_go_on_while_the_members_change(tmp_path: Path) -> None:
+async def test_calls_continue_during_membership_change(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         blob_hash = host.store.add(make_blob(20))
         async with member_client(ALICE) as client:
@@ -160,7 +160,7 @@ async def test_calls_go_on_while_the_members_change(tmp_path: Path) -> None:
             assert received == 20
 
 
-async def test_a_member_with_a_new_certificate_loses_the_old_one(tmp_path: Path) -> None:
+async def test_renewed_certificate_replaces_the_old_one(tmp_path: Path) -> None:
     now = int(time.time())
     renewed = make_person("alice", (now - 60, now + 7200))
     assert renewed.peer == ALICE.peer
@@ -173,7 +173,7 @@ async def test_a_member_with_a_new_certificate_loses_the_old_one(tmp_path: Path)
             await ask(host, ALICE)
 
 
-async def test_a_server_with_another_certificate_is_not_spoken_to(tmp_path: Path) -> None:
+async def test_server_with_wrong_certificate_is_rejected(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         impostor = Contact(BOB.pinned, host.contact().address)
         async with member_client(ALICE) as client:
@@ -181,7 +181,7 @@ async def test_a_server_with_another_certificate_is_not_spoken_to(tmp_path: Path
                 await client.have(impostor, [])
 
 
-def test_a_certificate_is_pinned_to_whoever_vouched_for_it() -> None:
+def test_pinning_requires_the_peers_signature() -> None:
     tls = ALICE.tls
     with pytest.raises(RemoteError):
         pin_certificate(BOB.peer, tls.certificate_der, tls.signature)
@@ -192,15 +192,15 @@ def test_a_certificate_is_pinned_to_whoever_vouched_for_it() -> None:
 
 
 @pytest.mark.slow
-async def test_two_hundred_members_can_all_call(tmp_path: Path) -> None:
-    crowd = [make_person(f"member {number}") for number in range(200)]
+async def test_two_hundred_members_can_call(tmp_path: Path) -> None:
+    members = [make_person(f"member {number}") for number in range(200)]
 
-    async with serve_members(SERVER, tmp_path, crowd) as host:
-        for person in crowd[::40]:
+    async with serve_members(SERVER, tmp_path, members) as host:
+        for person in members[::40]:
             await ask(host, person)
 
 
-async def test_a_joiner_reaches_the_parameters_and_nothing_of_the_members(tmp_path: Path) -> None:
+async def test_joiner_reaches_only_public_blobs_and_methods(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         public, private = host.store.add(make_blob(2, 1)), host.store.add(make_blob(2, 2))
         async with serve_joiners(host, [public]) as server, joiner_client() as client:
@@ -232,8 +232,8 @@ async def require_no_member_methods(contact: Contact) -> None:
             assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED, path
 
 
-def test_a_certificate_signed_by_a_members_is_refused(tmp_path: Path) -> None:
-    """A member's certificate is a root to TLS; what it signs is nobody's to us."""
+def test_certificate_signed_by_member_certificate_is_refused(tmp_path: Path) -> None:
+    """TLS treats a member's certificate as a root, but what it signs is not trusted."""
     trust = MemberTrust(ManualClock(int(time.time() * 1000)))
     trust.replace([ALICE.pinned])
     now = int(time.time())
@@ -241,7 +241,7 @@ def test_a_certificate_signed_by_a_members_is_refused(tmp_path: Path) -> None:
     assert trust.find_member(other.fingerprint) is None
 
 
-async def test_a_taken_port_is_one_clear_error(tmp_path: Path) -> None:
+async def test_port_in_use_gives_clear_error(tmp_path: Path) -> None:
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         with pytest.raises(PsycheError, match="choose a free port"):
             async with serve_joiners(host, [], addresses=(host.contact().address,)):

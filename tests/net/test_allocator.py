@@ -1,4 +1,4 @@
-"""What the C library keeps once it has been told: chunks, once, and nothing that is larger."""
+"""The tuned allocator retains chunk-sized buffers, shared among threads, and nothing larger."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="mallopt is glibc's")
 
-# A process of its own: what is said to the allocator is said for good.
+# Run in a subprocess, because malloc options cannot be undone.
 _PROGRAM = """
 import os, threading
 from psyche_p2p.net.allocator import keep_freed_memory
@@ -21,7 +21,7 @@ def resident():
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / MIB
 
 assert keep_freed_memory()
-pins = []  # small things that outlive what lies before them: without them nothing leaves a hole
+pins = []  # small long-lived allocations that fragment the heap
 def use(mib, count):
     held = []
     for _ in range(count):
@@ -38,18 +38,18 @@ def _gained(program: str) -> float:
     return float(done.stdout)
 
 
-def test_what_is_larger_than_a_chunk_goes_back_at_once() -> None:
+def test_allocations_larger_than_a_chunk_are_released() -> None:
     gained = _gained("before = resident(); use(1.8, 20); print(resident() - before)")
     assert gained < 4
 
 
-def test_the_memory_of_chunks_is_kept() -> None:
+def test_chunk_sized_allocations_are_retained() -> None:
     gained = _gained("before = resident(); use(1, 20); print(resident() - before)")
     assert 15 < gained < 24
 
 
-def test_threads_share_what_is_kept() -> None:
-    """Each holds a chunk in its turn, and all live on: with memory of their own they kept eight."""
+def test_threads_share_retained_memory() -> None:
+    """Eight live threads hold a chunk in turn; with one arena each, eight would be retained."""
     program = """
 done = threading.Event()
 def work(turn, then):

@@ -1,4 +1,4 @@
-"""The daemon as its users meet it: it starts, it dies and comes back, it leaves nothing behind."""
+"""The supervised libp2p daemon: start, restart after a crash, and cleanup."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.net.real import LOOPBACK, daemon_of, daemons, identity_of, kill
 SHUTDOWN_S = 3.0
 
 
-async def test_it_runs_with_our_identity_in_a_folder_of_our_own() -> None:
+async def test_daemon_runs_with_our_identity_in_private_directory() -> None:
     async with daemon_of("alice") as daemon:
         peer, addresses = await daemon.control.identify()
         assert peer == daemon.peer_id == identity_of("alice").peer_id
@@ -43,7 +43,7 @@ async def test_it_runs_with_our_identity_in_a_folder_of_our_own() -> None:
         assert [path.name for path in daemon.folder.iterdir()] == ["control.sock"]
 
 
-async def test_shutdown_is_quick_and_leaves_no_process_and_no_file() -> None:
+async def test_shutdown_is_quick_and_leaves_no_process_or_file() -> None:
     async with daemons("alice", "bob") as (alice, bob):
         pids = [_pid(alice), _pid(bob)]
         folders = [alice.folder, bob.folder]
@@ -55,7 +55,7 @@ async def test_shutdown_is_quick_and_leaves_no_process_and_no_file() -> None:
         _ = alice.control
 
 
-async def test_a_killed_daemon_comes_back_at_the_same_address_and_is_counted() -> None:
+async def test_killed_daemon_restarts_at_same_address() -> None:
     events: list[DaemonEvent] = []
     async with daemon_of("alice", events.append) as daemon, daemon_of("bob") as bob:
         began = time.monotonic()
@@ -70,7 +70,7 @@ async def test_a_killed_daemon_comes_back_at_the_same_address_and_is_counted() -
     assert died.exit_code == -signal.SIGKILL
 
 
-async def test_a_daemon_that_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_daemon_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("psyche_p2p.net.libp2p.daemon.PROBE_EVERY_S", 0.5)
     async with daemon_of("alice") as daemon, daemon_of("bob") as bob:
         os.kill(_pid(daemon), signal.SIGSTOP)
@@ -79,7 +79,7 @@ async def test_a_daemon_that_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch) 
         assert (daemon.restarts, bob.restarts) == (1, 0)
 
 
-async def test_what_waits_for_a_daemon_that_dies_fails_at_once() -> None:
+async def test_pending_requests_fail_when_daemon_dies() -> None:
     async with daemon_of("alice") as daemon, daemon_of("bob") as silent:
         control, generation = daemon.control, daemon.generation
 
@@ -103,7 +103,7 @@ async def test_what_waits_for_a_daemon_that_dies_fails_at_once() -> None:
         assert [type(result) for result in results] == [Unavailable, Unavailable]
 
 
-def test_it_dies_with_us() -> None:
+def test_daemon_dies_with_its_parent() -> None:
     code = (
         "import asyncio, os, sys\n"
         "from tests.net.real import daemon_of\n"
@@ -125,7 +125,7 @@ def test_it_dies_with_us() -> None:
     shutil.rmtree(folder, ignore_errors=True)  # the next daemon of any test may have been faster
 
 
-async def test_a_taken_port_and_a_foreign_address_are_one_line() -> None:
+async def test_port_in_use_and_foreign_address_give_clear_errors() -> None:
     async def start(listen: str) -> None:
         async with Daemon(DaemonConfig(identity_of("bob"), listen=(parse_multiaddr(listen),))):
             pass
@@ -137,18 +137,18 @@ async def test_a_taken_port_and_a_foreign_address_are_one_line() -> None:
         await start("/ip4/203.0.113.9/tcp/4001")
 
 
-async def test_a_peer_that_is_not_there_is_one_line() -> None:
+async def test_failed_dials_give_clear_errors() -> None:
     async with daemons("alice", "bob") as (alice, bob):
-        nobody = Identity.from_seed(b"n" * 32).peer_id
-        with pytest.raises(Unavailable, match="nobody listens there"):
-            await alice.control.connect(nobody, [parse_multiaddr("/ip4/127.0.0.1/tcp/1")])
+        absent = Identity.from_seed(b"n" * 32).peer_id
+        with pytest.raises(Unavailable, match="connection refused"):
+            await alice.control.connect(absent, [parse_multiaddr("/ip4/127.0.0.1/tcp/1")])
         with pytest.raises(ConfigError, match=f"another peer than {identity_of('eve').peer_id}"):
             await alice.control.connect(identity_of("eve").peer_id, bob.listen)
         with pytest.raises(Unavailable, match="that is this peer itself"):
             await alice.control.connect(alice.peer_id, alice.listen)
 
 
-async def test_a_machine_with_ipv6_alone_is_enough() -> None:
+async def test_daemon_works_over_ipv6_only() -> None:
     listen = (parse_multiaddr("/ip6/::1/tcp/0"),)
     try:
         (reserved,) = reserve_ports(listen)
@@ -162,7 +162,7 @@ async def test_a_machine_with_ipv6_alone_is_enough() -> None:
         assert six.peer_id in await alice.control.connected_peers()
 
 
-async def test_a_long_temporary_folder_does_not_break_the_socket(
+async def test_long_tmpdir_does_not_break_the_socket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deep = tmp_path / ("d" * 90)
@@ -174,16 +174,16 @@ async def test_a_long_temporary_folder_does_not_break_the_socket(
     assert list(deep.iterdir()) == []
 
 
-async def test_what_killed_peers_left_is_removed_and_nothing_else(
+async def test_only_directories_of_killed_peers_are_removed(
     short_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_folder))
     for name in ("dead", "alive"):
         (short_folder / f"psyche-{name}").mkdir()
-        with socket.socket(socket.AF_UNIX) as one:
-            one.bind(str(short_folder / f"psyche-{name}" / "control.sock"))
+        with socket.socket(socket.AF_UNIX) as unix_socket:
+            unix_socket.bind(str(short_folder / f"psyche-{name}" / "control.sock"))
     alive = os.open(short_folder / "psyche-alive", os.O_RDONLY)
-    fcntl.flock(alive, fcntl.LOCK_EX)  # its daemon may be dead, and about to be started again
+    fcntl.flock(alive, fcntl.LOCK_EX)  # its daemon may be dead, and about to be restarted
     (short_folder / "psyche-of-another-kind").mkdir()
 
     async with daemon_of("alice") as daemon:
@@ -194,7 +194,7 @@ async def test_what_killed_peers_left_is_removed_and_nothing_else(
 
 @pytest.fixture
 def short_folder() -> Iterator[Path]:
-    """A socket's path may have a hundred characters."""
+    """A directory with a short path: a socket's path is limited to about 100 characters."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         yield Path(folder)
 

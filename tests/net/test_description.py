@@ -1,4 +1,4 @@
-"""What a peer says of its run is checked before anybody believes it: on real sockets."""
+"""Run descriptions are verified before use, on real sockets."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, View, short_id
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.bulk.services import Described
+from psyche_p2p.net.bulk.services import DescriptionSource
 from psyche_p2p.net.sync.run_description import (
     Description,
     fetch_description,
-    most_described,
-    typical_losses,
+    median_losses,
+    most_common_head,
 )
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.version import PROTOCOL_VERSION
@@ -30,7 +30,7 @@ from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 from tests.coordinator.recorded import Recorded
 from tests.coordinator.world import World, make_config, make_genesis, make_join, sign
 from tests.net.builders import (
-    Told,
+    FixedDescription,
     joiner_client,
     make_person,
     member_client,
@@ -44,15 +44,18 @@ RUN = run_id(CONFIG)
 HEAD = Recorded(CONFIG).head
 assert HEAD.founding is not None
 OFFER = ParameterOffer(Tier(1), RoundIndex(7), BlobHash(b"o" * 32), 4096)
-TOLD = RunDescription(
+DESCRIPTION = RunDescription(
     canonical_bytes(CONFIG), encode(HEAD.genesis), encode(HEAD.founding), Height(5), (OFFER,)
 )
 
 
 async def ask(
-    folder: Path, described: Described | None, of_run: RunId = RUN, wanted: Tier | None = None
+    folder: Path,
+    described: DescriptionSource | None,
+    of_run: RunId = RUN,
+    wanted: Tier | None = None,
 ) -> list[Description]:
-    """What a joiner and a member each learn from the same peer."""
+    """Fetch the description from one peer, as a joiner and as a member."""
 
     async with (
         serve_members(SERVER, folder, [ALICE], described=described) as host,
@@ -67,43 +70,45 @@ async def ask(
         ]
 
 
-async def test_a_run_is_described_to_joiners_and_members(tmp_path: Path) -> None:
-    told = Told(RUN, TOLD)
-    for description in await ask(tmp_path, told, wanted=Tier(1)):
+async def test_run_is_described_to_joiners_and_members(tmp_path: Path) -> None:
+    served = FixedDescription(RUN, DESCRIPTION)
+    for description in await ask(tmp_path, served, wanted=Tier(1)):
         assert description.contact.peer == SERVER.peer
         assert description.config == CONFIG
         assert description.head == HEAD
         assert (description.height, description.offers) == (5, (OFFER,))
-    assert told.asked_for == [1, 1]
+    assert served.asked_for == [1, 1]
 
 
-async def test_what_most_say_of_the_loss_is_taken(tmp_path: Path) -> None:
-    """The training's, and of one tier; one of three lies of both."""
+async def test_median_loss_ignores_false_report(tmp_path: Path) -> None:
+    """One of three peers misreports both the training loss and a tier's loss."""
     honest, later = (
         (LossReport(None, RoundIndex(number), 2.5), LossReport(Tier(1), RoundIndex(8), 2.75))
         for number in (9, 10)
     )
-    lies = (LossReport(None, RoundIndex(1 << 40), 0.0), LossReport(Tier(1), RoundIndex(0), 1e300))
-    said = [
-        (await ask(tmp_path, Told(RUN, replace(TOLD, losses=losses))))[0]
-        for losses in (lies, honest, later)
+    false = (LossReport(None, RoundIndex(1 << 40), 0.0), LossReport(Tier(1), RoundIndex(0), 1e300))
+    descriptions = [
+        (await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, losses=losses))))[0]
+        for losses in (false, honest, later)
     ]
-    assert typical_losses(said) == (
+    assert median_losses(descriptions) == (
         LossReport(None, RoundIndex(10), 2.5),
         LossReport(Tier(1), RoundIndex(8), 2.75),
     )
 
 
-async def test_a_run_that_has_not_begun_has_no_genesis(tmp_path: Path) -> None:
-    told = Told(RUN, RunDescription(TOLD.config, None, None, Height(0), ()))
-    for description in await ask(tmp_path, told):
+async def test_run_before_genesis_has_no_head(tmp_path: Path) -> None:
+    served = FixedDescription(RUN, RunDescription(DESCRIPTION.config, None, None, Height(0), ()))
+    for description in await ask(tmp_path, served):
         assert description.head is None
-    assert told.asked_for == [None, None]
+    assert served.asked_for == [None, None]
 
 
-@pytest.mark.parametrize("described", [None, Told(RunId(b"o" * 32), TOLD)], ids=["none", "other"])
-async def test_a_peer_that_is_not_in_the_run_says_so(
-    described: Told | None, tmp_path: Path
+@pytest.mark.parametrize(
+    "described", [None, FixedDescription(RunId(b"o" * 32), DESCRIPTION)], ids=["none", "other"]
+)
+async def test_peer_outside_the_run_raises_unknown_run(
+    described: FixedDescription | None, tmp_path: Path
 ) -> None:
     with pytest.raises(UnknownRun) as caught:
         await ask(tmp_path, described)
@@ -113,49 +118,49 @@ async def test_a_peer_that_is_not_in_the_run_says_so(
     )
 
 
-async def test_a_config_with_another_hash_is_refused_with_both(tmp_path: Path) -> None:
+async def test_config_hash_mismatch_reports_both_hashes(tmp_path: Path) -> None:
     other = canonical_bytes(make_config(run={"total_rounds": 2}))
     with pytest.raises(Misbehaviour, match="config whose hash differs") as caught:
-        await ask(tmp_path, Told(RUN, replace(TOLD, config=other)))
-    for said in (hash_bytes(other).hex(), RUN.hex(), short_id(SERVER.peer)):
-        assert said in str(caught.value)
+        await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, config=other)))
+    for fragment in (hash_bytes(other).hex(), RUN.hex(), short_id(SERVER.peer)):
+        assert fragment in str(caught.value)
 
 
-async def test_a_config_that_hashes_right_and_means_nothing_is_a_config_error(
+async def test_authentic_but_invalid_config_is_config_error(
     tmp_path: Path,
 ) -> None:
     junk = b"psyche-p2p run config %d\n{}" % PROTOCOL_VERSION
     wanted = RunId(hash_bytes(junk))
     with pytest.raises(InvalidConfigError, match=short_id(SERVER.peer)):
-        await ask(tmp_path, Told(wanted, replace(TOLD, config=junk)), wanted)
+        await ask(tmp_path, FixedDescription(wanted, replace(DESCRIPTION, config=junk)), wanted)
 
 
-def _of_another_run(told: RunDescription) -> RunDescription:
-    return replace(told, genesis=encode(replace(HEAD.genesis, run_id=RunId(b"o" * 32))))
+def _of_another_run(valid: RunDescription) -> RunDescription:
+    return replace(valid, genesis=encode(replace(HEAD.genesis, run_id=RunId(b"o" * 32))))
 
 
-def _later(told: RunDescription) -> RunDescription:
-    return replace(told, genesis=encode(replace(HEAD.genesis, time_ms=1)))
+def _later(valid: RunDescription) -> RunDescription:
+    return replace(valid, genesis=encode(replace(HEAD.genesis, time_ms=1)))
 
 
-def _many_offers(told: RunDescription) -> RunDescription:
-    return replace(told, offers=(OFFER,) * (MAX_OFFERS + 1))
+def _many_offers(valid: RunDescription) -> RunDescription:
+    return replace(valid, offers=(OFFER,) * (MAX_OFFERS + 1))
 
 
-def _many_losses(told: RunDescription) -> RunDescription:
-    return replace(told, losses=(LossReport(None, RoundIndex(1), 1.0),) * 10)
+def _many_losses(valid: RunDescription) -> RunDescription:
+    return replace(valid, losses=(LossReport(None, RoundIndex(1), 1.0),) * 10)
 
 
-def _offer_of_tier_9(told: RunDescription) -> RunDescription:
-    return replace(told, offers=(replace(OFFER, tier=Tier(9)),))
+def _offer_of_tier_9(valid: RunDescription) -> RunDescription:
+    return replace(valid, offers=(replace(OFFER, tier=Tier(9)),))
 
 
 @pytest.mark.parametrize(
-    ("spoil", "reason"),
+    ("corrupt", "reason"),
     [
-        (lambda told: replace(told, genesis=b"junk"), "genesis that cannot be read"),
-        (lambda told: replace(told, founding=b"\xff"), "genesis that cannot be read"),
-        (lambda told: replace(told, founding=None), "founders have not signed"),
+        (lambda valid: replace(valid, genesis=b"junk"), "genesis that cannot be read"),
+        (lambda valid: replace(valid, founding=b"\xff"), "genesis that cannot be read"),
+        (lambda valid: replace(valid, founding=None), "founders have not signed"),
         (_of_another_run, "the genesis of run"),
         (_later, "certificate is of another genesis"),
         (_many_offers, "offers of parameters"),
@@ -163,11 +168,11 @@ def _offer_of_tier_9(told: RunDescription) -> RunDescription:
         (_many_losses, "more losses than a run has"),
     ],
 )
-async def test_what_does_not_found_the_run_is_refused(
-    spoil: Callable[[RunDescription], RunDescription], reason: str, tmp_path: Path
+async def test_invalid_description_is_rejected(
+    corrupt: Callable[[RunDescription], RunDescription], reason: str, tmp_path: Path
 ) -> None:
     with pytest.raises(Misbehaviour, match=reason):
-        await ask(tmp_path, Told(RUN, spoil(TOLD)))
+        await ask(tmp_path, FixedDescription(RUN, corrupt(DESCRIPTION)))
 
 
 @pytest.mark.parametrize(
@@ -177,10 +182,10 @@ async def test_what_does_not_found_the_run_is_refused(
         ({"allowlist": [ALICE.peer]}, "is not invited"),
     ],
 )
-async def test_too_few_or_strangers_found_nothing(
+async def test_genesis_with_too_few_or_uninvited_founders_is_rejected(
     members: dict[str, object], reason: str, tmp_path: Path
 ) -> None:
-    """One answer is enough to be followed where nobody has begun yet, so it must prove itself."""
+    """A single description is followed if no other peer has a genesis, so it must be valid."""
     config = make_config(run={"total_rounds": 1}, members=members)
     joins = {index: make_join() for index in range(1, 5)}
     genesis = make_genesis(config, joins)
@@ -192,43 +197,46 @@ async def test_too_few_or_strangers_found_nothing(
         vote.height,
         vote.view,
         genesis_hash(genesis),
-        tuple(VoteSignature(one.sender, one.signature) for one in signatures),
+        tuple(VoteSignature(envelope.sender, envelope.signature) for envelope in signatures),
     )
-    told = replace(
-        TOLD, config=canonical_bytes(config), genesis=encode(genesis), founding=encode(founding)
+    served = replace(
+        DESCRIPTION,
+        config=canonical_bytes(config),
+        genesis=encode(genesis),
+        founding=encode(founding),
     )
     with pytest.raises(Misbehaviour, match=reason):
-        await ask(tmp_path, Told(run_id(config), told), run_id(config))
+        await ask(tmp_path, FixedDescription(run_id(config), served), run_id(config))
 
 
-async def test_a_description_larger_than_one_message_arrives(tmp_path: Path) -> None:
-    """The genesis of many founders: refused here for what it says, not for its size."""
+async def test_description_larger_than_one_message_arrives(tmp_path: Path) -> None:
+    """A genesis of many founders: this one is rejected for its content, not its size."""
     with pytest.raises(Misbehaviour, match="genesis that cannot be read"):
-        await ask(tmp_path, Told(RUN, replace(TOLD, genesis=bytes(5 << 19))))
+        await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, genesis=bytes(5 << 19))))
 
 
-async def test_no_answer_takes_more_memory_than_the_largest_description(tmp_path: Path) -> None:
-    """A newcomer asks everyone that it finds, and a thousand of them may be one stranger."""
+async def test_description_size_is_bounded(tmp_path: Path) -> None:
+    """A joining peer asks all peers it finds, and a thousand may be Sybil identities."""
     with pytest.raises(Misbehaviour, match="more than the 3 messages asked for"):
-        await ask(tmp_path, Told(RUN, replace(TOLD, genesis=bytes(3 << 20))))
+        await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, genesis=bytes(3 << 20))))
 
 
-async def test_a_genesis_of_more_founders_than_the_run_admits_is_not_even_read(
+async def test_oversized_genesis_is_rejected_before_decoding(
     tmp_path: Path,
 ) -> None:
-    """Reading one of 36,000 founders stopped everything else that its reader did for seconds."""
+    """Decoding a genesis of 36,000 founders would block the reader for seconds."""
     founders = HEAD.genesis.founders * 1500
     genesis = encode(replace(HEAD.genesis, founders=founders))
     reason = f"{len(genesis)} bytes, at most {256 * 4096} are possible"
     with pytest.raises(Misbehaviour, match=reason):
-        await ask(tmp_path, Told(RUN, replace(TOLD, genesis=genesis)))
+        await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, genesis=genesis)))
 
 
-async def test_a_tier_that_no_run_has_is_not_a_request(tmp_path: Path) -> None:
-    told = Told(RUN, TOLD)
+async def test_request_for_impossible_tier_is_refused(tmp_path: Path) -> None:
+    served = FixedDescription(RUN, DESCRIPTION)
     with pytest.raises(RemoteError, match="tier 8, at most 7 is possible"):
-        await ask(tmp_path, told, wanted=Tier(8))
-    assert told.asked_for == []
+        await ask(tmp_path, served, wanted=Tier(8))
+    assert served.asked_for == []
 
 
 OTHER = replace(HEAD, genesis=replace(HEAD.genesis, time_ms=1))
@@ -248,9 +256,9 @@ def claim(head: LogHead | None, height: int) -> Description:
         ([claim(HEAD, 3), claim(HEAD, 0), claim(OTHER, 1 << 60)], HEAD),
         ([claim(HEAD, 3), claim(OTHER, 4)], OTHER),
     ],
-    ids=["nobody", "not begun", "one knows", "one claims more", "equals"],
+    ids=["no peers", "no genesis", "one has a genesis", "inflated height", "tie"],
 )
-def test_most_peers_and_not_the_boldest_say_how_the_run_began(
+def test_majority_beats_claimed_height_in_choice_of_head(
     claims: list[Description], chosen: LogHead | None
 ) -> None:
-    assert most_described(claims) == chosen
+    assert most_common_head(claims) == chosen

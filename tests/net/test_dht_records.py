@@ -1,4 +1,4 @@
-"""The DHT's gate: only a peer's own, fresh, signed, well-formed record gets in."""
+"""DHT record validation: only a peer's own, fresh, signed, well-formed record is accepted."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from psyche_p2p.ids import RunId, Signature, Tier
 from psyche_p2p.net.dht.records import (
     MAX_RECORD_LIFE_S,
     RecordValidator,
-    found_peer,
-    found_relays,
     owner_of,
+    parse_peer_record,
+    parse_relay_listings,
     run_key,
     subkey_of,
 )
@@ -41,7 +41,7 @@ RECORD = PeerRecord(
 
 @dataclass(frozen=True)
 class Entry:
-    """What hivemind shows a validator."""
+    """An entry as hivemind passes it to a validator."""
 
     key: bytes
     subkey: bytes
@@ -50,7 +50,7 @@ class Entry:
 
 
 def packed(data: bytes) -> bytes:
-    """A byte string as MessagePack writes it."""
+    """Encode a byte string as MessagePack."""
     if len(data) < 256:
         return bytes([0xC4, len(data)]) + data
     return b"\xc5" + len(data).to_bytes(2, "big") + data
@@ -62,7 +62,7 @@ UNSIGNED = Entry(b"k" * 20, packed(subkey_of(ALICE.peer_id)), packed(encode(RECO
 SIGNED = replace(UNSIGNED, value=ALICES.sign_value(UNSIGNED))
 
 
-def test_a_peers_own_record_is_valid_to_everyone_and_comes_back_whole() -> None:
+def test_own_record_validates_and_round_trips() -> None:
     assert EVES.validate(SIGNED)
     assert EVES.strip_value(SIGNED) == UNSIGNED.value
     assert owner_of(subkey_of(ALICE.peer_id)) == ALICE.peer_id
@@ -80,11 +80,11 @@ def test_a_peers_own_record_is_valid_to_everyone_and_comes_back_whole() -> None:
     ],
     ids=["key", "subkey", "expiry", "value", "unsigned", "empty"],
 )
-def test_the_signature_covers_everything(change: dict[str, bytes | float]) -> None:
+def test_signature_covers_all_fields(change: dict[str, bytes | float]) -> None:
     assert not EVES.validate(replace(SIGNED, **change))  # type: ignore[arg-type]
 
 
-def test_nobody_writes_under_anothers_name() -> None:
+def test_peer_cannot_write_under_another_subkey() -> None:
     assert EVES.sign_value(UNSIGNED) == UNSIGNED.value
     own = EVES.sign_value(replace(UNSIGNED, subkey=packed(subkey_of(EVE.peer_id))))
     assert not ALICES.validate(replace(UNSIGNED, value=own))
@@ -95,19 +95,19 @@ def test_nobody_writes_under_anothers_name() -> None:
     [b"", packed(b""), b"\xc0", packed(b"plain"), packed(b"ed25519:" + bytes(32))],
     ids=["dictionary", "empty", "no subkey", "plain", "small order key"],
 )
-def test_keys_that_belong_to_nobody_cannot_be_written_at_all(subkey: bytes) -> None:
+def test_unowned_subkey_is_rejected(subkey: bytes) -> None:
     entry = replace(UNSIGNED, subkey=subkey)
     assert not EVES.validate(replace(entry, value=ALICES.sign_value(entry)))
 
 
-def test_another_spelling_of_a_subkey_is_refused() -> None:
+def test_non_canonical_subkey_encoding_is_rejected() -> None:
     raw = subkey_of(ALICE.peer_id)
     entry = replace(UNSIGNED, subkey=b"\xc5" + len(raw).to_bytes(2, "big") + raw)
     assert not EVES.validate(replace(entry, value=ALICES.sign_value(entry)))
 
 
 @pytest.mark.parametrize("life_s", [MAX_RECORD_LIFE_S + 10, float("inf"), float("nan")])
-def test_an_expiry_in_the_far_future_is_refused(life_s: float) -> None:
+def test_far_future_expiry_is_rejected(life_s: float) -> None:
     entry = replace(UNSIGNED, expiration_time=NOW_S + life_s)
     assert not EVES.validate(replace(entry, value=ALICES.sign_value(entry)))
 
@@ -117,45 +117,45 @@ def test_an_expiry_in_the_far_future_is_refused(life_s: float) -> None:
     [b"\xc4\x05abc", b"\x93\x01\x02", b"\xa3abc", packed(bytes(5000)), b"\xc1", b"\xc5\x00"],
     ids=["cut short", "a list", "text", "too large", "never used", "no length"],
 )
-def test_a_value_that_would_break_a_search_is_refused(value: bytes) -> None:
+def test_malformed_msgpack_value_is_rejected(value: bytes) -> None:
     entry = replace(UNSIGNED, value=value)
     assert not EVES.validate(replace(entry, value=ALICES.sign_value(entry)))
 
 
 @given(st.binary(max_size=64), st.binary(max_size=200), st.floats())
-def test_whatever_comes_is_refused_without_an_exception(
+def test_arbitrary_entry_is_rejected_without_exception(
     subkey: bytes, value: bytes, expiry: float
 ) -> None:
     assert not EVES.validate(Entry(b"k" * 20, subkey, value, expiry))
 
 
-def test_a_found_peer_has_the_addresses_we_can_use() -> None:
-    found = found_peer(ALICE.peer_id, encode(RECORD), NOW_S)
-    assert [str(address) for address in found.addresses] == ["/ip4/127.0.0.1/tcp/4001"]
-    assert found.record == RECORD
+def test_parsed_record_keeps_only_supported_addresses() -> None:
+    parsed = parse_peer_record(ALICE.peer_id, encode(RECORD), NOW_S)
+    assert [str(address) for address in parsed.addresses] == ["/ip4/127.0.0.1/tcp/4001"]
+    assert parsed.record == RECORD
 
 
-def test_a_record_with_anothers_certificate_is_refused() -> None:
+def test_record_with_foreign_certificate_is_rejected() -> None:
     with pytest.raises(RemoteError, match="certificate"):
-        found_peer(EVE.peer_id, encode(RECORD), NOW_S)
+        parse_peer_record(EVE.peer_id, encode(RECORD), NOW_S)
     forged = replace(RECORD, certificate_signature=Signature(bytes(64)))
     with pytest.raises(RemoteError, match="certificate"):
-        found_peer(ALICE.peer_id, encode(forged), NOW_S)
+        parse_peer_record(ALICE.peer_id, encode(forged), NOW_S)
     with pytest.raises(RemoteError):
-        found_peer(ALICE.peer_id, b"junk", NOW_S)
+        parse_peer_record(ALICE.peer_id, b"junk", NOW_S)
 
 
-def test_every_run_has_its_own_key() -> None:
+def test_each_run_has_its_own_key() -> None:
     assert run_key(RunId(b"a" * 32)) != run_key(RunId(b"b" * 32))
 
 
-def test_a_relay_is_believed_only_about_itself() -> None:
+def test_relay_listing_must_name_its_owner() -> None:
     alices = f"relay/203.0.113.7:4002/{ALICE.peer_id}"
     listing = encode(RelayListing(alices))
     entries: dict[bytes, tuple[object, float]] = {
         subkey_of(ALICE.peer_id): (listing, NOW_S),
         subkey_of(EVE.peer_id): (listing, NOW_S),
     }
-    assert found_relays(entries) == (alices,)
+    assert parse_relay_listings(entries) == (alices,)
     for junk in (b"junk", 7, encode(RelayListing("203.0.113.7:4002"))):
-        assert found_relays({subkey_of(ALICE.peer_id): (junk, NOW_S)}) == ()
+        assert parse_relay_listings({subkey_of(ALICE.peer_id): (junk, NOW_S)}) == ()

@@ -1,4 +1,4 @@
-"""What a node of the DHT keeps for others: bounded, and never at the cost of who is there."""
+"""DHT storage is bounded, and a flood does not evict established entries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SOON_S = time.time() + 86_400  # the tests before these may take long
 
 
 class Node:
-    """One node's storage, in which a crowd has filled a key."""
+    """One node's storage, with one key filled to its limit."""
 
     def __init__(self) -> None:
         self.storage: Any = dht._load("hivemind.dht.storage").DHTLocalStorage()
@@ -34,8 +34,8 @@ def node() -> Node:
     return Node()
 
 
-def test_a_full_key_takes_no_more_and_who_came_first_stays_and_may_renew(node: Node) -> None:
-    """More would not fit a message, and nobody could find the run that the key is of."""
+def test_full_key_is_bounded_and_early_entries_stay_renewable(node: Node) -> None:
+    """More entries would not fit in a message, which would hide the key's run."""
     taken = [node.store(b"later %d" % number) for number in range(2 * MAX_ENTRIES)]
     assert len(node.names()) == MAX_ENTRIES
     assert 0 < sum(taken) < len(taken)
@@ -45,20 +45,20 @@ def test_a_full_key_takes_no_more_and_who_came_first_stays_and_may_renew(node: N
     assert node.storage.store(KEY + 1, b"value", SOON_S, subkey=b"another key has room")
 
 
-def test_no_crowd_keeps_latecomers_out_of_every_node() -> None:
+def test_sybil_flood_cannot_exclude_late_writers_from_all_nodes() -> None:
     late = {b"late %d" % number for number in range(8)}
-    found = set[bytes]()
-    for _ in range(5):  # so many nodes are given every entry
+    retained = set[bytes]()
+    for _ in range(5):  # the replication factor
         node = Node()
         for name in sorted(late):
             node.store(name)
         for number in range(MAX_ENTRIES):
             node.store(b"crowd %d" % number)
-        found |= node.names() & late
-    assert found, "one is enough, and each is in a node with a chance of a quarter"
+        retained |= node.names() & late
+    assert retained, "one is enough, and each is in a node with a chance of a quarter"
 
 
-def test_a_nodes_own_entry_has_a_place_and_a_dead_one_takes_none(node: Node) -> None:
+def test_own_entry_always_gets_a_slot_and_expired_entry_none(node: Node) -> None:
     before = node.names()
     assert not any(node.store(b"dead %d" % number, 1.0) for number in range(100))
     assert node.names() == before
@@ -68,20 +68,20 @@ def test_a_nodes_own_entry_has_a_place_and_a_dead_one_takes_none(node: Node) -> 
     assert OWN in node.names()
 
 
-def test_a_node_keeps_few_keys_and_always_those_of_its_own_runs() -> None:
+def test_keys_are_bounded_and_own_keys_stay() -> None:
     storage: Any = dht._load("hivemind.dht.storage").DHTLocalStorage()
     BoundedStorage(storage, OWN)
-    first, invented = range(MAX_KEYS // 2), range(MAX_KEYS, 5 * MAX_KEYS)
-    for key in (*first, *invented):
-        storage.store(key, b"value", SOON_S, subkey=b"a stranger")
+    first, forged = range(MAX_KEYS // 2), range(MAX_KEYS, 5 * MAX_KEYS)
+    for key in (*first, *forged):
+        storage.store(key, b"value", SOON_S, subkey=b"an attacker")
     assert storage.store(MAX_KEYS - 1, b"value", SOON_S, subkey=OWN)
-    for key in invented:
-        storage.store(10 * key, b"value", SOON_S, subkey=b"a stranger")
+    for key in forged:
+        storage.store(10 * key, b"value", SOON_S, subkey=b"an attacker")
     assert len(storage) == MAX_KEYS
     assert all(key in storage for key in (*first, MAX_KEYS - 1))
 
 
-def test_entries_that_are_written_again_and_again_take_no_more_room(node: Node) -> None:
+def test_rewriting_entry_does_not_grow_expiry_heap(node: Node) -> None:
     for number in range(10 * MAX_ENTRIES):
         assert node.store(b"first 1", SOON_S + 1 + number)
     kept = node.storage.get(KEY).value
@@ -89,7 +89,7 @@ def test_entries_that_are_written_again_and_again_take_no_more_room(node: Node) 
     assert len(node.storage.expiration_heap) <= 3 * MAX_ENTRIES
 
 
-def test_what_a_search_finds_elsewhere_is_not_kept_here(node: Node) -> None:
+def test_lookup_results_do_not_modify_storage(node: Node) -> None:
     before = node.names()
-    node.storage.get(KEY).value.store(b"told by a liar", b"value", SOON_S)
+    node.storage.get(KEY).value.store(b"from a remote node", b"value", SOON_S)
     assert node.names() == before

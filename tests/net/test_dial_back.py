@@ -1,4 +1,4 @@
-"""Dial-back over real gRPC on loopback: what helpers find, what they refuse to do, who is asked."""
+"""Dial-back over real gRPC on loopback: outcomes, abuse limits and the choice of helpers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ HELPERS = [make_person(f"helper {n}") for n in range(4)]
 
 @asynccontextmanager
 async def helping(person: Person) -> AsyncIterator[Contact]:
-    """A peer that dials back whoever asks."""
+    """Run a dial-back server."""
     wrapper = CallWrapper(AddressGate(), CallLimiter(CallLimits()), SystemClock())
     service = JoinedServices(dial_back_service(wrapper, DialBack(ManualClock(), dial_s=10.0)))
     async with BulkServer(
@@ -51,9 +51,9 @@ def asking(*ports: int) -> Callable[[Contact], Coroutine[Any, Any, DialBackRepor
     return lambda helper: ask_over_grpc(helper, request)
 
 
-async def test_two_helpers_find_us_and_say_where(tmp_path: Path) -> None:
+async def test_two_helpers_confirm_reachability_and_address(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        helpers = [await stack.enter_async_context(helping(each)) for each in HELPERS[:2]]
+        helpers = [await stack.enter_async_context(helping(person)) for person in HELPERS[:2]]
         mine: Host = await stack.enter_async_context(serve_members(ME, tmp_path, [OTHER]))
         port = mine.server.ports[0]
         verdict = await find_reachability(helpers, asking(port), port)
@@ -61,7 +61,7 @@ async def test_two_helpers_find_us_and_say_where(tmp_path: Path) -> None:
         assert f"2 of 2 peers could connect to 127.0.0.1:{port}" in str(verdict)
 
 
-async def test_someone_elses_certificate_is_someone_else(tmp_path: Path) -> None:
+async def test_foreign_certificate_is_reported_as_another_host(tmp_path: Path) -> None:
     async with helping(HELPERS[0]) as helper, serve_members(OTHER, tmp_path, [ME]) as others:
         port = others.server.ports[0]
         report = await asking(port)(helper)
@@ -72,7 +72,9 @@ async def test_someone_elses_certificate_is_someone_else(tmp_path: Path) -> None
     ("greeting", "outcome"),
     [(b"SSH-2.0-not_tls\r\n", DialOutcome.SOMEONE_ELSE), (None, DialOutcome.TIMED_OUT)],
 )
-async def test_a_port_without_tls_is_not_ours(greeting: bytes | None, outcome: DialOutcome) -> None:
+async def test_port_without_tls_is_not_reached(
+    greeting: bytes | None, outcome: DialOutcome
+) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if greeting is not None:
             writer.write(greeting)
@@ -90,15 +92,15 @@ async def test_a_port_without_tls_is_not_ours(greeting: bytes | None, outcome: D
     assert await dial("127.0.0.1", port, fingerprint, 2.0) is DialOutcome.REFUSED
 
 
-async def kind_of(question: Awaitable[DialBackReport]) -> str:
-    """What comes of a question: a report, or which error."""
+async def kind_of(request: Awaitable[DialBackReport]) -> str:
+    """Return the type name of a request's report or error."""
     try:
-        return type(await question).__name__
+        return type(await request).__name__
     except PsycheError as error:
         return type(error).__name__
 
 
-async def test_a_flood_of_questions_is_refused_and_costs_one_dial_each_at_most() -> None:
+async def test_dial_back_requests_are_rate_limited() -> None:
     async with helping(HELPERS[0]) as helper:
         assert [await kind_of(asking(9)(helper)) for _ in range(10)] == (
             ["DialBackReport"] * 4 + ["Busy"] * 6
@@ -106,23 +108,23 @@ async def test_a_flood_of_questions_is_refused_and_costs_one_dial_each_at_most()
 
 
 @pytest.mark.parametrize("ports", [(), (0,), (70_000,), (1, 2, 3)])
-async def test_odd_questions_are_refused(ports: tuple[int, ...]) -> None:
+async def test_invalid_port_lists_are_refused(ports: tuple[int, ...]) -> None:
     async with helping(HELPERS[0]) as helper:
         with pytest.raises(RemoteError, match="1 to 2 ports"):
             await asking(*ports)(helper)
 
 
-def test_only_the_callers_own_address_is_dialled() -> None:
+def test_only_the_callers_source_address_is_dialled() -> None:
     assert caller_host("ipv4:203.0.113.7:5123") == "203.0.113.7"
     assert caller_host("ipv6:%5B2001:db8::7%5D:5123") == "2001:db8::7"
     assert caller_host("ipv6:[::ffff:203.0.113.7]:5123") == "203.0.113.7"
-    for nobody in ("unix:/tmp/socket", "unix:", "", "ipv4:not-an-address:1"):
+    for addressless in ("unix:/tmp/socket", "unix:", "", "ipv4:not-an-address:1"):
         with pytest.raises(WireError):
-            caller_host(nobody)
+            caller_host(addressless)
 
 
 class Script:
-    """Helpers that answer from a list, and a note of who was asked."""
+    """Scripted helpers that record which of them were asked."""
 
     def __init__(self, *answers: DialOutcome | PsycheError) -> None:
         self.asked: list[Contact] = []
@@ -157,19 +159,19 @@ CONTACTS = [Contact(person.pinned, "127.0.0.1:1") for person in HELPERS]
         (Script(*[Unavailable("gone")] * 4), 4, Reach.UNKNOWN),
     ],
 )
-async def test_more_peers_are_asked_until_two_agree(
+async def test_more_helpers_are_asked_until_two_agree(
     script: Script, asked: int, reach: Reach
 ) -> None:
     verdict = await find_reachability(CONTACTS, script.ask, 1)
     assert (len(script.asked), verdict.reach) == (asked, reach)
 
 
-async def test_a_helper_that_names_no_address_has_not_answered() -> None:
+async def test_report_with_invalid_address_is_ignored() -> None:
     async def ask(_: Contact) -> DialBackReport:
         return DialBackReport("the moon " * 50, (PortOutcome(1, DialOutcome.REACHED),))
 
     assert (await find_reachability(CONTACTS, ask, 1)).reach is Reach.UNKNOWN
 
 
-async def test_nobody_to_ask_is_a_verdict_too() -> None:
+async def test_no_helpers_gives_unknown_verdict() -> None:
     assert (await find_reachability([], Script().ask, 1)).reach is Reach.UNKNOWN

@@ -1,4 +1,4 @@
-"""Discovery between real daemons: found by run, kept up, healed, and clear about what is wrong."""
+"""Discovery between real daemons: lookup by run, republishing, recovery and error messages."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from psyche_p2p.net.dht.node import MAX_KEYS_PER_CALL, Dht, DHTNode, PeerID, dht
 from psyche_p2p.net.dht.records import (
     RELAYS_KEY,
     RecordValidator,
-    found_peer,
-    found_relays,
+    parse_peer_record,
+    parse_relay_listings,
     run_key,
     subkey_of,
 )
@@ -36,17 +36,17 @@ from tests.net.real import (
     identity_of,
     kill,
     kill_for_good,
-    standing_still,
+    suspended,
     until,
 )
 
-pytestmark = pytest.mark.slow  # a daemon a peer
+pytestmark = pytest.mark.slow  # one daemon per peer
 RUN, OTHER_RUN = RunId(b"r" * 32), RunId(b"o" * 32)
 LIFE_S = 30.0
 
 
 class WrongClock(SystemClock):
-    """A clock that is off by so much."""
+    """A clock with a fixed offset."""
 
     def __init__(self, offset_s: float) -> None:
         self._offset_ms = int(offset_s * 1000)
@@ -72,12 +72,12 @@ def address_of(daemon: Daemon) -> Multiaddr:
 
 
 def discovery_of(daemon: Daemon, *bootstrap: Multiaddr, **options: Any) -> Discovery:
-    return Discovery(daemon, bootstrap, look_around_s=0.2, **options)
+    return Discovery(daemon, bootstrap, redial_interval_s=0.2, **options)
 
 
 @asynccontextmanager
 async def swarm(*names: str) -> AsyncIterator[list[tuple[Daemon, Discovery]]]:
-    """Peers that all know the first."""
+    """Start peers that all bootstrap from the first."""
     async with AsyncExitStack() as stack:
         daemons = await asyncio.gather(
             *(stack.enter_async_context(daemon_of(name)) for name in names)
@@ -103,23 +103,23 @@ async def test_peers_find_each_other_by_run_and_connect() -> None:
         await announce(*bob)
         await announce(*carol, OTHER_RUN)
         await until(lambda: finds(at_seed, alice[0], bob[0]))
-        found = (await at_seed.lookup(RUN))[alice[0].peer_id]
-        assert found.addresses == alice[0].listen
+        listed = (await at_seed.lookup(RUN))[alice[0].peer_id]
+        assert listed.addresses == alice[0].listen
         assert set(await alice[1].lookup(OTHER_RUN)) == {carol[0].peer_id}
         await until(lambda: is_connected(alice[0], bob[0]))
 
 
-async def test_a_relay_is_found_by_everyone_for_as_long_as_it_relays(
+async def test_relay_listing_is_found_and_republished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Also while nobody takes what it says of its run: a stranger may have filled that list."""
-    really = Dht.store
+    """This holds even while its run record is refused: an attacker may have filled that key."""
+    real_store = Dht.store
 
     async def store(self: Dht, key: str, *rest: Any) -> bool:
-        return key == RELAYS_KEY and await really(self, key, *rest)
+        return key == RELAYS_KEY and await real_store(self, key, *rest)
 
     monkeypatch.setattr(Dht, "store", store)
-    monkeypatch.setattr("psyche_p2p.net.dht.discovery.RELAY_LIFE_S", 3.0)
+    monkeypatch.setattr("psyche_p2p.net.dht.discovery.RELAY_TTL_S", 3.0)
     async with swarm("seed", "alice") as ((seed, at_seed), (_, at_alice)):
         await announce(seed, at_seed)
         address = f"relay/127.0.0.1:4002/{seed.peer_id}"
@@ -127,18 +127,18 @@ async def test_a_relay_is_found_by_everyone_for_as_long_as_it_relays(
         first_s = time.time()
 
         async def is_found_and_renewed() -> bool:
-            found = await at_alice._require_dht().get(RELAYS_KEY)
-            ends_s = max((expires_at_s for _, expires_at_s in found.values()), default=0.0)
-            return found_relays(found) == (address,) and ends_s > first_s + 3.5
+            listed = await at_alice._require_dht().get(RELAYS_KEY)
+            ends_s = max((expires_at_s for _, expires_at_s in listed.values()), default=0.0)
+            return parse_relay_listings(listed) == (address,) and ends_s > first_s + 3.5
 
         await until(is_found_and_renewed)
         assert await at_alice.find_relays() == (address,)
 
 
-async def test_a_relay_that_nobody_lists_tries_once_a_second(
+async def test_refused_relay_listing_is_retried_once_a_second(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A stranger may have filled the list, or the clock have been set back."""
+    """An attacker may have filled the key, or the clock may have been set back."""
 
     async def refuse(*_: object) -> bool:
         return False
@@ -149,7 +149,7 @@ async def test_a_relay_that_nobody_lists_tries_once_a_second(
         assert discovery._pause_s() > 0.5
 
 
-async def test_a_peer_that_becomes_a_client_is_found_and_finds_others() -> None:
+async def test_peer_in_client_mode_is_found_and_finds_others() -> None:
     async with swarm("seed", "alice", "bob") as (_, (alice, at_alice), (bob, at_bob)):
         await announce(alice, at_alice)
         await announce(bob, at_bob)
@@ -158,42 +158,42 @@ async def test_a_peer_that_becomes_a_client_is_found_and_finds_others() -> None:
         assert not await serves_the_dht(at_bob, alice)
         client = at_alice._require_dht()
         await at_alice.become_client()
-        assert at_alice._require_dht() is client, "a socket more each time that it moves"
+        assert at_alice._require_dht() is client, "each switch would leak a socket"
         revised = replace(record(()), bulk_addresses=("192.0.2.1:4002",))
         await at_alice.revise(RUN, revised)
 
         async def is_found() -> bool:
-            found = (await at_bob.lookup(RUN)).get(alice.peer_id)
-            return found is not None and found.record == revised
+            listed = (await at_bob.lookup(RUN)).get(alice.peer_id)
+            return listed is not None and listed.record == revised
 
         await until(is_found)
         await until(lambda: finds(at_alice, alice, bob))
         assert alice.generation == 0
 
 
-async def test_a_client_finds_others_again_after_all_whom_it_knows_stood_still(
+async def test_client_recovers_after_all_known_peers_were_suspended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody asks a client anything, and so reminds it of them; its connections live on."""
+    """No peer queries a client, so nothing refills its routing table; its connections stay up."""
     monkeypatch.setattr("psyche_p2p.net.dht.node.RPC_TIMEOUT_S", 0.3)
     async with swarm("seed", "alice", "bob") as ((seed, _), (_, at_alice), (bob, at_bob)):
         await announce(bob, at_bob)
         await at_alice.become_client()
         await until(lambda: finds(at_alice, bob))
 
-        async def knows_nobody() -> bool:
+        async def is_alone() -> bool:
             await at_alice.lookup(RUN)
             return at_alice._require_dht().is_alone
 
-        with standing_still(seed), standing_still(bob):
-            await until(knows_nobody)
+        with suspended(seed), suspended(bob):
+            await until(is_alone)
         await until(lambda: finds(at_alice, bob))
 
 
-async def serves_the_dht(asker: Discovery, asked: Daemon) -> bool:
-    """Whether one peer answers another's questions about the DHT."""
+async def serves_the_dht(asker: Discovery, target: Daemon) -> bool:
+    """Return whether a peer responds to another's DHT requests."""
     try:
-        await asker._require_dht().meet(asked.peer_id)
+        await asker._require_dht().meet(target.peer_id)
     except Unavailable:
         return False
     return True
@@ -203,7 +203,7 @@ async def is_connected(daemon: Daemon, other: Daemon) -> bool:
     return other.peer_id in await daemon.control.connected_peers()
 
 
-async def test_after_a_daemon_was_killed_the_peer_is_discoverable_within_five_seconds() -> None:
+async def test_peer_is_discoverable_within_five_seconds_of_daemon_kill() -> None:
     async with swarm("seed", "alice", "bob") as ((seed, _), (alice, at_alice), (_, at_bob)):
         await announce(alice, at_alice)
         began = time.monotonic()
@@ -215,7 +215,7 @@ async def test_after_a_daemon_was_killed_the_peer_is_discoverable_within_five_se
         assert time.monotonic() - began < 5.0
 
 
-async def test_a_dht_that_hears_nothing_any_more_begins_anew() -> None:
+async def test_broken_dht_connection_restarts_daemon() -> None:
     async with swarm("seed", "alice") as (_, (alice, at_alice)):
         await announce(alice, at_alice)
         at_alice._require_dht()._p2p._client.control._read_task.cancel()
@@ -223,7 +223,7 @@ async def test_a_dht_that_hears_nothing_any_more_begins_anew() -> None:
         await until(lambda: finds(at_alice, alice))
 
 
-async def test_a_lookup_during_the_daemons_death_fails_at_once_and_shutdown_is_quick() -> None:
+async def test_lookup_fails_promptly_when_daemon_dies_and_shutdown_is_quick() -> None:
     async with AsyncExitStack() as stack:
         seed, alice = [await stack.enter_async_context(daemon_of(n)) for n in ("seed", "alice")]
         await stack.enter_async_context(discovery_of(seed))
@@ -238,7 +238,7 @@ async def test_a_lookup_during_the_daemons_death_fails_at_once_and_shutdown_is_q
     assert time.monotonic() - closing < 3.0
 
 
-async def test_records_outlive_the_death_of_a_third_of_the_swarm() -> None:
+async def test_records_survive_loss_of_a_third_of_the_swarm() -> None:
     async with swarm("seed", "a", "b", "c", "d", "e") as peers:
         for daemon, discovery in peers[:4]:
             await announce(daemon, discovery)
@@ -248,7 +248,7 @@ async def test_records_outlive_the_death_of_a_third_of_the_swarm() -> None:
         await until(lambda: finds(peers[3][1], *alive))
 
 
-async def test_a_record_is_written_again_before_it_expires() -> None:
+async def test_record_is_republished_before_it_expires() -> None:
     async with swarm("seed", "alice") as ((_, at_seed), (alice, at_alice)):
         await at_alice.announce(RUN, record(await at_alice.own_addresses()), life_s=3.0)
         first = (await at_seed.lookup(RUN))[alice.peer_id].expires_at_s
@@ -257,19 +257,19 @@ async def test_a_record_is_written_again_before_it_expires() -> None:
             return (await at_seed.lookup(RUN))[alice.peer_id].expires_at_s > first
 
         await until(is_renewed)
-        assert time.time() < first, "it was written again only after it had expired"
+        assert time.time() < first, "the record was republished only after it had expired"
 
 
-async def test_a_record_that_nobody_took_at_first_is_published_soon(
+async def test_refused_record_is_retried_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    really, refused = Dht.store, list[str]()
+    real_store, refused = Dht.store, list[str]()
 
     async def store(self: Dht, key: str, *rest: Any) -> bool:
         if len(refused) < 2:
             refused.append(key)
             return False
-        return await really(self, key, *rest)
+        return await real_store(self, key, *rest)
 
     async with swarm("seed", "alice") as ((_, at_seed), (alice, at_alice)):
         monkeypatch.setattr(Dht, "store", store)
@@ -278,7 +278,7 @@ async def test_a_record_that_nobody_took_at_first_is_published_soon(
     assert len(refused) == 2
 
 
-async def test_one_bootstrap_address_that_works_is_enough() -> None:
+async def test_one_working_bootstrap_address_is_enough() -> None:
     async with daemon_of("seed") as seed, daemon_of("alice") as alice:
         dead = [
             parse_multiaddr(f"/ip4/127.0.0.1/tcp/{port}/p2p/{identity_of('dead').peer_id}")
@@ -292,10 +292,10 @@ async def test_one_bootstrap_address_that_works_is_enough() -> None:
             assert await finds(at_alice, alice)
 
 
-async def test_two_swarms_that_formed_apart_become_one() -> None:
+async def test_partitioned_swarms_merge() -> None:
     (reserved,) = LOOPBACK
     async with daemon_of("left") as left, daemon_of("right-seed") as once:
-        reserved = once.listen[0]  # known, and soon out of reach
+        reserved = once.listen[0]  # known, and soon unreachable
         far = address_of(once)
         async with discovery_of(left, address_of(left), far) as at_left:
             await announce(left, at_left)
@@ -307,17 +307,17 @@ async def test_two_swarms_that_formed_apart_become_one() -> None:
                 await until(lambda: finds(at_right, left, right))
 
 
-@pytest.mark.parametrize(("offset_s", "words"), [(3600, "ahead of"), (-3600, "behind")])
-async def test_a_clock_an_hour_off_is_reported_as_such(offset_s: float, words: str) -> None:
+@pytest.mark.parametrize(("offset_s", "direction"), [(3600, "ahead of"), (-3600, "behind")])
+async def test_clock_skew_is_reported(offset_s: float, direction: str) -> None:
     async with daemon_of("seed") as seed, daemon_of("alice") as alice, discovery_of(seed):
         with pytest.raises(ResourceError) as caught:
             async with discovery_of(alice, address_of(seed), clock=WrongClock(offset_s)):
                 pass
-    assert f"clock is 3600 s {words} the swarm's" in str(caught.value)
+    assert f"clock is 3600 s {direction} the swarm's" in str(caught.value)
     assert "timedatectl" in caught.value.cure
 
 
-async def test_another_peer_behind_the_bootstrap_address_is_one_line() -> None:
+async def test_wrong_peer_at_bootstrap_address_gives_clear_error() -> None:
     async with daemon_of("seed") as seed, daemon_of("alice") as alice, discovery_of(seed):
         wrong = parse_multiaddr(f"{seed.listen[0]}/p2p/{identity_of('ghost').peer_id}")
         with pytest.raises(ConfigError, match="another peer than 12D3KooW"):
@@ -325,8 +325,10 @@ async def test_another_peer_behind_the_bootstrap_address_is_one_line() -> None:
                 pass
 
 
-async def test_a_list_of_which_nothing_works_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("psyche_p2p.net.dht.discovery.JOIN_PATIENCE_S", 0.3)
+async def test_unreachable_bootstrap_list_gives_clear_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("psyche_p2p.net.dht.discovery.JOIN_TIMEOUT_S", 0.3)
     ghost = identity_of("ghost").peer_id
     dead = [parse_multiaddr(f"/ip4/127.0.0.1/tcp/{port}/p2p/{ghost}") for port in (1, 2)]
 
@@ -334,10 +336,10 @@ async def test_a_list_of_which_nothing_works_says_so(monkeypatch: pytest.MonkeyP
         with pytest.raises(Unavailable, match="none of 2 bootstrap addresses") as caught:
             async with discovery_of(alice, *dead):
                 pass
-        assert "nobody listens there" in str(caught.value)
+        assert "connection refused" in str(caught.value)
 
 
-async def test_an_identity_in_use_is_one_line_and_an_old_record_is_no_obstacle() -> None:
+async def test_identity_in_use_is_an_error_but_stale_record_is_not() -> None:
     async with swarm("seed", "alice") as ((seed, _), (alice, at_alice)):
         await announce(alice, at_alice)
         async with daemon_of("alice") as twin, discovery_of(twin, address_of(seed)) as at_twin:
@@ -354,10 +356,10 @@ async def test_an_identity_in_use_is_one_line_and_an_old_record_is_no_obstacle()
             assert (await later.lookup(RUN))[again.peer_id].record.instance == 2
 
 
-async def test_our_record_from_an_earlier_life_is_nobody_elses(
+async def test_own_stale_record_is_not_reported_as_duplicate_identity(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It may outlast the new one, or be all that some nodes have."""
+    """The old record may outlast the new one, or be the only one that some nodes have."""
     complaint = "another process uses this identity"
 
     async with swarm("seed", "alice") as (_, (alice, at_alice)):
@@ -383,7 +385,7 @@ async def test_our_record_from_an_earlier_life_is_nobody_elses(
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_who_comes_back_finds_those_it_met_though_nobody_it_was_told_of_is_there(
+async def test_restarted_peer_joins_through_known_peers_without_bootstrap(
     *, is_first: bool
 ) -> None:
     met: list[Sequence[Multiaddr]] = []
@@ -394,16 +396,16 @@ async def test_who_comes_back_finds_those_it_met_though_nobody_it_was_told_of_is
     async with swarm("seed", "bob") as ((seed, at_seed), (bob, at_bob)):
         await announce(bob, at_bob)
         async with daemon_of("carol") as carol:
-            place = discovery_of(carol, address_of(seed), on_met=met.append)
-            async with place as at_carol:
+            discovery = discovery_of(carol, address_of(seed), on_met=met.append)
+            async with discovery as at_carol:
                 await announce(carol, at_carol)
                 await until(is_met)
         await at_seed.__aexit__()
         kill_for_good(seed)
-        told = () if is_first else (address_of(seed),)
+        bootstrap = () if is_first else (address_of(seed),)
         async with (
             daemon_of("carol") as again,
-            discovery_of(again, *told, met_before=met[-1]) as at_carol,
+            discovery_of(again, *bootstrap, met_before=met[-1]) as at_carol,
         ):
 
             async def is_found() -> bool:
@@ -412,7 +414,7 @@ async def test_who_comes_back_finds_those_it_met_though_nobody_it_was_told_of_is
             await until(is_found)
 
 
-async def test_two_that_began_alone_meet_when_one_hears_of_the_other() -> None:
+async def test_isolated_peers_connect_after_adding_known_address() -> None:
     async with (
         daemon_of("alice") as alice,
         daemon_of("bob") as bob,
@@ -420,13 +422,13 @@ async def test_two_that_began_alone_meet_when_one_hears_of_the_other() -> None:
         discovery_of(bob) as at_bob,
     ):
         await announce(bob, at_bob)
-        at_alice.hear_of([address_of(alice), address_of(bob)])
-        assert at_alice._met_before == (address_of(bob),), "not of itself"
+        at_alice.add_known_addresses([address_of(alice), address_of(bob)])
+        assert at_alice._met_before == (address_of(bob),), "its own address is skipped"
         await until(partial(finds, at_alice, bob))
 
 
-async def test_halves_that_came_back_apart_meet_again() -> None:
-    """Carol has company, and so looks for those from earlier only now and then."""
+async def test_partitions_merge_through_previously_known_peers() -> None:
+    """Carol is not alone, so she redials previously known peers only periodically."""
 
     async with (
         swarm("alice", "bob") as ((alice, at_alice), bob),
@@ -435,11 +437,11 @@ async def test_halves_that_came_back_apart_meet_again() -> None:
         await announce(*bob)
         await announce(*dave)
         assert await finds(at_alice, bob[0])
-        at_carol._met_before, at_carol._reunion_at = (address_of(alice),), 0.0
+        at_carol._met_before, at_carol._redial_known_at = (address_of(alice),), 0.0
         await until(partial(finds, at_alice, bob[0], dave[0]))
 
 
-async def test_a_run_is_found_by_its_name_and_the_most_populous_comes_first() -> None:
+async def test_runs_are_listed_by_descending_peer_count() -> None:
     async with swarm("a", "b", "c") as peers:
         for index, (daemon, discovery) in enumerate(peers):
             run_id, name = (RUN, "ours") if index < 2 else (RunId(bytes([7] * 32)), "theirs")
@@ -447,14 +449,14 @@ async def test_a_run_is_found_by_its_name_and_the_most_populous_comes_first() ->
             await discovery.announce(run_id, record(addresses), 60, name)
 
         async def are_found() -> bool:
-            found = await peers[2][1].find_runs()
-            return [(run.name, run.peers) for run in found] == [("ours", 2), ("theirs", 1)]
+            listed = await peers[2][1].find_runs()
+            return [(run.name, run.peers) for run in listed] == [("ours", 2), ("theirs", 1)]
 
         await until(are_found)
         assert (await peers[2][1].find_runs())[0].run_id == RUN
 
 
-async def test_a_stranger_cannot_write_under_anothers_name_nor_without_one() -> None:
+async def test_writes_under_foreign_or_unowned_subkeys_are_refused() -> None:
     async with swarm("seed", "alice", "eve") as (_, (alice, at_alice), (_, at_eve)):
         await announce(alice, at_alice)
         dht, until_s = at_eve._require_dht(), time.time() + 600
@@ -463,7 +465,7 @@ async def test_a_stranger_cannot_write_under_anothers_name_nor_without_one() -> 
         assert (await at_eve.lookup(RUN))[alice.peer_id].addresses == alice.listen
 
 
-async def test_a_node_that_does_not_start_leaves_no_connection(
+async def test_failed_node_start_leaks_no_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def fail(**_: object) -> None:
@@ -485,12 +487,12 @@ async def test_a_node_that_does_not_start_leaves_no_connection(
         await until(is_closed)
 
 
-class ManyNames(RecordValidator):
-    """Signs whatever its one owner writes, each entry under a name that it has invented."""
+class SybilValidator(RecordValidator):
+    """A validator that signs entries for many Sybil identities."""
 
     def __init__(self, count: int) -> None:
         people = [identity_of(f"stranger {number}") for number in range(count)]
-        self.signers = {one.peer_id: RecordValidator(one, SystemClock()) for one in people}
+        self.signers = {sybil.peer_id: RecordValidator(sybil, SystemClock()) for sybil in people}
         super().__init__(people[0], SystemClock())
 
     def sign_value(self, entry: Any) -> bytes:
@@ -499,8 +501,10 @@ class ManyNames(RecordValidator):
         return self.signers[owner].sign_value(entry)
 
 
-async def write_under(names: ManyNames, daemon: Daemon, known: Daemon, *, is_cached: bool) -> None:
-    """Fill a run's key, as somebody who keeps nothing, or that of the others' caches."""
+async def write_under(
+    names: SybilValidator, daemon: Daemon, known: Daemon, *, is_cached: bool
+) -> None:
+    """Fill a run's key from a client node, in the other nodes' storage or in their caches."""
     dht = await Dht.start(daemon.control.path, names, is_client=True)
     protocol = dht._node.protocol
     protocol.call_store = partial(protocol.call_store, in_cache=is_cached)
@@ -508,14 +512,14 @@ async def write_under(names: ManyNames, daemon: Daemon, known: Daemon, *, is_cac
     until_s, value = time.time() + 600, encode(record(()))
     for peer in names.signers:
         await dht.store(run_key(RUN), subkey_of(peer), value, until_s)
-    dht.abandon()  # or its socket is found open whenever garbage is collected
+    dht.abandon()  # otherwise its socket leaks
 
 
 @pytest.mark.parametrize("is_cached", [False, True])
-async def test_a_run_is_found_whose_key_a_stranger_had_filled_before_it_began(
+async def test_run_is_found_although_sybils_filled_its_key_first(
     monkeypatch: pytest.MonkeyPatch, *, is_cached: bool
 ) -> None:
-    """The cache was believed before anything else, and had no bounds."""
+    """hivemind's own cache takes precedence over storage and is unbounded."""
     monkeypatch.setattr(dht_storage, "MAX_ENTRIES", 8)
 
     async with (
@@ -523,38 +527,38 @@ async def test_a_run_is_found_whose_key_a_stranger_had_filled_before_it_began(
         daemon_of("eve") as eve,
     ):
         await eve.control.connect(seed.peer_id, seed.listen)
-        await write_under(ManyNames(40), eve, seed, is_cached=is_cached)
+        await write_under(SybilValidator(40), eve, seed, is_cached=is_cached)
         for daemon, discovery in (alice, bob):
             await announce(daemon, discovery)
             await discovery.lookup(RUN)
         async with daemon_of("carol") as carol, discovery_of(carol, address_of(seed)) as hers:
-            found = await hers.lookup(RUN)
-        assert {alice[0].peer_id, bob[0].peer_id} <= found.keys()
-        assert len(found) <= 3 * 8, "of each node as much as it keeps"
+            listed = await hers.lookup(RUN)
+        assert {alice[0].peer_id, bob[0].peer_id} <= listed.keys()
+        assert len(listed) <= 3 * 8, "at most MAX_ENTRIES from each node"
 
 
-async def test_nobody_asks_for_a_thousand_full_keys_at_once() -> None:
-    """Each takes 2 MiB to answer, and the same one may be named again and again."""
+async def test_keys_per_find_request_are_limited() -> None:
+    """Each key can take 2 MiB to answer, and one key may be named repeatedly."""
 
     async with swarm("seed", "eve") as ((seed, _), (_, at_eve)):
         protocol = at_eve._require_dht()._node.protocol
-        asked = PeerID.from_base58(seed.peer_id), protocol.node_id
+        target = PeerID.from_base58(seed.peer_id), protocol.node_id
         for count, is_answered in ((MAX_KEYS_PER_CALL, True), (MAX_KEYS_PER_CALL + 1, False)):
-            answer = await protocol.call_find(asked[0], [asked[1]] * count)
+            answer = await protocol.call_find(target[0], [target[1]] * count)
             assert (answer is not None) == is_answered
 
 
-async def test_whoever_asks_and_gives_up_leaves_nothing_behind() -> None:
+async def test_cancelled_request_leaks_no_handler() -> None:
     async with swarm("seed", "eve") as ((seed, at_seed), (_, at_eve)):
         eve, handlers = at_eve._require_dht(), at_seed._require_dht()._p2p._client.control
         request = dht_pb2.PingRequest(peer=eve._node.protocol.node_info, validate=True)
-        asked = (
+        arguments = (
             PeerID.from_base58(seed.peer_id),
             "DHTProtocol.rpc_ping",
             request.SerializeToString(),
         )
         for _ in range(20):
-            asking = asyncio.create_task(eve._p2p._client.call_unary_handler(*asked))
+            asking = asyncio.create_task(eve._p2p._client.call_unary_handler(*arguments))
             while not handlers._handler_tasks:  # noqa: ASYNC110 - hivemind has no event for it
                 await asyncio.sleep(0)
             asking.cancel()
@@ -562,16 +566,16 @@ async def test_whoever_asks_and_gives_up_leaves_nothing_behind() -> None:
                 await asyncio.sleep(0)
 
 
-async def test_a_crowd_that_nobody_can_reach_does_not_part_a_run() -> None:
+async def test_unreachable_sybils_do_not_partition_a_run() -> None:
     async with swarm("alice") as ((alice, at_alice),), daemon_of("bob") as bob:
         nowhere = record(["/ip4/127.0.0.1/tcp/1"])
-        crowd = [identity_of(f"stranger {number}").peer_id for number in range(40)]
-        found = {peer: found_peer(peer, encode(nowhere), 0.0) for peer in crowd}
+        sybils = [identity_of(f"stranger {number}").peer_id for number in range(40)]
+        listed = {peer: parse_peer_record(peer, encode(nowhere), 0.0) for peer in sybils}
         here = record([str(address) for address in bob.listen])
-        found[bob.peer_id] = found_peer(bob.peer_id, encode(here), 0.0)
+        listed[bob.peer_id] = parse_peer_record(bob.peer_id, encode(here), 0.0)
 
         async def is_one_mesh() -> bool:
-            await at_alice._connect_neighbours(found)
+            await at_alice._connect_neighbours(listed)
             return await is_connected(alice, bob)
 
         await until(is_one_mesh)

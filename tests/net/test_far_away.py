@@ -1,4 +1,4 @@
-"""The bulk plane over a path whose round trips take long: connecting must not be given up early."""
+"""The bulk plane over a high-latency path: the connect timeout must allow for the handshake."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.net.builders import make_blob, make_person, member_client, serve_memb
 SERVER, ALICE = make_person("server"), make_person("alice")
 
 
-async def test_a_member_a_second_away_is_reached_at_the_first_attempt(tmp_path: Path) -> None:
+async def test_high_latency_member_is_reached_at_first_attempt(tmp_path: Path) -> None:
     blob = make_blob(1)
     async with serve_members(SERVER, tmp_path, [ALICE]) as host:
         blob_hash = host.store.add(blob)

@@ -37,7 +37,7 @@ def vote(height: int) -> wire.Vote:
 
 @asynccontextmanager
 async def gossips(*names: str) -> AsyncIterator[tuple[list[Daemon], list[Gossip]]]:
-    """Peers in one topic, each of which has heard of all others."""
+    """Start peers on one topic, with the mesh fully formed."""
     async with daemons(*names) as started, AsyncExitStack() as stack:
         limits = GossipLimits(max_strikes=3)
         peers = [
@@ -55,21 +55,21 @@ async def _has_peers(gossip: Gossip, count: int) -> bool:
 
 
 async def form_mesh(peers: Sequence[Gossip]) -> None:
-    """Have every peer heard by every other: gossipsub links them only at a heartbeat."""
+    """Publish probes until all peers reach each other: gossipsub grafts only at a heartbeat."""
     probes = count(FIRST_PROBE)
-    unheard = {(speaker, listener) for speaker in peers for listener in peers} - {
+    unlinked = {(sender, listener) for sender in peers for listener in peers} - {
         (peer, peer) for peer in peers
     }
-    while unheard:
-        for speaker in {speaker for speaker, _ in unheard}:
-            sent = await speaker.publish(vote(next(probes)))
-            for listener in {listener for other, listener in unheard if other is speaker}:
-                if await hears(listener, sent.id):
-                    unheard.discard((speaker, listener))
+    while unlinked:
+        for sender in {sender for sender, _ in unlinked}:
+            sent = await sender.publish(vote(next(probes)))
+            for listener in {listener for other, listener in unlinked if other is sender}:
+                if await receives(listener, sent.id):
+                    unlinked.discard((sender, listener))
 
 
-async def hears(listener: Gossip, message_id: bytes) -> bool:
-    """Whether a message arrives soon."""
+async def receives(listener: Gossip, message_id: bytes) -> bool:
+    """Return whether a message arrives within a short timeout."""
     try:
         while (await asyncio.wait_for(listener.receive(), 0.2)).id != message_id:
             pass
@@ -79,15 +79,15 @@ async def hears(listener: Gossip, message_id: bytes) -> bool:
 
 
 async def heights(gossip: Gossip, number: int) -> set[int]:
-    """The heights of the next messages that are not probes."""
-    heard: list[int] = []
-    while len(heard) < number:
+    """Return the heights of the next messages that are not probes."""
+    received: list[int] = []
+    while len(received) < number:
         height = (await gossip.receive()).message.height
-        heard += [height] if height < FIRST_PROBE else []
-    return set(heard)
+        received += [height] if height < FIRST_PROBE else []
+    return set(received)
 
 
-async def test_everyone_hears_everyone_and_nobody_hears_itself() -> None:
+async def test_message_reaches_all_peers_except_its_author() -> None:
     async with gossips("alice", "bob", "carol", "dave") as (_, peers):
         for number, peer in enumerate(peers):
             await peer.publish(vote(number))
@@ -96,15 +96,15 @@ async def test_everyone_hears_everyone_and_nobody_hears_itself() -> None:
         assert not any(peer._filter._strikes for peer in peers)
 
 
-async def test_what_is_said_again_is_heard_again() -> None:
+async def test_retransmitted_message_is_delivered_again() -> None:
     async with gossips("alice", "bob") as (_, (alice, bob)):
-        said = await alice.publish(vote(1))
+        sent = await alice.publish(vote(1))
         assert await heights(bob, 1) == {1}
-        while not await hears(bob, said.id):
-            await alice.pass_on(said.raw)
+        while not await receives(bob, sent.id):
+            await alice.pass_on(sent.raw)
 
 
-async def test_a_message_that_is_too_large_is_refused_before_it_is_sent() -> None:
+async def test_oversized_message_is_refused_before_sending() -> None:
     async with gossips("alice", "bob") as (_, (alice, bob)):
         with pytest.raises(ValueError, match="at most 65536 may be gossiped"):
             await alice.pass_on(bytes(wire.MAX_ENVELOPE_BYTES + 1))
@@ -112,7 +112,7 @@ async def test_a_message_that_is_too_large_is_refused_before_it_is_sent() -> Non
         assert await heights(bob, 1) == {1}
 
 
-async def test_an_envelope_of_the_greatest_size_arrives() -> None:
+async def test_maximum_size_envelope_arrives() -> None:
     async with gossips("alice", "bob") as (_, (alice, bob)):
         blob = wire.AttestedBlob(BATCH, TRAINER, HASH, HASH)
         attestation = wire.Attestation(
@@ -130,7 +130,7 @@ async def test_an_envelope_of_the_greatest_size_arrives() -> None:
             pass
 
 
-async def test_after_a_daemon_was_killed_messages_flow_both_ways_within_five_seconds() -> None:
+async def test_gossip_resumes_within_five_seconds_of_daemon_kill() -> None:
     async with gossips("alice", "bob") as ((alice, _), (at_alice, at_bob)):
         began = time.monotonic()
         kill(alice)
@@ -144,14 +144,14 @@ async def test_after_a_daemon_was_killed_messages_flow_both_ways_within_five_sec
         assert time.monotonic() - began < 5.0
 
 
-async def test_who_sends_junk_is_disconnected_and_its_messages_no_longer_count() -> None:
+async def test_sender_of_garbage_is_banned_and_disconnected() -> None:
     async with gossips("alice", "bob", "eve") as ((alice, _, eve), (at_alice, at_bob, at_eve)):
         for number in range(5):
             await at_eve.pass_on(b"junk %d" % number)
         await until(lambda: _is_disconnected(alice, eve))
         assert eve.peer_id in at_alice.banned
-        await eve.control.connect(alice.peer_id, alice.listen)  # it comes back,
-        await until(lambda: _is_disconnected(alice, eve))  # and is thrown out again
+        await eve.control.connect(alice.peer_id, alice.listen)  # it reconnects,
+        await until(lambda: _is_disconnected(alice, eve))  # and is disconnected again
         await at_bob.publish(vote(7))
         assert await heights(at_alice, 1) == {7}
 
@@ -160,7 +160,7 @@ async def _is_disconnected(daemon: Daemon, other: Daemon) -> bool:
     return other.peer_id not in await daemon.control.connected_peers()
 
 
-async def test_a_bug_in_the_validator_reaches_the_receiver() -> None:
+async def test_validator_exception_reaches_the_receiver() -> None:
     def broken(_: wire.Envelope) -> Validation:
         raise RuntimeError("a bug")
 
@@ -176,8 +176,8 @@ async def test_a_bug_in_the_validator_reaches_the_receiver() -> None:
                 await at_alice.receive()
 
 
-async def _publish_until_broken(speaker: Gossip, listener: Gossip) -> bool:
-    await speaker.publish(vote(time.monotonic_ns()))
+async def _publish_until_broken(sender: Gossip, listener: Gossip) -> bool:
+    await sender.publish(vote(time.monotonic_ns()))
     return not listener._inbox.empty()
 
 

@@ -1,4 +1,4 @@
-"""What is let through, what is ignored, what is held against its author: without a network."""
+"""The gossip filter without a network: accepting, ignoring, rejecting and banning."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def outcome(filter_: GossipFilter, author: PeerId, data: bytes, now: float = 0.0
     return filter_.on_message(author, data, now)[0].outcome
 
 
-def test_an_honest_message_is_accepted_once_whoever_hands_it_over() -> None:
+def test_valid_message_is_accepted_once_from_any_forwarder() -> None:
     filter_ = make_filter()
     validation, envelope = filter_.on_message(ALICE.peer_id, vote(1), 0.0)
     assert validation == ACCEPTED
@@ -57,22 +57,22 @@ def test_an_honest_message_is_accepted_once_whoever_hands_it_over() -> None:
     assert filter_.on_message(BOB.peer_id, vote(1), 0.0) == (ignore("a duplicate"), None)
 
 
-def test_what_was_ignored_may_come_again_when_its_time_has_come() -> None:
+def test_ignored_message_can_be_accepted_later() -> None:
     verdicts = [ignore("too early"), ACCEPTED]
     filter_ = make_filter(lambda _: verdicts.pop(0))
     assert outcome(filter_, ALICE.peer_id, vote(1)) is Outcome.IGNORE
     assert outcome(filter_, ALICE.peer_id, vote(1)) is Outcome.ACCEPT
 
 
-def test_what_is_repeated_after_a_while_is_handed_on_again() -> None:
-    """Agreement may have had no use for it the first time."""
+def test_duplicate_is_accepted_again_after_expiry() -> None:
+    """Consensus may have dropped the first copy as premature."""
     resend_s = Timeouts().resend_ms / 1000
     filter_ = make_filter(limits=GossipLimits())
-    heard = [outcome(filter_, ALICE.peer_id, vote(1), now) for now in (0.0, 0.1, resend_s)]
-    assert heard == [Outcome.ACCEPT, Outcome.IGNORE, Outcome.ACCEPT]
+    outcomes = [outcome(filter_, ALICE.peer_id, vote(1), now) for now in (0.0, 0.1, resend_s)]
+    assert outcomes == [Outcome.ACCEPT, Outcome.IGNORE, Outcome.ACCEPT]
 
 
-def test_the_window_of_duplicates_is_bounded() -> None:
+def test_duplicate_cache_is_bounded() -> None:
     filter_ = make_filter()
     for height in range(4):
         filter_.remember(vote(height), 0.0)
@@ -81,7 +81,7 @@ def test_the_window_of_duplicates_is_bounded() -> None:
     assert len(filter_._seen) == LIMITS.remembered
 
 
-def test_lies_are_rejected_with_their_reason() -> None:
+def test_invalid_messages_are_rejected_with_reason() -> None:
     filter_ = make_filter(lambda _: reject("a round of the far future"))
     forged = bytearray(vote(1))
     forged[-1] ^= 1
@@ -98,14 +98,14 @@ def test_lies_are_rejected_with_their_reason() -> None:
         assert reason in validation.reason
 
 
-def test_another_version_is_nobodys_fault() -> None:
+def test_unknown_version_is_ignored_without_penalty() -> None:
     newer = vote(1).replace(b"\x08\x01", b"\x08\x02", 1)
     validation, _ = make_filter().on_message(ALICE.peer_id, newer, 0.0)
     assert validation.outcome is Outcome.IGNORE
     assert "this peer speaks 1" in validation.reason
 
 
-def test_who_lies_often_is_banned_and_later_forgiven() -> None:
+def test_repeated_rejections_cause_temporary_ban() -> None:
     filter_ = make_filter(limits=GossipLimits(max_strikes=3, forgiven_per_s=0.1, ban_s=60))
     for tenth in range(4):
         assert filter_.banned(tenth / 10) == frozenset()
@@ -117,26 +117,26 @@ def test_who_lies_often_is_banned_and_later_forgiven() -> None:
     assert outcome(filter_, EVE.peer_id, vote(2), 61.0) is Outcome.ACCEPT
 
 
-def test_rare_mistakes_are_forgiven() -> None:
+def test_rare_rejections_cause_no_ban() -> None:
     filter_ = make_filter(limits=GossipLimits(max_strikes=3, forgiven_per_s=0.1))
     for number in range(100):
         outcome(filter_, EVE.peer_id, b"junk", now=number * 10.0)
     assert filter_.banned(1000.0) == frozenset()
 
 
-def test_a_member_has_its_own_budget_and_strangers_share_one() -> None:
+def test_members_have_own_budgets_and_non_members_share_one() -> None:
     filter_ = make_filter()
-    strangers = [Identity.from_seed(bytes([number]) * 32) for number in range(40)]
-    heard = [
-        outcome(filter_, stranger.peer_id, vote(number, stranger))
-        for number, stranger in enumerate(strangers)
+    non_members = [Identity.from_seed(bytes([number]) * 32) for number in range(40)]
+    outcomes = [
+        outcome(filter_, non_member.peer_id, vote(number, non_member))
+        for number, non_member in enumerate(non_members)
     ]
-    assert heard == [Outcome.ACCEPT] * 4 + [Outcome.IGNORE] * 36
+    assert outcomes == [Outcome.ACCEPT] * 4 + [Outcome.IGNORE] * 36
     assert outcome(filter_, ALICE.peer_id, vote(100)) is Outcome.ACCEPT
-    assert outcome(filter_, strangers[0].peer_id, vote(101), now=1.0) is Outcome.ACCEPT
+    assert outcome(filter_, non_members[0].peer_id, vote(101), now=1.0) is Outcome.ACCEPT
 
 
-def test_bytes_count_as_well_as_messages() -> None:
+def test_rate_limit_counts_bytes() -> None:
     message = wire.Withdraw(epoch=1, reason="x" * 900, nonce=1)  # type: ignore[arg-type]
     other = wire.Withdraw(epoch=2, reason="x" * 900, nonce=1)  # type: ignore[arg-type]
     filter_ = make_filter()
@@ -144,8 +144,8 @@ def test_bytes_count_as_well_as_messages() -> None:
     assert outcome(filter_, ALICE.peer_id, wire.seal(other, RUN, ALICE)) is Outcome.IGNORE
 
 
-def test_authors_without_end_are_not_all_remembered() -> None:
-    """Before a run has begun everyone counts as a member."""
+def test_number_of_tracked_authors_is_bounded() -> None:
+    """Before genesis, every author counts as a member."""
     filter_ = GossipFilter(RUN, accept_all, everyone_is_a_member, LIMITS)
     for number in range(3000):
         filter_.on_message(PeerId(f"author {number}"), b"junk", 0.0)
@@ -153,7 +153,7 @@ def test_authors_without_end_are_not_all_remembered() -> None:
 
 
 @given(st.lists(st.tuples(our.identities, st.binary(max_size=80), st.floats(0, 1)), max_size=60))
-def test_whatever_comes_memory_stays_bounded_and_nothing_raises(
+def test_arbitrary_input_keeps_memory_bounded_and_never_raises(
     messages: list[tuple[Identity, bytes, float]],
 ) -> None:
     filter_, now = make_filter(), 0.0

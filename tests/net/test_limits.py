@@ -1,4 +1,4 @@
-"""Token buckets and turnstiles, in virtual time."""
+"""Token buckets and call limiters, in virtual time."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ MIB = 1 << 20
     st.floats(1, 1e6),
     st.lists(st.tuples(st.floats(0, 10), st.floats(0, 1e5)), max_size=40),
 )
-def test_no_more_is_taken_than_was_saved_and_earned(
-    rate: float, capacity: float, asks: list[tuple[float, float]]
+def test_bucket_never_exceeds_capacity_plus_refill(
+    rate: float, capacity: float, requests: list[tuple[float, float]]
 ) -> None:
     bucket, now, taken = TokenBucket(rate, capacity), 0.0, 0.0
-    for elapsed, amount in asks:
+    for elapsed, amount in requests:
         now += elapsed
         taken += amount * bucket.try_take(amount, now)
     assert taken <= (capacity + rate * now) * (1 + 1e-9)
@@ -42,70 +42,69 @@ def test_debt_is_paid_at_the_rate(amounts: list[float]) -> None:
     assert now == pytest.approx(max(0.0, (sum(amounts) - 500.0) / 1000.0))
 
 
-def test_a_bucket_without_limit_never_waits() -> None:
+def test_unlimited_bucket_never_waits() -> None:
     bucket = TokenBucket(float("inf"), MIB)
     assert [bucket.spend(1e12, now) for now in (0.0, 0.0, 1.0)] == [0.0, 0.0, 0.0]
 
 
-def test_time_that_runs_backwards_earns_nothing() -> None:
+def test_backwards_time_adds_no_tokens() -> None:
     bucket = TokenBucket(10.0, 10.0)
     assert bucket.try_take(10, 5.0)
     assert not bucket.try_take(1, 1.0)
 
 
-def test_callers_are_forgotten_oldest_first() -> None:
+def test_oldest_callers_are_evicted_first() -> None:
     buckets = CallerBuckets(1.0, 1.0)
     for number in range(MAX_REMEMBERED_CALLERS + 10):
         buckets.of(str(number))
     assert len(buckets._buckets) == MAX_REMEMBERED_CALLERS
 
 
-def test_calls_are_counted_by_caller_and_in_total() -> None:
-    turnstile = CallLimiter(CallLimits(calls_per_s=100, concurrent_calls=1, total_calls=2))
-    with turnstile.enter("a", 0.0):
-        with pytest.raises(Unavailable, match="at once"), turnstile.enter("a", 0.0):
+def test_concurrent_calls_are_limited_per_caller_and_in_total() -> None:
+    limiter = CallLimiter(CallLimits(calls_per_s=100, concurrent_calls=1, total_calls=2))
+    with limiter.enter("a", 0.0):
+        with pytest.raises(Unavailable, match="at once"), limiter.enter("a", 0.0):
             pass
         with (
-            turnstile.enter("b", 0.0),
+            limiter.enter("b", 0.0),
             pytest.raises(Unavailable, match="busy"),
-            turnstile.enter("c", 0.0),
+            limiter.enter("c", 0.0),
         ):
             pass
-    with turnstile.enter("a", 0.0):
+    with limiter.enter("a", 0.0):
         pass
 
 
-def test_guests_leave_half_of_the_places_to_those_who_work() -> None:
-    turnstile = CallLimiter(CallLimits(total_calls=4))
-    with turnstile.enter("a", 0.0, is_guest=True), turnstile.enter("b", 0.0, is_guest=True):
-        with pytest.raises(Unavailable, match="busy"), turnstile.enter("c", 0.0, is_guest=True):
+def test_guests_get_at_most_half_of_the_slots() -> None:
+    limiter = CallLimiter(CallLimits(total_calls=4))
+    with limiter.enter("a", 0.0, is_guest=True), limiter.enter("b", 0.0, is_guest=True):
+        with pytest.raises(Unavailable, match="busy"), limiter.enter("c", 0.0, is_guest=True):
             pass
-        with turnstile.enter("c", 0.0), turnstile.enter("d", 0.0):
+        with limiter.enter("c", 0.0), limiter.enter("d", 0.0):
             pass
-    with turnstile.enter("c", 0.0, is_guest=True):
+    with limiter.enter("c", 0.0, is_guest=True):
         pass
 
 
-def test_calls_a_second_are_counted_by_caller() -> None:
-    turnstile = CallLimiter(CallLimits(calls_per_s=2))
+def test_call_rate_is_limited_per_caller() -> None:
+    limiter = CallLimiter(CallLimits(calls_per_s=2))
     for _ in range(2):
-        with turnstile.enter("a", 0.0):
+        with limiter.enter("a", 0.0):
             pass
-    with pytest.raises(Unavailable, match="a second"), turnstile.enter("a", 0.0):
+    with pytest.raises(Unavailable, match="a second"), limiter.enter("a", 0.0):
         pass
-    with turnstile.enter("b", 0.0):
+    with limiter.enter("b", 0.0):
         pass
-    with turnstile.enter("a", 0.5):
+    with limiter.enter("a", 0.5):
         pass
 
 
-def test_bytes_wait_for_the_callers_share_and_for_everyones() -> None:
-    turnstile = CallLimiter(CallLimits(bytes_per_s=MIB, total_bytes_per_s=2 * MIB))
-    assert turnstile.spend_bytes("a", MIB, 0.0) == 0.0
-    assert turnstile.spend_bytes("a", MIB, 0.0) == pytest.approx(1.0)
-    assert turnstile.spend_bytes("b", MIB, 0.0) == pytest.approx(
-        1.0
-    )  # of the total: 3 - 1 in 2 a s
+def test_bandwidth_is_limited_per_caller_and_in_total() -> None:
+    limiter = CallLimiter(CallLimits(bytes_per_s=MIB, total_bytes_per_s=2 * MIB))
+    assert limiter.spend_bytes("a", MIB, 0.0) == 0.0
+    assert limiter.spend_bytes("a", MIB, 0.0) == pytest.approx(1.0)
+    # the total limit: 3 MiB less a burst of 1, at 2 MiB/s
+    assert limiter.spend_bytes("b", MIB, 0.0) == pytest.approx(1.0)
 
 
 @pytest.mark.parametrize(
@@ -120,5 +119,5 @@ def test_bytes_wait_for_the_callers_share_and_for_everyones() -> None:
         ("nonsense", "nonsense"),
     ],
 )
-def test_addresses_are_told_apart_without_ports(peer: str, key: str) -> None:
+def test_address_key_ignores_ports_and_groups_ipv6_by_prefix(peer: str, key: str) -> None:
     assert address_key(peer) == key

@@ -1,4 +1,4 @@
-"""Which source is asked for what of the log: in memory, with a clock that is only a number."""
+"""The log download plan, in memory and in virtual time."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def block(height: int) -> DecidedBlock:
 
 
 def answer(plan: LogPlan, order: LogOrder, log_length: int) -> None:
-    """What an honest source with so many blocks gives."""
+    """Respond as an honest source with `log_length` blocks."""
     heights = range(order.first, min(order.first + order.count, log_length + 1))
     plan.on_blocks(order, [block(height) for height in heights])
 
 
 def drain(plan: LogPlan) -> list[int]:
     taken = []
-    while (found := plan.peek()) is not None:
-        taken.append(int(found[1].block.height))
+    while (arrived := plan.peek()) is not None:
+        taken.append(int(arrived[1].block.height))
         plan.advance()
     return taken
 
@@ -48,7 +48,7 @@ def begin(*peers: PeerId, first: int = 1) -> LogPlan:
 
 @pytest.mark.parametrize("length", [0, 1, RANGE_BLOCKS, RANGE_BLOCKS + 1, 3 * WINDOW_BLOCKS + 5])
 @pytest.mark.parametrize("sources", [1, 2, 5])
-def test_every_block_comes_once_and_in_order(length: int, sources: int) -> None:
+def test_every_block_arrives_once_and_in_order(length: int, sources: int) -> None:
     plan = begin(*(PeerId(f"peer {number}") for number in range(sources)))
     taken: list[int] = []
     while orders := plan.next_orders(0.0):
@@ -61,11 +61,11 @@ def test_every_block_comes_once_and_in_order(length: int, sources: int) -> None:
     assert plan.next_deadline(0.0) is None
 
 
-def test_no_more_is_asked_for_than_the_window_holds() -> None:
+def test_requests_stay_within_the_window() -> None:
     plan = begin(A, B)
     first, *_ = plan.next_orders(0.0)
     kept = 0
-    while orders := [one for one in plan.next_orders(0.0) if one.source == B] or (
+    while orders := [issued for issued in plan.next_orders(0.0) if issued.source == B] or (
         [LogOrder(B, Height(RANGE_BLOCKS + 1), RANGE_BLOCKS)] if not kept else []
     ):
         for order in orders:
@@ -77,7 +77,7 @@ def test_no_more_is_asked_for_than_the_window_holds() -> None:
     assert drain(plan) == list(range(1, WINDOW_BLOCKS + 1))
 
 
-def test_a_source_that_sends_other_heights_is_dropped() -> None:
+def test_source_that_sends_wrong_heights_is_dropped() -> None:
     plan = begin(A)
     (order,) = plan.next_orders(0.0)
     plan.on_blocks(order, [block(1), block(3)])
@@ -85,7 +85,7 @@ def test_a_source_that_sends_other_heights_is_dropped() -> None:
     assert plan.peek() is None
 
 
-def test_what_a_liar_gave_is_forgotten_and_asked_for_again() -> None:
+def test_blocks_of_dropped_source_are_requested_again() -> None:
     plan = begin(A, B)
     first, second = plan.next_orders(0.0)
     answer(plan, first, 10_000)
@@ -98,7 +98,7 @@ def test_what_a_liar_gave_is_forgotten_and_asked_for_again() -> None:
     assert drain(plan) == list(range(2, 2 * RANGE_BLOCKS + 1))
 
 
-def test_the_answer_of_a_dropped_source_is_not_taken() -> None:
+def test_response_of_dropped_source_is_ignored() -> None:
     plan = begin(A, B)
     first, _ = plan.next_orders(0.0)
     plan.drop(A, "forged")
@@ -106,7 +106,7 @@ def test_the_answer_of_a_dropped_source_is_not_taken() -> None:
     assert plan.peek() is None
 
 
-def test_one_slow_source_does_not_hold_up_the_others() -> None:
+def test_slow_request_is_hedged() -> None:
     plan = begin(A, B)
     slow, quick = plan.next_orders(0.0)
     for _ in range(WINDOW_BLOCKS // RANGE_BLOCKS - 1):
@@ -118,7 +118,7 @@ def test_one_slow_source_does_not_hold_up_the_others() -> None:
     assert (hedge.source, hedge.first, hedge.count) == (B, slow.first, slow.count)
 
 
-def test_a_source_that_fails_is_asked_later_and_then_no_more() -> None:
+def test_failing_source_backs_off_and_is_dropped() -> None:
     plan, now = begin(A), 0.0
     for _ in range(MAX_FAILURES - 1):
         (order,) = plan.next_orders(now)
@@ -135,7 +135,7 @@ def test_a_source_that_fails_is_asked_later_and_then_no_more() -> None:
     assert plan.is_over(now)
 
 
-def test_a_success_forgives_failures() -> None:
+def test_success_resets_failure_count() -> None:
     plan = begin(A)
     for number in range(3 * MAX_FAILURES):
         (order,) = plan.next_orders(100.0 * number)
@@ -147,7 +147,7 @@ def test_a_success_forgives_failures() -> None:
     assert plan.dropped == {}
 
 
-def test_the_log_ends_only_when_everyone_says_so() -> None:
+def test_log_ends_only_when_all_sources_end() -> None:
     plan = begin(A, B)
     for order in plan.next_orders(0.0):
         answer(plan, order, 3 if order.source == A else 5)
@@ -163,7 +163,7 @@ def test_the_log_ends_only_when_everyone_says_so() -> None:
     assert plan.is_over(0.0)
 
 
-def test_who_never_answers_does_not_hold_up_the_end_for_long() -> None:
+def test_unresponsive_source_delays_end_only_by_grace_period() -> None:
     plan = begin(A, B)
     for order in plan.next_orders(0.0):
         if order.source == A:
@@ -176,7 +176,7 @@ def test_who_never_answers_does_not_hold_up_the_end_for_long() -> None:
     assert plan.dropped == {}
 
 
-def test_who_answered_before_is_waited_for_at_the_end() -> None:
+def test_responsive_source_is_awaited_at_the_end() -> None:
     plan = begin(A, B)
     first, second = plan.next_orders(0.0)
     answer(plan, first, 10_000)
@@ -189,7 +189,7 @@ def test_who_answered_before_is_waited_for_at_the_end() -> None:
     assert drain(plan) == [41, 42, 43, 44, 45]
 
 
-def test_nobody_says_that_it_ends_so_the_silent_are_waited_for() -> None:
+def test_unresponsive_source_is_awaited_until_an_end_is_reported() -> None:
     plan = begin(A)
     plan.next_orders(0.0)
     assert not plan.is_over(100.0)

@@ -1,4 +1,4 @@
-"""Addresses: what is written comes back, libp2p's own vectors hold, mistakes are named."""
+"""Multiaddrs: round trips, libp2p's test vectors, and error messages."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ texts = st.builds(lambda *parts: "".join(parts), hosts, transports, relays, ends
 
 
 @pytest.mark.parametrize(("text", "encoded"), VECTORS.items())
-def test_libp2p_writes_the_same_bytes(text: str, encoded: str) -> None:
+def test_encoding_matches_libp2p_vectors(text: str, encoded: str) -> None:
     assert parse_multiaddr(text).to_bytes().hex() == encoded
 
 
 @given(texts)
-def test_what_is_written_comes_back(text: str) -> None:
+def test_multiaddr_round_trips(text: str) -> None:
     address = parse_multiaddr(text)
     assert str(address) == text
     assert decode_multiaddr(address.to_bytes()) == address
 
 
 @given(st.binary(max_size=60) | texts.map(lambda text: parse_multiaddr(text).to_bytes()[:-1]))
-def test_bytes_from_outside_are_an_address_or_a_value_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:
         assert decode_multiaddr(data).to_bytes() == data
     except ValueError:
@@ -78,7 +78,7 @@ def test_bytes_from_outside_are_an_address_or_a_value_error(data: bytes) -> None
         ("/unix/tmp/socket", "'unix' is not a protocol"),
     ],
 )
-def test_a_malformed_address_is_one_line_that_says_what_is_wrong(text: str, reason: str) -> None:
+def test_malformed_address_gives_one_line_error(text: str, reason: str) -> None:
     with pytest.raises(ConfigError) as caught:
         require_address(text)
     assert reason in str(caught.value)
@@ -86,19 +86,19 @@ def test_a_malformed_address_is_one_line_that_says_what_is_wrong(text: str, reas
     assert "\n" not in str(caught.value)
 
 
-def test_an_address_of_nobody_is_refused_where_a_peer_is_needed() -> None:
+def test_peer_address_requires_peer_id() -> None:
     with pytest.raises(ConfigError, match="does not say which peer is there"):
         require_peer_address("/ip4/127.0.0.1/tcp/4001")
     assert require_peer_address(f"/ip4/127.0.0.1/tcp/4001/p2p/{PEER}").peer == PEER
 
 
-def test_the_way_to_a_peer_behind_a_relay_keeps_the_relay() -> None:
+def test_without_peer_keeps_the_relay_hop() -> None:
     text = f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}/p2p-circuit"
     assert str(parse_multiaddr(f"{text}/p2p/{PEER}").without_peer) == text
     assert parse_multiaddr(text).peer is None
 
 
-def test_the_multiaddr_package_agrees() -> None:
+def test_encoding_matches_multiaddr_package() -> None:
     if importlib.util.find_spec("multiaddr") is None:
         pytest.skip("the observer extra is not installed")
     texts = [*VECTORS, f"/ip4/1.2.3.4/tcp/5/p2p/{PEER}/p2p-circuit/p2p/{PEER}"]

@@ -1,4 +1,4 @@
-"""What a donor offers, and what it remembers of what was asked for."""
+"""Bookkeeping of offered snapshots and requested tiers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def offer(tier: int, param_round: int) -> ParameterOffer:
     return ParameterOffer(Tier(tier), RoundIndex(param_round), blob_hash, 1000)
 
 
-def test_the_last_two_of_each_tier_are_offered_and_public() -> None:
+def test_last_two_snapshots_per_tier_are_offered_and_public() -> None:
     offers = ParameterOffers(ManualClock())
     for number in (3, 5):
         assert offers.offer(offer(0, number)) == ()
@@ -24,22 +24,22 @@ def test_the_last_two_of_each_tier_are_offered_and_public() -> None:
     assert not offers.is_public(offer(0, 3).blob_hash)
 
 
-def test_an_offer_made_twice_is_one() -> None:
+def test_repeated_offer_is_deduplicated() -> None:
     offers = ParameterOffers(ManualClock())
     for _ in range(3):
         assert offers.offer(offer(0, 3)) == ()
     assert offers.current() == (offer(0, 3),)
 
 
-def test_a_blob_that_another_offer_still_names_may_not_go() -> None:
-    """Blobs say their round, but nothing here depends on it."""
+def test_blob_still_on_offer_is_not_released() -> None:
+    """Real blobs differ by round, but the bookkeeping does not rely on that."""
     offers = ParameterOffers(ManualClock())
     same = [ParameterOffer(Tier(0), RoundIndex(n), BlobHash(b"s" * 32), 9) for n in (1, 2, 3)]
-    assert [offers.offer(one) for one in same] == [(), (), ()]
+    assert [offers.offer(repeat) for repeat in same] == [(), (), ()]
     assert offers.is_public(BlobHash(b"s" * 32))
 
 
-def test_an_older_one_than_those_kept_is_not_offered() -> None:
+def test_snapshot_older_than_those_kept_is_not_offered() -> None:
     offers = ParameterOffers(ManualClock())
     for number in (5, 8):
         offers.offer(offer(0, number))
@@ -47,7 +47,7 @@ def test_an_older_one_than_those_kept_is_not_offered() -> None:
     assert offers.current() == (offer(0, 8), offer(0, 5))
 
 
-def test_a_withdrawn_blob_is_no_longer_public() -> None:
+def test_withdrawn_blob_is_no_longer_public() -> None:
     offers = ParameterOffers(ManualClock())
     offers.offer(offer(0, 3))
     offers.offer(offer(1, 3))
@@ -56,7 +56,7 @@ def test_a_withdrawn_blob_is_no_longer_public() -> None:
     assert not offers.is_public(offer(0, 3).blob_hash)
 
 
-def test_what_is_wanted_is_remembered_for_a_while() -> None:
+def test_tier_requests_expire() -> None:
     clock = ManualClock()
     offers = ParameterOffers(clock, wanted_for_s=10.0)
     offers.note_wanted(Tier(1))

@@ -1,4 +1,4 @@
-"""A newcomer gets parameters that the log vouches for, or a clear error: on real sockets."""
+"""A joining peer gets parameters that match the log, or a clear error, on real sockets."""
 
 from __future__ import annotations
 
@@ -68,17 +68,19 @@ HEAD = Recorded(CONFIG).head
 DONORS = [make_person(f"donor {number}") for number in range(4)]
 TIER = Tier(1)
 CHUNKS = 12
-MOST_BYTES = CHUNKS << 20
-ROUNDS = Wanted(TIER, range(100), MOST_BYTES)
-HASTY = PlanRules(stall_s=0.3)
+MAX_BYTES = CHUNKS << 20
+ROUNDS = Wanted(TIER, range(100), MAX_BYTES)
+SHORT_STALL = PlanRules(stall_s=0.3)
 SLOW = CallLimits(bytes_per_s=8 << 20)
 
 
-def make_parameters(param_round: int, says_round: int | None = None, tier: int = 1) -> SealedBlob:
-    """Tensors that only this round has."""
+def make_parameters(
+    param_round: int, claimed_round: int | None = None, tier: int = 1
+) -> SealedBlob:
+    """Make a snapshot that is unique to `param_round`, optionally labelled with another round."""
     values = np.random.default_rng(param_round).normal(size=(CHUNKS - 1, 1 << 18))
-    said = param_round if says_round is None else says_round
-    origin = Origin(RUN, EpochIndex(0), RoundIndex(said), Tier(tier), SchemaHash(bytes(32)))
+    label = param_round if claimed_round is None else claimed_round
+    origin = Origin(RUN, EpochIndex(0), RoundIndex(label), Tier(tier), SchemaHash(bytes(32)))
     return seal_dense(BlobKind.PARAMETERS, origin, {"weight": values.astype(np.float32)})
 
 
@@ -88,7 +90,7 @@ def offer_of(sealed: SealedBlob, param_round: int) -> ParameterOffer:
 
 
 class Donor:
-    """A member's node: its store, what it offers of it, and how it describes the run."""
+    """A member that stores and offers snapshots, and describes the run."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -114,7 +116,7 @@ class Donor:
         return RunDescription(config, encode(HEAD.genesis), founding, Height(0), offers)
 
     def give(self, sealed: SealedBlob, param_round: int, *, is_held: bool = True) -> ParameterOffer:
-        """Offer a blob, and have it unless `is_held` is false."""
+        """Offer a blob, and store it unless `is_held` is false."""
         if is_held:
             self.host.store.add(sealed)
         offer = offer_of(sealed, param_round)
@@ -126,12 +128,12 @@ class Donor:
 async def donors(
     folder: Path, count: int, limits: CallLimits | None = None
 ) -> AsyncIterator[list[Donor]]:
-    """Members that serve joiners."""
+    """Run members that serve joiners."""
     async with AsyncExitStack() as stack:
         made = []
         for person in DONORS[:count]:
-            place = folder / person.peer[-8:]
-            host = await stack.enter_async_context(serve_members(person, place, DONORS))
+            directory = folder / person.peer[-8:]
+            host = await stack.enter_async_context(serve_members(person, directory, DONORS))
             donor = Donor(host)
             serve = serve_joiners(host, donor.offers.is_public, described=donor, limits=limits)
             server = await stack.enter_async_context(serve)
@@ -141,23 +143,23 @@ async def donors(
 
 
 @dataclass
-class Judge:
-    """Knows what the log says: which round's parameters start with which number."""
+class Verifier:
+    """A stand-in for the log's parameter roots: checks a snapshot's first value."""
 
     store: BlobStore
-    judged: list[ParameterOffer] = field(default_factory=list)
+    verified: list[ParameterOffer] = field(default_factory=list)
 
     def find_fault(self, offer: ParameterOffer) -> str | None:
-        self.judged.append(offer)
+        self.verified.append(offer)
         view = read_layout(self.store.read(offer.blob_hash))
-        found = read_dense(view)["weight"]
-        really = np.random.default_rng(offer.param_round).normal(size=1).astype(np.float32)
-        is_right = bool(found.reshape(-1)[0] == really[0])
+        weight = read_dense(view)["weight"]
+        expected = np.random.default_rng(offer.param_round).normal(size=1).astype(np.float32)
+        is_right = bool(weight.reshape(-1)[0] == expected[0])
         return None if is_right else f"its root is not the log's after round {offer.param_round}"
 
 
-class Newcomer:
-    """Someone without a certificate, who knows the run's id and some contacts."""
+class Joiner:
+    """A joining peer without a certificate that knows the run id and some contacts."""
 
     def __init__(
         self, folder: Path, client: BulkClient, stall_s: float = 0.5, deadline_s: float = 600.0
@@ -166,258 +168,256 @@ class Newcomer:
         self.store = open_store(folder / "newcomer")
         limits = SwarmLimits(1 << 30, deadline_s)
         self.swarm = Swarm(
-            self.store, ChunkReader(self.store), client, SystemClock(), limits, HASTY
+            self.store, ChunkReader(self.store), client, SystemClock(), limits, SHORT_STALL
         )
-        self.judge = Judge(self.store)
-        self.fetcher = ParameterFetcher(self.swarm, self.judge.find_fault, stall_s)
+        self.verifier = Verifier(self.store)
+        self.fetcher = ParameterFetcher(self.swarm, self.verifier.find_fault, stall_s)
         self.progress: list[FetchProgress] = []
         self.on_progress: Callable[[FetchProgress], None] = lambda _: None
 
-    async def fetch(self, given: Sequence[Donor], wanted: Wanted = ROUNDS) -> FetchedParameters:
-        return await self.fetcher.fetch(lambda: self.ask(given), lambda: wanted, self.note)
+    async def fetch(self, members: Sequence[Donor], wanted: Wanted = ROUNDS) -> FetchedParameters:
+        return await self.fetcher.fetch(lambda: self.ask(members), lambda: wanted, self.note)
 
     def note(self, progress: FetchProgress) -> None:
         self.progress.append(progress)
         self.on_progress(progress)
 
-    async def ask(self, given: Sequence[Donor]) -> list[Description]:
-        return [await fetch_description(self.client, donor.contact, RUN, TIER) for donor in given]
+    async def ask(self, members: Sequence[Donor]) -> list[Description]:
+        return [await fetch_description(self.client, donor.contact, RUN, TIER) for donor in members]
 
 
 @asynccontextmanager
-async def meeting(
+async def donors_and_joiner(
     folder: Path, count: int, limits: CallLimits | None = None
-) -> AsyncIterator[tuple[list[Donor], Newcomer]]:
-    """So many donors and a newcomer."""
+) -> AsyncIterator[tuple[list[Donor], Joiner]]:
+    """Run `count` donors and one joining peer."""
     async with donors(folder, count, limits) as made, joiner_client() as client:
-        yield made, Newcomer(folder, client)
+        yield made, Joiner(folder, client)
 
 
-async def test_parameters_come_from_four_donors_at_once(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 4, SLOW) as (given, newcomer):
+async def test_parameters_are_fetched_from_four_donors_in_parallel(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 4, SLOW) as (members, joiner):
         sealed = make_parameters(7)
-        for donor in given:
+        for donor in members:
             donor.give(sealed, 7)
-        fetched = await newcomer.fetch(given)
+        fetched = await joiner.fetch(members)
         assert fetched.offer == offer_of(sealed, 7)
-        assert set(fetched.sources) == {donor.host.person.peer for donor in given}
+        assert set(fetched.sources) == {donor.host.person.peer for donor in members}
         assert fetched.seconds > 0
-        assert {one.source for one in newcomer.progress} == set(fetched.sources)
-        assert newcomer.progress[-1].chunks_here == CHUNKS
-        assert newcomer.store.has(sealed.blob_hash)
-        assert all(donor.offers.wanted_tiers() == {TIER} for donor in given)
+        assert {event.source for event in joiner.progress} == set(fetched.sources)
+        assert joiner.progress[-1].chunks_here == CHUNKS
+        assert joiner.store.has(sealed.blob_hash)
+        assert all(donor.offers.wanted_tiers() == {TIER} for donor in members)
 
 
-def test_everyone_with_the_same_parameters_makes_the_same_blob() -> None:
+def test_equal_parameters_give_equal_blobs() -> None:
     assert make_parameters(7).blob_hash == make_parameters(7).blob_hash
     assert make_parameters(7).blob_hash != make_parameters(8).blob_hash
 
 
-async def test_what_most_make_is_taken_and_of_that_the_newest(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 3) as (given, newcomer):
-        for donor in given:
+async def test_newest_of_best_backed_offers_is_chosen(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 3) as (members, joiner):
+        for donor in members:
             for number in (5, 7):
                 donor.give(make_parameters(number), number)
-        given[0].give(make_parameters(9), 9)
-        assert (await newcomer.fetch(given)).offer.param_round == 7
-        newest = Wanted(TIER, range(8, 100), MOST_BYTES)
-        assert (await newcomer.fetch(given, newest)).offer.param_round == 9
+        members[0].give(make_parameters(9), 9)
+        assert (await joiner.fetch(members)).offer.param_round == 7
+        newest = Wanted(TIER, range(8, 100), MAX_BYTES)
+        assert (await joiner.fetch(members, newest)).offer.param_round == 9
 
 
-async def test_a_donor_with_another_rounds_parameters_is_named_and_the_next_offer_taken(
+async def test_wrong_snapshot_is_refused_and_its_donor_named(
     tmp_path: Path,
 ) -> None:
-    async with meeting(tmp_path, 3) as (given, newcomer):
-        wrong = given[0].give(make_parameters(3, says_round=9), 9)
-        honest = [donor.give(make_parameters(7), 7) for donor in given[1:]]
-        wanted = Wanted(TIER, range(8, 100), MOST_BYTES)
+    async with donors_and_joiner(tmp_path, 3) as (members, joiner):
+        wrong = members[0].give(make_parameters(3, claimed_round=9), 9)
+        honest = [donor.give(make_parameters(7), 7) for donor in members[1:]]
+        wanted = Wanted(TIER, range(8, 100), MAX_BYTES)
         with pytest.raises(Unavailable, match="root is not the log's after round 9") as caught:
-            await newcomer.fetch(given, wanted)
-        assert short_id(given[0].host.person.peer) in str(caught.value)
-        assert newcomer.fetcher.refused[wrong].makers == {given[0].host.person.peer}
-        judged = newcomer.judge.judged
+            await joiner.fetch(members, wanted)
+        assert short_id(members[0].host.person.peer) in str(caught.value)
+        assert joiner.fetcher.refused[wrong].backers == {members[0].host.person.peer}
+        verified = joiner.verifier.verified
         with pytest.raises(Unavailable, match=r"after 9 rounds from .*root is not the log's"):
-            await newcomer.fetch(given, wanted)
-        assert judged == [wrong]  # and not a second time
-        fetched = await newcomer.fetch(given)
+            await joiner.fetch(members, wanted)
+        assert verified == [wrong]  # and not a second time
+        fetched = await joiner.fetch(members)
         assert fetched.offer == honest[0]
 
 
-async def test_the_next_offer_is_taken_within_one_call(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 1) as (given, newcomer):
-        wrong = given[0].give(make_parameters(3, says_round=9), 9)
-        right = given[0].give(make_parameters(7), 7)
-        fetched = await newcomer.fetch(given)
+async def test_next_offer_is_tried_within_one_call(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 1) as (members, joiner):
+        wrong = members[0].give(make_parameters(3, claimed_round=9), 9)
+        right = members[0].give(make_parameters(7), 7)
+        fetched = await joiner.fetch(members)
         assert fetched.offer == right
-        assert list(newcomer.fetcher.refused) == [wrong]
-        newcomer.progress.clear()
-        assert (await newcomer.fetch(given)).sources == ()  # here already, and no other tried
-        assert newcomer.progress == []
+        assert list(joiner.fetcher.refused) == [wrong]
+        joiner.progress.clear()
+        assert (await joiner.fetch(members)).sources == ()  # here already, and no other tried
+        assert joiner.progress == []
 
 
-async def test_who_misled_us_once_counts_for_nothing_the_next_time(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 2) as (given, newcomer):
-        given[0].give(make_parameters(3, says_round=9), 9)
+async def test_backer_of_invalid_offer_no_longer_counts(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 2) as (members, joiner):
+        members[0].give(make_parameters(3, claimed_round=9), 9)
         with pytest.raises(Unavailable):
-            await newcomer.fetch(given[:1])
-        given[0].give(make_parameters(4, says_round=12), 12)
-        given[1].give(make_parameters(7), 7)
-        assert (await newcomer.fetch(given)).offer.param_round == 7
-        assert len(newcomer.fetcher.refused) == 1
+            await joiner.fetch(members[:1])
+        members[0].give(make_parameters(4, claimed_round=12), 12)
+        members[1].give(make_parameters(7), 7)
+        assert (await joiner.fetch(members)).offer.param_round == 7
+        assert len(joiner.fetcher.refused) == 1
 
 
-async def test_an_offer_that_nobody_can_complete_is_left_for_the_next(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 2) as (given, newcomer):
-        for donor in given:
+async def test_unobtainable_offer_is_skipped(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 2) as (members, joiner):
+        for donor in members:
             donor.give(make_parameters(9), 9, is_held=False)
             donor.give(make_parameters(7), 7)
-        assert (await newcomer.fetch(given)).offer.param_round == 7
-        assert newcomer.fetcher.refused == {}
+        assert (await joiner.fetch(members)).offer.param_round == 7
+        assert joiner.fetcher.refused == {}
 
 
-async def test_a_size_that_is_not_the_blobs_is_a_fault(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 1) as (given, newcomer):
+async def test_offer_with_wrong_size_is_refused(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 1) as (members, joiner):
         sealed = make_parameters(7)
-        given[0].host.store.add(sealed)
+        members[0].host.store.add(sealed)
         claim = ParameterOffer(TIER, RoundIndex(7), sealed.blob_hash, 1000)
-        given[0].offers.offer(claim)
+        members[0].offers.offer(claim)
         with pytest.raises(Unavailable, match="promised were 1000"):
-            await newcomer.fetch(given)
-        assert newcomer.progress == []
+            await joiner.fetch(members)
+        assert joiner.progress == []
 
 
 @pytest.mark.parametrize(
     "wanted",
     [
-        Wanted(Tier(0), range(100), MOST_BYTES),
-        Wanted(TIER, range(8, 100), MOST_BYTES),
-        Wanted(TIER, {RoundIndex(5), RoundIndex(6), RoundIndex(8)}, MOST_BYTES),
-        Wanted(TIER, range(100), MOST_BYTES // 2),
+        Wanted(Tier(0), range(100), MAX_BYTES),
+        Wanted(TIER, range(8, 100), MAX_BYTES),
+        Wanted(TIER, {RoundIndex(5), RoundIndex(6), RoundIndex(8)}, MAX_BYTES),
+        Wanted(TIER, range(100), MAX_BYTES // 2),
     ],
     ids=["another tier", "too old", "no root in the log", "too large for the model"],
 )
-async def test_when_nothing_fits_the_error_says_what_was_asked(
-    wanted: Wanted, tmp_path: Path
-) -> None:
-    async with meeting(tmp_path, 2) as (given, newcomer):
-        for donor in given:
+async def test_no_suitable_offer_gives_clear_error(wanted: Wanted, tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 2) as (members, joiner):
+        for donor in members:
             donor.give(make_parameters(7), 7)
         with pytest.raises(
             Unavailable, match=f"parameters of tier {wanted.tier}: none of the 2 peers"
         ):
-            await newcomer.fetch(given, wanted)
-        assert newcomer.progress == []
+            await joiner.fetch(members, wanted)
+        assert joiner.progress == []
 
 
-async def test_a_joiner_sees_no_blob_that_is_not_offered(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 1) as (given, newcomer):
-        donor = given[0]
+async def test_joiner_cannot_fetch_blob_that_is_not_offered(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 1) as (members, joiner):
+        donor = members[0]
         hidden = donor.host.store.add(make_parameters(3))
         donor.give(make_parameters(7), 7)
-        holdings = await newcomer.client.have(donor.contact, [hidden])
-        assert [one.chunk_count for one in holdings] == [0]
+        holdings = await joiner.client.have(donor.contact, [hidden])
+        assert [holding.chunk_count for holding in holdings] == [0]
         with pytest.raises(NotHeld, match="not a blob of this service"):
-            await newcomer.client.manifest(donor.contact, BlobHash(hidden))
+            await joiner.client.manifest(donor.contact, BlobHash(hidden))
         stolen = ParameterOffer(TIER, RoundIndex(3), BlobHash(hidden), 1000)
-        (description,) = await newcomer.ask(given)
+        (description,) = await joiner.ask(members)
         claimed = Description(description.contact, CONFIG, HEAD, Height(0), (stolen,), ())
 
         async def claim() -> list[Description]:
             return [claimed]
 
         with pytest.raises(Unavailable, match="it has nothing we need"):
-            await newcomer.fetcher.fetch(claim, lambda: ROUNDS)
-        assert not newcomer.store.has(BlobHash(hidden))
+            await joiner.fetcher.fetch(claim, lambda: ROUNDS)
+        assert not joiner.store.has(BlobHash(hidden))
 
 
-async def test_a_slow_line_is_no_reason_to_give_up(tmp_path: Path) -> None:
-    """What other blobs have for their deadline is over long before the last chunk comes."""
+async def test_slow_link_does_not_abort_download(tmp_path: Path) -> None:
+    """The deadline for ordinary blobs passes long before the last chunk arrives."""
 
-    async with donors(tmp_path, 1, SLOW) as given, joiner_client() as client:
-        newcomer = Newcomer(tmp_path, client, stall_s=30.0, deadline_s=0.2)
-        given[0].give(make_parameters(7), 7)
-        fetched = await newcomer.fetch(given)
+    async with donors(tmp_path, 1, SLOW) as members, joiner_client() as client:
+        joiner = Joiner(tmp_path, client, stall_s=30.0, deadline_s=0.2)
+        members[0].give(make_parameters(7), 7)
+        fetched = await joiner.fetch(members)
         assert fetched.seconds > 0.2
 
 
-async def test_a_slow_disk_is_no_fault_of_the_donors(
+async def test_slow_disk_does_not_count_as_source_stall(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It takes minutes to check what is here of a large blob, before the rest is asked for."""
-    async with meeting(tmp_path, 1) as (given, newcomer):
-        receive = newcomer.store.receive
+    """Verifying the stored part of a large blob can take minutes before the rest is requested."""
+    async with donors_and_joiner(tmp_path, 1) as (members, joiner):
+        receive = joiner.store.receive
 
         def receive_slowly(manifest: ChunkManifest) -> PartialBlob | None:
             time.sleep(0.6)
             return receive(manifest)
 
-        monkeypatch.setattr(newcomer.store, "receive", receive_slowly)
-        given[0].give(make_parameters(7), 7)
-        await newcomer.fetch(given)
+        monkeypatch.setattr(joiner.store, "receive", receive_slowly)
+        members[0].give(make_parameters(7), 7)
+        await joiner.fetch(members)
 
 
-async def test_what_one_peer_alone_makes_is_left_for_what_more_make(
+async def test_single_backer_offer_is_abandoned_for_better_backed_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One liar's blob may come so slowly that it takes hours."""
+    """A single Byzantine peer could serve its blob so slowly that it takes hours."""
     monkeypatch.setattr(parameters, "ASK_AGAIN_S", 0.0)
     monkeypatch.setattr(swarm, "REFRESH_S", 0.01)
 
-    async with donors(tmp_path, 4, SLOW) as given, joiner_client() as client:
-        newcomer = Newcomer(tmp_path, client, stall_s=30.0)
-        given[0].give(make_parameters(9), 9)
+    async with donors(tmp_path, 4, SLOW) as members, joiner_client() as client:
+        joiner = Joiner(tmp_path, client, stall_s=30.0)
+        members[0].give(make_parameters(9), 9)
         theirs, agreed = make_parameters(7), {RoundIndex(9)}
-        for donor in given[1:]:
+        for donor in members[1:]:
             donor.host.store.add(theirs)
 
         def go_on(_: FetchProgress) -> None:
             agreed.add(RoundIndex(7))
-            for donor in given[1:]:
+            for donor in members[1:]:
                 donor.offers.offer(offer_of(theirs, 7))
 
-        newcomer.on_progress = go_on
+        joiner.on_progress = go_on
         with pytest.raises(Outnumbered):
-            await newcomer.fetcher.fetch(
-                lambda: newcomer.ask(given),
-                lambda: Wanted(TIER, frozenset(agreed), MOST_BYTES),
-                newcomer.note,
+            await joiner.fetcher.fetch(
+                lambda: joiner.ask(members),
+                lambda: Wanted(TIER, frozenset(agreed), MAX_BYTES),
+                joiner.note,
             )
-        assert newcomer.progress[-1].chunks_here < CHUNKS
-        assert (await newcomer.fetch(given)).offer.param_round == 7
+        assert joiner.progress[-1].chunks_here < CHUNKS
+        assert (await joiner.fetch(members)).offer.param_round == 7
 
 
-async def interrupted(newcomer: Newcomer, given: Sequence[Donor]) -> int:
-    """Begin to fetch, and stop half way; how many chunks are here."""
+async def interrupted(joiner: Joiner, members: Sequence[Donor]) -> int:
+    """Cancel a download halfway, and return the number of stored chunks."""
     half_way = asyncio.Event()
-    newcomer.on_progress = lambda progress: (
+    joiner.on_progress = lambda progress: (
         half_way.set() if progress.chunks_here >= CHUNKS // 2 else None
     )
-    fetching = asyncio.create_task(newcomer.fetch(given))
+    fetching = asyncio.create_task(joiner.fetch(members))
     await half_way.wait()
     fetching.cancel()
     await asyncio.gather(fetching, return_exceptions=True)
-    await newcomer.swarm.close()
-    return newcomer.progress[-1].chunks_here
+    await joiner.swarm.close()
+    return joiner.progress[-1].chunks_here
 
 
-async def test_what_was_begun_is_completed_though_there_is_something_newer(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 2, SLOW) as (given, newcomer):
-        for donor in given:
+async def test_partial_download_is_preferred_over_newer_offer(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 2, SLOW) as (members, joiner):
+        for donor in members:
             donor.give(make_parameters(7), 7)
-        here = await interrupted(newcomer, given)
-        for donor in given:
+        stored = await interrupted(joiner, members)
+        for donor in members:
             donor.give(make_parameters(9), 9)
-        newcomer.progress.clear()
-        assert (await newcomer.fetch(given)).offer.param_round == 7
-        assert newcomer.progress[0].chunks_here > here
+        joiner.progress.clear()
+        assert (await joiner.fetch(members)).offer.param_round == 7
+        assert joiner.progress[0].chunks_here > stored
 
 
-async def test_what_was_begun_is_left_when_nobody_offers_it_any_more(tmp_path: Path) -> None:
-    async with meeting(tmp_path, 2, SLOW) as (given, newcomer):
-        for donor in given:
+async def test_partial_download_is_abandoned_when_withdrawn(tmp_path: Path) -> None:
+    async with donors_and_joiner(tmp_path, 2, SLOW) as (members, joiner):
+        for donor in members:
             donor.give(make_parameters(7), 7)
-        await interrupted(newcomer, given)
-        for donor in given:
+        await interrupted(joiner, members)
+        for donor in members:
             donor.offers.withdraw(make_parameters(7).blob_hash)
             donor.give(make_parameters(9), 9)
-        assert (await newcomer.fetch(given)).offer.param_round == 9
+        assert (await joiner.fetch(members)).offer.param_round == 9

@@ -1,4 +1,4 @@
-"""Messages to the daemon go over one connection, however many are sent at once."""
+"""The publisher uses one connection to the daemon, however many messages are concurrent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from psyche_p2p.net.libp2p.control import Publisher
 
 
 class Daemon:
-    """A control socket that takes a moment to connect, and takes every message."""
+    """A fake control socket that yields once while connecting and accepts every message."""
 
     path = Path("control.sock")
 
@@ -28,11 +28,11 @@ class Daemon:
         return self.opened[-1]
 
     async def take(self, _request: bytes) -> None:
-        """It has no answer that anybody would look at."""
+        """Accept a request; the publisher ignores the response."""
 
 
-async def test_the_first_messages_share_a_connection() -> None:
-    """Each would open one, and all but the last would stay open for ever."""
+async def test_concurrent_first_messages_share_a_connection() -> None:
+    """Without the lock each would open one, and all but the last would leak."""
     daemon: Any = Daemon()
 
     publisher = Publisher()
@@ -40,7 +40,7 @@ async def test_the_first_messages_share_a_connection() -> None:
     assert len(daemon.opened) == 1
 
 
-async def test_a_connection_that_is_made_while_we_leave_is_closed() -> None:
+async def test_connection_opened_during_close_is_closed() -> None:
     daemon: Any = Daemon()
     publisher = Publisher()
     publishing = asyncio.create_task(publisher.publish(daemon, "topic", b"news"))

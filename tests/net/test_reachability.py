@@ -1,4 +1,4 @@
-"""The verdict on reachability: two agreeing answers, one line, and what to do."""
+"""The reachability verdict: two agreeing answers decide, and the message includes a hint."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ R, F, T, S = (
 )
 
 
-def said(*outcomes: DialOutcome | None, hosts: tuple[str, ...] = ("8.8.4.4",)) -> list[Answer]:
-    """What the helpers found, in turn, on our port; None for no answer."""
+def answers_of(
+    *outcomes: DialOutcome | None, hosts: tuple[str, ...] = ("8.8.4.4",)
+) -> list[Answer]:
+    """Build one helper's answer per outcome on our port; None means no response."""
     reports = [
         None
         if outcome is None
@@ -36,27 +38,33 @@ def said(*outcomes: DialOutcome | None, hosts: tuple[str, ...] = ("8.8.4.4",)) -
     ("answers", "reach", "line"),
     [
         (
-            said(R, R),
+            answers_of(R, R),
             Reach.REACHABLE,
             "others can reach this machine: 2 of 2 peers could connect to 8.8.4.4:4001",
         ),
-        (said(None, R), Reach.REACHABLE, "1 of 1 peers could connect to 8.8.4.4:4001"),
-        (said(R, F, R), Reach.REACHABLE, "2 of 3 peers"),
-        (said(R, R, hosts=("192.168.1.5",)), Reach.REACHABLE, "peers on the same network"),
-        (said(R, R, hosts=("100.64.3.5",)), Reach.REACHABLE, "peers on the same network"),
-        (said(R, R, hosts=("8.8.4.4", "8.8.8.8")), Reach.REACHABLE, "8.8.4.4 and 8.8.8.8"),
-        (said(R, R, hosts=("2001:4860::7",)), Reach.REACHABLE, "[2001:4860::7]:4001"),
-        (said(F, F), Reach.UNREACHABLE, "refused); forward TCP port 4001 on your router"),
-        (said(T, T), Reach.UNREACHABLE, "time out); open TCP port 4001 in the firewall"),
-        (said(S, S), Reach.UNREACHABLE, "someone else answers there); 8.8.4.4 port 4001 leads"),
-        (said(R, T), Reach.UNKNOWN, "cannot tell whether others reach this machine: 1 of 2"),
-        (said(None, None), Reach.UNKNOWN, "none of 2 peers answered; others will use a relay"),
-        ([], Reach.UNKNOWN, "there was nobody to ask"),
+        (answers_of(None, R), Reach.REACHABLE, "1 of 1 peers could connect to 8.8.4.4:4001"),
+        (answers_of(R, F, R), Reach.REACHABLE, "2 of 3 peers"),
+        (answers_of(R, R, hosts=("192.168.1.5",)), Reach.REACHABLE, "peers on the same network"),
+        (answers_of(R, R, hosts=("100.64.3.5",)), Reach.REACHABLE, "peers on the same network"),
+        (answers_of(R, R, hosts=("8.8.4.4", "8.8.8.8")), Reach.REACHABLE, "8.8.4.4 and 8.8.8.8"),
+        (answers_of(R, R, hosts=("2001:4860::7",)), Reach.REACHABLE, "[2001:4860::7]:4001"),
+        (answers_of(F, F), Reach.UNREACHABLE, "refused); forward TCP port 4001 on your router"),
+        (answers_of(T, T), Reach.UNREACHABLE, "time out); open TCP port 4001 in the firewall"),
+        (
+            answers_of(S, S),
+            Reach.UNREACHABLE,
+            "another host answers there); 8.8.4.4 port 4001 leads",
+        ),
+        (answers_of(R, T), Reach.UNKNOWN, "cannot tell whether others reach this machine: 1 of 2"),
+        (
+            answers_of(None, None),
+            Reach.UNKNOWN,
+            "none of 2 peers answered; others will use a relay",
+        ),
+        ([], Reach.UNKNOWN, "there was no peer to ask"),
     ],
 )
-def test_the_verdict_is_one_line_with_a_cure(
-    answers: list[Answer], reach: Reach, line: str
-) -> None:
+def test_verdict_is_one_line_with_a_hint(answers: list[Answer], reach: Reach, line: str) -> None:
     verdict = decide_reachability(answers, PORT)
     assert verdict.reach is reach
     assert line in str(verdict)
@@ -65,12 +73,12 @@ def test_the_verdict_is_one_line_with_a_cure(
     assert verdict.cure or reach is Reach.REACHABLE
 
 
-def test_one_peer_that_answers_twice_counts_once() -> None:
-    twice = [said(R)[0], said(R)[0]]
+def test_repeated_answer_counts_once() -> None:
+    twice = [answers_of(R)[0], answers_of(R)[0]]
     assert not is_decided(twice, PORT)
 
 
-def test_a_report_on_another_port_is_no_answer() -> None:
+def test_report_on_another_port_is_ignored() -> None:
     report = DialBackReport("8.8.4.4", (PortOutcome(PORT + 1, R),))
     assert decide_reachability([Answer(HELPERS[0], report)], PORT).reach is Reach.UNKNOWN
 
@@ -97,7 +105,7 @@ answers = st.lists(
 
 
 @given(answers)
-def test_any_answers_give_a_verdict_and_one_liar_never_decides(
+def test_any_answers_give_a_verdict_that_one_peer_cannot_overturn(
     given_answers: list[Answer],
 ) -> None:
     verdict = decide_reachability(given_answers, PORT)

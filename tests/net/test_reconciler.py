@@ -1,4 +1,4 @@
-"""Anti-entropy over real sockets: what some peers never heard reaches them, blocks included."""
+"""Anti-entropy over real sockets: lost statements and missing blocks reach all peers."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ from psyche_p2p.net.transport.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.wire import Block, Certificate, DecidedBlock, Envelope, encode
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.net.builders import (
+    LONG_TIMEOUTS,
     NO_DIGEST,
-    PATIENT,
     RUN,
     Host,
     NoLog,
@@ -116,7 +116,7 @@ class Node:
 async def network(
     folder: Path, people: Sequence[Person], on_new: Callable[[Envelope], None] = lambda _: None
 ) -> AsyncIterator[list[Node]]:
-    """These members, each served and each with a client."""
+    """Run a server and a client for each of these members."""
     async with AsyncExitStack() as stack:
         nodes = []
         for person in people:
@@ -130,7 +130,7 @@ async def network(
         yield nodes
 
 
-async def test_what_a_fifth_never_heard_reaches_all(tmp_path: Path) -> None:
+async def test_lost_statements_reach_all_peers(tmp_path: Path) -> None:
     random, count = Random(5), 40
     async with network(tmp_path, FEW) as nodes:
         contacts = {node.host.person.peer: node.host.contact() for node in nodes}
@@ -148,14 +148,14 @@ async def test_what_a_fifth_never_heard_reaches_all(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_fifth_of_gossip_lost_is_everywhere_within_three_seconds(tmp_path: Path) -> None:
+def test_converges_within_three_seconds_at_20_percent_loss(tmp_path: Path) -> None:
     assert asyncio.run(slowest_s(tmp_path, Random(0), 60)) < 3.0
 
 
 async def slowest_s(folder: Path, random: Random, count: int) -> float:
-    """Of so many statements published over two seconds, how long the slowest was on its way.
+    """Return the worst propagation time of `count` statements published over two seconds.
 
-    Sixteen members, each on a socket of its own, that compare once a second as peers do.
+    Sixteen members, each with its own socket, reconcile once a second as real peers do.
     """
     clock, all_arrived = OwnTime(), asyncio.Event()
     published: dict[bytes, float] = {}
@@ -192,7 +192,7 @@ async def slowest_s(folder: Path, random: Random, count: int) -> float:
 
 
 class OwnTime:
-    """A clock that stands still while other processes have the processor."""
+    """A clock that excludes the time in which other processes had the CPU."""
 
     def __init__(self) -> None:
         self._lost_s = 0.0
@@ -201,7 +201,7 @@ class OwnTime:
         return time.monotonic() - self._lost_s
 
     async def run(self) -> None:
-        """What a short sleep takes longer, and was not our own work, was lost."""
+        """Count as lost the oversleep of short sleeps that was not our own CPU time."""
         while True:
             began_s, used_s = time.monotonic(), time.process_time()
             await asyncio.sleep(TICK_S)
@@ -215,31 +215,29 @@ async def begin_after(seconds: float, node: Node, members: Mapping[PeerId, Conta
 
 
 def without(contacts: Mapping[PeerId, Contact], node: Node) -> dict[PeerId, Contact]:
-    return {peer: one for peer, one in contacts.items() if peer != node.host.person.peer}
+    return {peer: contact for peer, contact in contacts.items() if peer != node.host.person.peer}
 
 
 async def all_hold(nodes: Sequence[Node], count: int) -> None:
-    """Until every pool is full, by pulls of its own and by pushes of others."""
+    """Wait until every pool holds `count` statements, whether pulled or pushed."""
     for node in nodes:
         while count_held(node.pool) < count:
             node.changed.clear()
             await node.changed.wait()
 
 
-async def test_a_peer_that_is_behind_pulls_the_blocks(tmp_path: Path) -> None:
+async def test_lagging_peer_pulls_missing_blocks(tmp_path: Path) -> None:
     async with network(tmp_path, PEOPLE[:2]) as (ahead, behind):
         ahead.pool.move_to(replace(FRONTIER, height=Height(FRONTIER.height + 10)))
         contacts = {ahead.host.person.peer: ahead.host.contact()}
         running = asyncio.create_task(behind.reconciler(contacts).run())
         await asyncio.wait_for(behind.changed.wait(), 20)
         running.cancel()
-        heights = [one.block.height for one in behind.blocks[:10]]
+        heights = [decided.block.height for decided in behind.blocks[:10]]
         assert heights == list(range(FRONTIER.height + 1, FRONTIER.height + 11))
 
 
-async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_oversized_pull_is_aborted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def flood(call: Call, _: bytes) -> None:
         await call.send(encode(PullRequest(())))
         for _number in range(64):
@@ -250,8 +248,8 @@ async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(
 
     stream, sizes = BulkClient._stream, []
 
-    async def counting(*asked: Any) -> AsyncIterator[bytes]:
-        async with aclosing(stream(*asked)) as messages:
+    async def counting(*arguments: Any) -> AsyncIterator[bytes]:
+        async with aclosing(stream(*arguments)) as messages:
             async for message in messages:
                 sizes.append(len(message))
                 yield message
@@ -259,14 +257,14 @@ async def test_a_member_that_sends_more_than_a_pull_may_carry_is_cut_off(
     monkeypatch.setattr(BulkClient, "_stream", counting)
     async with (
         serve_members(PEOPLE[0], tmp_path, PEOPLE[1:2], make_service=make_service) as host,
-        BulkClient(PEOPLE[1].tls, PATIENT) as client,
+        BulkClient(PEOPLE[1].tls, LONG_TIMEOUTS) as client,
     ):
         with pytest.raises(Misbehaviour, match="bytes of a pull"):
             await client.pull(host.contact(), PullRequest(()))
     assert 0 < sum(sizes) < 10 << 20
 
 
-async def test_a_member_that_gives_a_little_now_and_then_is_left_for_others(
+async def test_trickling_member_does_not_block_anti_entropy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("psyche_p2p.net.gossip.anti_entropy.EXCHANGE_S", 1.0)
@@ -299,7 +297,7 @@ async def test_a_member_that_gives_a_little_now_and_then_is_left_for_others(
         await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_pushed_statements_are_the_second_path_beside_gossip(tmp_path: Path) -> None:
+async def test_push_delivers_new_statements_and_refuses_invalid_ones(tmp_path: Path) -> None:
     async with network(tmp_path, PEOPLE[:2]) as (sender, receiver):
         statements = [make_statement(PEOPLE[0].identity, index) for index in range(5)]
         contact = receiver.host.contact()
@@ -314,7 +312,7 @@ async def test_pushed_statements_are_the_second_path_beside_gossip(tmp_path: Pat
         assert count_held(receiver.pool) == 5
 
 
-async def test_a_pull_gives_what_is_lacking_and_asks_for_the_rest(tmp_path: Path) -> None:
+async def test_pull_returns_missing_statements_and_wanted_ids(tmp_path: Path) -> None:
     async with network(tmp_path, PEOPLE[:2]) as (ours, theirs):
         raw = make_statement(PEOPLE[1].identity, 0)
         theirs.pool.accept(raw)

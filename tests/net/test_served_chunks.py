@@ -1,4 +1,4 @@
-"""What a peer hands on of its store: never what a bad disk made of it."""
+"""Serving chunks from the store: corrupted data is never served."""
 
 from __future__ import annotations
 
@@ -24,29 +24,27 @@ from tests.blobs.builders import make_large
 from tests.net.builders import make_person, member_client, serve_members
 
 
-def test_damage_is_noticed_before_it_is_served(tmp_path: Path) -> None:
+def test_corruption_is_detected_before_serving(tmp_path: Path) -> None:
     store, sealed = BlobStore.open(tmp_path, 1 << 26), make_large(5 * CHUNK_BYTES)
     path = store.folders.blob(store.add(sealed))
     path.chmod(0o644)
     with path.open("r+b") as file:
         file.seek(2 * CHUNK_BYTES)
-        file.write(b"spoilt by the disk")
+        file.write(b"corrupted on disk")
     served = ChunkReader(store).open(sealed.blob_hash)
     assert served.read(1) == sealed.to_bytes()[CHUNK_BYTES : 2 * CHUNK_BYTES]
-    with pytest.raises(
-        StorageError, match="damaged; stop the peer, mend its store with `psyche-peer store check`"
-    ):
+    with pytest.raises(StorageError, match=r"damaged; .*`psyche-peer store check`"):
         served.read(2)
 
 
-def test_a_removed_blob_is_no_longer_served(tmp_path: Path) -> None:
+def test_removed_blob_is_not_served(tmp_path: Path) -> None:
     store, sealed = BlobStore.open(tmp_path, 1 << 26), make_large(CHUNK_BYTES)
     store.remove(store.add(sealed))
     with pytest.raises(NotHeld):
         ChunkReader(store).open(sealed.blob_hash)
 
 
-def test_a_removed_blobs_file_does_not_stay_open_on_a_disk_that_needs_the_room(
+def test_file_of_removed_blob_is_closed(
     tmp_path: Path,
 ) -> None:
     store = BlobStore.open(tmp_path, 1 << 26)
@@ -59,7 +57,7 @@ def test_a_removed_blobs_file_does_not_stay_open_on_a_disk_that_needs_the_room(
     assert served() is None
 
 
-def test_the_manifest_of_the_largest_blob_passes(tmp_path: Path) -> None:
+def test_manifest_of_largest_blob_fits_in_a_message(tmp_path: Path) -> None:
     """gRPC refuses messages that are larger than we allow."""
     hashes = (BlobHash(b"\xff" * 32),) * (MAX_BLOB_BYTES // CHUNK_BYTES)
     largest = ChunkManifest(MAX_BLOB_BYTES, hashes)

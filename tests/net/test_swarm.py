@@ -1,4 +1,4 @@
-"""A blob arrives, or a clear error does, whatever its holders do: on real sockets."""
+"""A download succeeds or fails with a clear error despite faulty holders, on real sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from psyche_p2p.blobs import BlobError, BlobStore, SealedBlob, partial
 from psyche_p2p.errors import StorageError, Unavailable
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.bulk.client import Contact, Patience
+from psyche_p2p.net.bulk.client import CallTimeouts, Contact
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync.swarm_plan import SourceBook
@@ -26,7 +26,7 @@ from tests.net.builders import Host, make_blob, make_person, member_client, serv
 from tests.net.fetcher import ALICE, BLOB, CHUNKS, Fetcher
 
 SOON_S = 2.0
-"""Enough for what can be had, on a busy machine, too; what cannot is given up then."""
+"""A deadline long enough for obtainable chunks, even on a busy machine."""
 HOLDERS = [make_person(f"holder {number}") for number in range(3)]
 
 
@@ -34,14 +34,14 @@ HOLDERS = [make_person(f"holder {number}") for number in range(3)]
 async def holders(
     folder: Path, *given: tricks.Trick | None, blob: SealedBlob = BLOB
 ) -> AsyncIterator[list[Host]]:
-    """One member for each trick (None: honest), each with the blob."""
+    """Run one member that holds the blob per trick (None: honest)."""
     async with AsyncExitStack() as stack:
         hosts = []
         for person, trick in zip(HOLDERS, given, strict=False):
             make_service = None if trick is None else tricks.serving(trick)
-            place = folder / person.peer[-8:]
+            directory = folder / person.peer[-8:]
             host = await stack.enter_async_context(
-                serve_members(person, place, [ALICE], make_service=make_service)
+                serve_members(person, directory, [ALICE], make_service=make_service)
             )
             host.store.add(blob)
             hosts.append(host)
@@ -53,7 +53,7 @@ def contacts_of(hosts: list[Host]) -> list[Contact]:
 
 
 async def fetch_from(folder: Path, *given: tricks.Trick | None) -> Fetcher:
-    """Alice fetches the blob from these holders and has it whole."""
+    """Fetch the blob from holders with these behaviours, and check that it is complete."""
 
     async with holders(folder, *given) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(folder, client)
@@ -62,19 +62,19 @@ async def fetch_from(folder: Path, *given: tricks.Trick | None) -> Fetcher:
         return fetcher
 
 
-async def test_a_blob_comes_from_one_holder_with_progress(tmp_path: Path) -> None:
+async def test_single_holder_download_reports_progress(tmp_path: Path) -> None:
     fetcher = await fetch_from(tmp_path, None)
     assert [event.chunks_here for event in fetcher.progress] == list(range(1, CHUNKS + 1))
     assert fetcher.store.incomplete() == []
 
 
-async def test_a_blob_comes_from_several_holders_at_once(tmp_path: Path) -> None:
+async def test_blob_is_fetched_from_several_holders_in_parallel(tmp_path: Path) -> None:
     sent: list[list[int]] = [[], [], []]
-    await fetch_from(tmp_path, *(tricks.counts_slowly(one) for one in sent))
-    assert sum(bool(one) for one in sent) > 1
+    await fetch_from(tmp_path, *(tricks.counts_slowly(chunks) for chunks in sent))
+    assert sum(bool(chunks) for chunks in sent) > 1
 
 
-async def test_a_chunk_that_two_holders_gave_is_told_of_once(tmp_path: Path) -> None:
+async def test_duplicate_chunk_is_reported_once(tmp_path: Path) -> None:
     async def lingers(_: int, data: bytes) -> AsyncIterator[bytes]:
         yield data
         await asyncio.Event().wait()
@@ -85,10 +85,10 @@ async def test_a_chunk_that_two_holders_gave_is_told_of_once(tmp_path: Path) -> 
 
 @pytest.mark.parametrize(
     "trick",
-    [None, tricks.lies_in(0), tricks.stalls_in(0), tricks.omits(0), tricks.repeats(0)],
-    ids=["honest", "lies", "stalls", "omits", "repeats"],
+    [None, tricks.corrupts_chunk(0), tricks.stalls_in(0), tricks.omits(0), tricks.repeats(0)],
+    ids=["honest", "corrupts", "stalls", "omits", "repeats"],
 )
-async def test_a_blob_of_one_chunk_comes_whatever_its_first_holder_does(
+async def test_single_chunk_blob_survives_faulty_first_holder(
     trick: tricks.Trick | None, tmp_path: Path
 ) -> None:
     small, sent = make_blob(1), list[int]()
@@ -102,40 +102,42 @@ async def test_a_blob_of_one_chunk_comes_whatever_its_first_holder_does(
         await fetcher.fetch(contacts_of(hosts), small.blob_hash)
         fetcher.require_whole(small)
         assert [event.chunks_here for event in fetcher.progress] == [1]
-        is_liar = trick is not None and trick.__qualname__.startswith(("lies", "omits", "rep"))
-        assert (HOLDERS[0].peer in fetcher.swarm.book.liars) == is_liar
+        is_byzantine = trick is not None and trick.__qualname__.startswith(
+            ("corrupts", "omits", "rep")
+        )
+        assert (HOLDERS[0].peer in fetcher.swarm.book.banned) == is_byzantine
     assert sent == ([0] if trick is None else [])
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
-async def test_a_lie_in_any_chunk_is_never_written(
+async def test_corrupted_chunk_is_never_written(
     chunk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
-    really = partial._write_at
+    real_write = partial._write_at
 
     def spy(descriptor: int, data: memoryview, offset: int) -> None:
         written.append(bytes(data))
-        really(descriptor, data, offset)
+        real_write(descriptor, data, offset)
 
     monkeypatch.setattr(partial, "_write_at", spy)
-    fetcher = await fetch_from(tmp_path, tricks.lies_in(chunk), None)
+    fetcher = await fetch_from(tmp_path, tricks.corrupts_chunk(chunk), None)
     good = b"".join(bytes(piece) for piece in BLOB.pieces)
     assert all(len(data) < 1000 or data in good for data in written)
-    assert set(fetcher.swarm.book.liars) <= {HOLDERS[0].peer}
+    assert set(fetcher.swarm.book.banned) <= {HOLDERS[0].peer}
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
-async def test_when_the_only_holder_lies_the_error_says_so(chunk: int, tmp_path: Path) -> None:
+async def test_error_names_corrupted_chunk_of_only_holder(chunk: int, tmp_path: Path) -> None:
     async with (
-        holders(tmp_path, tricks.lies_in(chunk)) as hosts,
+        holders(tmp_path, tricks.corrupts_chunk(chunk)) as hosts,
         member_client(ALICE) as client,
     ):
         fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
         with pytest.raises(Unavailable, match=f"not chunk {chunk} of blob"):
             await fetcher.fetch(contacts_of(hosts))
         assert not fetcher.store.has(BLOB.blob_hash)
-        assert HOLDERS[0].peer in fetcher.swarm.book.liars
+        assert HOLDERS[0].peer in fetcher.swarm.book.banned
 
 
 @pytest.mark.parametrize(
@@ -151,23 +153,21 @@ async def test_when_the_only_holder_lies_the_error_says_so(chunk: int, tmp_path:
     ],
     ids=["a byte more", "60 kB more", "4 MiB more", "twice", "last twice", "omitted", "no last"],
 )
-async def test_more_or_less_than_asked_for_does_no_harm(
-    trick: tricks.Trick, tmp_path: Path
-) -> None:
+async def test_excess_or_missing_data_is_tolerated(trick: tricks.Trick, tmp_path: Path) -> None:
     await fetch_from(tmp_path, trick, None)
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
-async def test_a_holder_that_stalls_in_any_chunk_is_left(chunk: int, tmp_path: Path) -> None:
+async def test_stalling_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
     await fetch_from(tmp_path, tricks.stalls_in(chunk), None)
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
-async def test_a_holder_that_dies_in_any_chunk_is_replaced(chunk: int, tmp_path: Path) -> None:
+async def test_crashing_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
     tasks: list[asyncio.Task[None]] = []
 
     def kill() -> None:
-        tasks.append(asyncio.create_task(hosts[0].break_off()))
+        tasks.append(asyncio.create_task(hosts[0].crash()))
 
     dying = tricks.dies_in(chunk, kill)
     async with holders(tmp_path, dying, None) as hosts, member_client(ALICE) as client:
@@ -178,7 +178,7 @@ async def test_a_holder_that_dies_in_any_chunk_is_replaced(chunk: int, tmp_path:
 
 
 @pytest.mark.parametrize("chunk", range(1, CHUNKS))
-async def test_after_our_own_restart_only_the_rest_is_fetched(chunk: int, tmp_path: Path) -> None:
+async def test_download_resumes_after_restart(chunk: int, tmp_path: Path) -> None:
     reached = asyncio.Event()
     sent: list[int] = []
     waiting = tricks.waits_in(chunk, reached)
@@ -195,10 +195,10 @@ async def test_after_our_own_restart_only_the_rest_is_fetched(chunk: int, tmp_pa
         member_client(ALICE) as client,
     ):
         second = Fetcher(tmp_path, client)
-        here = CHUNKS - len(missing_chunks(second.store))
+        stored = CHUNKS - len(missing_chunks(second.store))
         await second.fetch(contacts_of(hosts))
         second.require_whole()
-    assert len(sent) == CHUNKS - here
+    assert len(sent) == CHUNKS - stored
 
 
 def missing_chunks(store: BlobStore) -> list[int]:
@@ -209,7 +209,7 @@ def missing_chunks(store: BlobStore) -> list[int]:
 
 
 @pytest.mark.parametrize("writes", [0, 1, 3, 2 * CHUNKS - 1])
-async def test_a_full_disk_is_one_clear_error_and_no_harm(
+async def test_full_disk_gives_clear_error_and_download_resumes(
     writes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with holders(tmp_path, None, None) as hosts, member_client(ALICE) as client:
@@ -224,34 +224,34 @@ async def test_a_full_disk_is_one_clear_error_and_no_harm(
 
 
 def failing_after(writes: int) -> Callable[[int, memoryview, int], None]:
-    """Writes that fail with ENOSPC from some moment on."""
-    really, done = partial._write_at, []
+    """Return a write function that fails with ENOSPC after `writes` calls."""
+    real_write, done = partial._write_at, []
 
     def write(descriptor: int, data: memoryview, offset: int) -> None:
         done.append(offset)
         if len(done) > writes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        really(descriptor, data, offset)
+        real_write(descriptor, data, offset)
 
     return write
 
 
-async def test_a_store_without_room_says_so_before_anything_is_fetched(tmp_path: Path) -> None:
+async def test_full_store_fails_before_download(tmp_path: Path) -> None:
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client, max_bytes=1 << 20)
         with pytest.raises(StorageError, match="no room for a blob"):
             await fetcher.fetch(contacts_of(hosts))
 
 
-async def test_a_blob_that_is_too_large_is_refused_by_its_manifest(tmp_path: Path) -> None:
+async def test_oversized_blob_is_refused_by_its_manifest(tmp_path: Path) -> None:
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client, max_blob_bytes=1 << 20)
         with pytest.raises(BlobError, match="are allowed"):
             await fetcher.fetch(contacts_of(hosts))
-        assert not fetcher.swarm.book.liars
+        assert not fetcher.swarm.book.banned
 
 
-async def test_a_blob_may_be_as_large_as_promised(tmp_path: Path) -> None:
+async def test_expected_size_overrides_default_limit(tmp_path: Path) -> None:
     """Parameters are larger than any contribution may be."""
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client, max_blob_bytes=1 << 20)
@@ -259,19 +259,19 @@ async def test_a_blob_may_be_as_large_as_promised(tmp_path: Path) -> None:
         fetcher.require_whole()
 
 
-async def test_a_blob_of_another_size_than_promised_takes_no_room(tmp_path: Path) -> None:
+async def test_blob_of_unexpected_size_is_not_stored(tmp_path: Path) -> None:
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client)
         true_bytes = BLOB.manifest.size_bytes
         with pytest.raises(BlobError, match=f"of {true_bytes} bytes, promised were 9"):
             await fetcher.fetch(contacts_of(hosts), size_bytes=9)
         assert fetcher.store.incomplete() == []
-        told = (9, true_bytes)  # a false promise spoils nothing for who was told the truth
-        await asyncio.gather(*(fetcher.fetch(contacts_of(hosts), size_bytes=n) for n in told))
+        sizes = (9, true_bytes)  # one wrong size does not fail the caller with the right one
+        await asyncio.gather(*(fetcher.fetch(contacts_of(hosts), size_bytes=n) for n in sizes))
         fetcher.require_whole()
 
 
-async def test_what_nobody_has_is_an_error_with_everyones_reason(tmp_path: Path) -> None:
+async def test_unavailable_blob_error_lists_each_source(tmp_path: Path) -> None:
     absent = Contact(HOLDERS[2].pinned, "127.0.0.1:1")
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
@@ -280,7 +280,7 @@ async def test_what_nobody_has_is_an_error_with_everyones_reason(tmp_path: Path)
             await fetcher.fetch([hosts[0].contact(), absent], other)
 
 
-async def test_whoever_lacks_one_blob_is_asked_for_another_at_once(tmp_path: Path) -> None:
+async def test_holder_lacking_one_blob_stays_usable(tmp_path: Path) -> None:
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
         fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
         with pytest.raises(Unavailable):
@@ -290,7 +290,7 @@ async def test_whoever_lacks_one_blob_is_asked_for_another_at_once(tmp_path: Pat
         fetcher.require_whole()
 
 
-async def test_a_download_that_nobody_waits_for_ends_and_can_be_taken_up(tmp_path: Path) -> None:
+async def test_download_without_waiters_is_cancelled_and_resumable(tmp_path: Path) -> None:
     arrived = asyncio.Event()
     async with (
         holders(tmp_path, tricks.stalls_in(1)) as stalling,
@@ -307,20 +307,18 @@ async def test_a_download_that_nobody_waits_for_ends_and_can_be_taken_up(tmp_pat
         fetcher.require_whole()
 
 
-def test_a_liar_is_told_of_once() -> None:
+def test_ban_is_reported_once() -> None:
     book = SourceBook()
-    told: list[tuple[PeerId, str]] = []
-    book.on_lie = lambda peer, problem: told.append((peer, problem))
+    bans: list[tuple[PeerId, str]] = []
+    book.on_ban = lambda peer, problem: bans.append((peer, problem))
     for problem in ("one", "two"):
-        book.note_lie(ALICE.peer, problem)
-    assert told == [(ALICE.peer, "one")]
+        book.ban(ALICE.peer, problem)
+    assert bans == [(ALICE.peer, "one")]
 
 
 @pytest.mark.parametrize("chunks", [1, CHUNKS])
-def test_who_is_silent_when_asked_for_the_manifest_holds_up_nobody(
-    chunks: int, tmp_path: Path
-) -> None:
-    patience = Patience(answer_s=60.0, stall_s=60.0)
+def test_unresponsive_manifest_source_is_hedged(chunks: int, tmp_path: Path) -> None:
+    timeouts = CallTimeouts(answer_s=60.0, stall_s=60.0)
     blob = make_blob(chunks)
 
     async def play() -> float:
@@ -333,7 +331,7 @@ def test_who_is_silent_when_asked_for_the_manifest_holds_up_nobody(
                 make_service=silent,
             ) as hanging,
             holders(tmp_path, None, blob=blob) as hosts,
-            member_client(ALICE, patience) as client,
+            member_client(ALICE, timeouts) as client,
         ):
             fetcher = Fetcher(tmp_path, client)
             began = asyncio.get_running_loop().time()
@@ -341,11 +339,11 @@ def test_who_is_silent_when_asked_for_the_manifest_holds_up_nobody(
             fetcher.require_whole(blob)
             return asyncio.get_running_loop().time() - began
 
-    assert asyncio.run(play()) < patience.answer_s / 2
+    assert asyncio.run(play()) < timeouts.answer_s / 2
 
 
 def silent(wrapper: CallWrapper, _: ChunkReader) -> grpc.GenericRpcHandler:
-    """The service of a process that was frozen: it takes every call and answers none."""
+    """Build the service of a frozen process, which accepts calls and never responds."""
 
     async def hang(_: Call, __: bytes) -> bytes:
         await asyncio.Event().wait()
@@ -355,7 +353,7 @@ def silent(wrapper: CallWrapper, _: ChunkReader) -> grpc.GenericRpcHandler:
     return grpc.method_handlers_generic_handler(MEMBER_SERVICE, methods)
 
 
-async def test_two_fetches_of_one_blob_are_one_download(tmp_path: Path) -> None:
+async def test_concurrent_fetches_share_one_download(tmp_path: Path) -> None:
     sent: list[int] = []
     async with (
         holders(tmp_path, tricks.counts(sent)) as hosts,
@@ -366,13 +364,13 @@ async def test_two_fetches_of_one_blob_are_one_download(tmp_path: Path) -> None:
     assert sorted(sent) == list(range(CHUNKS))
 
 
-async def test_what_is_here_of_a_blob_on_its_way_is_served_to_others(tmp_path: Path) -> None:
-    """Bob fetches from Alice, who has only half of the blob, and from nobody else."""
+async def test_partial_blob_is_served_to_others(tmp_path: Path) -> None:
+    """Bob's only source is Alice, who has only part of the blob."""
     bob = make_person("bob")
 
     async with (
         serve_members(ALICE, tmp_path / "half", [bob]) as half,
-        member_client(bob, Patience(5.0, 5.0)) as client,
+        member_client(bob, CallTimeouts(5.0, 5.0)) as client,
     ):
         manifest, pieces = BLOB.manifest, b"".join(bytes(p) for p in BLOB.pieces)
         opened = half.store.receive(manifest)
@@ -380,8 +378,8 @@ async def test_what_is_here_of_a_blob_on_its_way_is_served_to_others(tmp_path: P
         with opened:
             for index in (1, 3):
                 opened.write_chunk(index, pieces[index << 20 : (index + 1) << 20])
-            half.shelf.share(BLOB.blob_hash, opened)
+            half.reader.share(BLOB.blob_hash, opened)
             fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
             with pytest.raises(Unavailable, match="4 of 6 chunks are missing"):
                 await fetcher.fetch([half.contact()])
-        half.shelf.unshare(BLOB.blob_hash)
+        half.reader.unshare(BLOB.blob_hash)

@@ -1,4 +1,4 @@
-"""The plan of a download in virtual time: fast, fair, and never stopped by bad sources."""
+"""The download plan in virtual time: throughput, load balance and tolerance of bad sources."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def test_four_equal_sources_are_almost_four_times_as_fast() -> None:
 
 
 @pytest.mark.parametrize("speeds", [(40, 10, 2), (100, 1), (5, 5, 5, 50), (1, 1, 1, 1, 80)])
-def test_unlike_sources_end_together(speeds: tuple[int, ...]) -> None:
+def test_unequal_sources_finish_together(speeds: tuple[int, ...]) -> None:
     sources = [Source(f"s{i}", bytes_per_s=speed * MB) for i, speed in enumerate(speeds)]
     best = 128 * CHUNK_BYTES / (sum(speeds) * MB)
     assert World(128, sources).run() < 1.3 * best + 1.0
 
 
-def test_the_last_chunks_do_not_wait_for_the_slowest() -> None:
-    """Without a second request, they would wait until the slow source is given up."""
+def test_endgame_bypasses_slowest_source() -> None:
+    """Without the endgame, the last chunks would wait until the slow source is dropped."""
     sources = [Source("fast", bytes_per_s=20 * MB), Source("slow", bytes_per_s=0.1 * MB)]
     world = World(40, sources)
     assert world.run() < 3.0
@@ -45,7 +45,7 @@ def test_hedging_costs_few_copies() -> None:
     assert world.copies <= 4
 
 
-def test_the_rarest_chunks_are_asked_for_first() -> None:
+def test_rarest_chunks_are_requested_first() -> None:
     """One source alone has the last ten chunks, and leaves after sending ten."""
     rare = set(range(50, 60))
     only = Source("only", dies_after=10)
@@ -56,27 +56,25 @@ def test_the_rarest_chunks_are_asked_for_first() -> None:
     assert world.plan.is_complete
 
 
-def test_a_source_that_falls_silent_is_left_for_another() -> None:
+def test_stalled_source_is_replaced() -> None:
     world = World(20, [Source("silent", silent_after=3, bytes_per_s=50 * MB), Source("good")])
     assert world.run() < 20.0
 
 
-@pytest.mark.parametrize("fault", ["lies_at", "dies_after", "silent_after"])
+@pytest.mark.parametrize("fault", ["corrupts", "dies_after", "silent_after"])
 @pytest.mark.parametrize("when", [0, 1, 7, 12, 20, 24])
-def test_a_bad_source_among_four_delays_by_less_than_one_chunks_time_out(
-    fault: str, when: int
-) -> None:
-    """Beside what its line would have given: the others are as fast as they were."""
+def test_bad_source_delays_by_less_than_one_stall_timeout(fault: str, when: int) -> None:
+    """The baseline is a download from the three good sources alone."""
     without_it = seconds(96, *(Source(name) for name in "bcd"))
     bad = Source("a")
-    setattr(bad, fault, frozenset(range(when, 96)) if fault == "lies_at" else when)
+    setattr(bad, fault, frozenset(range(when, 96)) if fault == "corrupts" else when)
     world = World(96, [bad, *(Source(name) for name in "bcd")])
     took_s = world.run()
     assert sorted(set(world.received)) == list(range(96))
     assert took_s - without_it < PlanRules().stall_s
 
 
-def test_a_source_that_fails_at_first_is_tried_again_later() -> None:
+def test_failed_source_is_retried_later() -> None:
     world = World(10, [Source("ill", dies_after=4)])
     world.run(3.0)
     assert not world.plan.is_complete
@@ -85,14 +83,14 @@ def test_a_source_that_fails_at_first_is_tried_again_later() -> None:
 
 
 @pytest.mark.parametrize("chunk", range(12))
-def test_a_lie_in_any_chunk_is_fetched_from_another_and_remembered(chunk: int) -> None:
-    liar = Source("liar", lies_at=frozenset({chunk}), bytes_per_s=20 * MB)
-    world = World(12, [liar, Source("honest", bytes_per_s=1 * MB)])
+def test_corrupted_chunk_is_refetched_and_its_source_banned(chunk: int) -> None:
+    byzantine = Source("byzantine", corrupts=frozenset({chunk}), bytes_per_s=20 * MB)
+    world = World(12, [byzantine, Source("honest", bytes_per_s=1 * MB)])
     world.run()
     assert sorted(set(world.received)) == list(range(12))
-    if chunk in liar.sent:
-        assert liar.peer in world.book.liars
-        assert not world.book.is_usable(liar.peer, 1e9)
+    if chunk in byzantine.sent:
+        assert byzantine.peer in world.book.banned
+        assert not world.book.is_usable(byzantine.peer, 1e9)
 
 
 sources = st.builds(
@@ -101,14 +99,14 @@ sources = st.builds(
     bytes_per_s=st.sampled_from([0.2 * MB, 1 * MB, 10 * MB, 500 * MB]),
     delay_s=st.sampled_from([0.0, 0.05, 0.5]),
     chunks=st.none() | st.sets(st.integers(0, 29)),
-    lies_at=st.frozensets(st.integers(0, 29), max_size=3),
+    corrupts=st.frozensets(st.integers(0, 29), max_size=3),
     silent_after=st.none() | st.integers(0, 20),
     dies_after=st.none() | st.integers(0, 20),
 )
 
 
 @given(st.lists(sources, max_size=6, unique_by=lambda source: source.name))
-def test_one_good_source_is_enough_among_any_others(others: list[Source]) -> None:
+def test_one_good_source_is_enough(others: list[Source]) -> None:
     world = World(30, [*others, Source("good", bytes_per_s=3 * MB)])
     world.run()
     assert world.plan.is_complete
@@ -116,14 +114,14 @@ def test_one_good_source_is_enough_among_any_others(others: list[Source]) -> Non
 
 
 @given(st.sets(st.integers(0, 19), min_size=1), st.sets(st.integers(0, 19), min_size=1))
-def test_what_nobody_has_stays_missing_and_the_rest_comes(one: set[int], two: set[int]) -> None:
-    world = World(20, [Source("one", chunks=one), Source("two", chunks=two)])
+def test_only_unheld_chunks_stay_missing(first: set[int], second: set[int]) -> None:
+    world = World(20, [Source("one", chunks=first), Source("two", chunks=second)])
     world.run(60.0)
-    assert set(world.received) == one | two
-    assert world.plan.missing == set(range(20)) - one - two
+    assert set(world.received) == first | second
+    assert world.plan.missing == set(range(20)) - first - second
 
 
-def test_an_order_that_broke_off_is_given_again() -> None:
+def test_chunks_of_aborted_order_are_requeued() -> None:
     alice, book = make_person("alice").peer, SourceBook()
     plan = SwarmPlan(CHUNK_BYTES, range(4), book, PlanRules())
     plan.add_source(alice)
@@ -135,7 +133,7 @@ def test_an_order_that_broke_off_is_given_again() -> None:
     assert again.chunks == (1,)
 
 
-def test_a_source_that_is_gone_for_weeks_is_tried_once_a_minute_and_does_no_harm() -> None:
+def test_backoff_of_departed_source_is_capped_at_one_minute() -> None:
     gone, book, now, tries = make_person("gone").peer, SourceBook(), 0.0, 0
     while now < 14 * 86_400:
         book.note_failure(gone, "no answer", now)
@@ -143,7 +141,7 @@ def test_a_source_that_is_gone_for_weeks_is_tried_once_a_minute_and_does_no_harm
     assert tries > 14 * 1440
 
 
-def test_the_book_forgets_the_oldest() -> None:
+def test_source_book_evicts_the_oldest() -> None:
     book = SourceBook()
     peers = [make_person(str(number)).peer for number in range(3)]
     for number in range(MAX_REMEMBERED):

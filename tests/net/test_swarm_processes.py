@@ -1,4 +1,4 @@
-"""Downloads whose holders are real processes, killed by SIGKILL, and disks that are really full."""
+"""Downloads with real faults: holder processes killed by SIGKILL, and full disks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 NOW = int(time.time())
 VALID = (NOW - DAY_S, NOW + DAY_S)
 CLIENT = make_person("alice", VALID)
-WRITERS = 2  # what may be on its way to the disk at any moment
+WRITERS = 2  # chunk writes in flight at any moment
 MANY = 24
 LARGE = make_blob(MANY)
 
@@ -51,7 +51,7 @@ class Holder:
 
 @asynccontextmanager
 async def holder(folder: Path, number: int) -> AsyncIterator[Holder]:
-    """Holder of this number, from when it listens; killed at the end."""
+    """Start a holder process and wait until it listens; kill it on exit."""
     person = make_person(f"holder {number}", VALID)
     arguments = [str(folder / str(number)), f"holder {number}", *map(str, (*VALID, MANY))]
     process = await asyncio.create_subprocess_exec(
@@ -69,17 +69,17 @@ async def holder(folder: Path, number: int) -> AsyncIterator[Holder]:
 
 @asynccontextmanager
 async def holders(folder: Path, count: int) -> AsyncIterator[list[Holder]]:
-    """So many, started at the same time."""
+    """Start `count` holder processes concurrently."""
     async with AsyncExitStack() as stack:
-        starting = (stack.enter_async_context(holder(folder, one)) for one in range(count))
+        starting = (stack.enter_async_context(holder(folder, number)) for number in range(count))
         yield list(await asyncio.gather(*starting))
 
 
 @pytest.mark.slow
-def test_kill_9_of_whoever_gave_the_last_chunk_twice(tmp_path: Path) -> None:
+def test_download_survives_two_killed_sources(tmp_path: Path) -> None:
     async def play() -> None:
-        async with holders(tmp_path, 3) as made, member_client(CLIENT) as client:
-            by_peer = {one.person.peer: one for one in made}
+        async with holders(tmp_path, 3) as sources, member_client(CLIENT) as client:
+            by_peer = {source.person.peer: source for source in sources}
             killed: list[PeerId] = []
 
             def kill_its_source(progress: FetchProgress) -> None:
@@ -88,7 +88,7 @@ def test_kill_9_of_whoever_gave_the_last_chunk_twice(tmp_path: Path) -> None:
                     by_peer[progress.source].process.kill()
 
             fetcher = Fetcher(tmp_path, client, deadline_s=60.0, on_progress=kill_its_source)
-            await fetcher.fetch([one.contact for one in made], LARGE.blob_hash)
+            await fetcher.fetch([source.contact for source in sources], LARGE.blob_hash)
             fetcher.require_whole(LARGE)
             assert killed
             for peer in killed:
@@ -99,34 +99,34 @@ def test_kill_9_of_whoever_gave_the_last_chunk_twice(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_when_every_holder_was_killed_the_rest_comes_from_the_next(tmp_path: Path) -> None:
+def test_download_resumes_after_all_holders_were_killed(tmp_path: Path) -> None:
     async def play() -> None:
-        async with holders(tmp_path, 2) as made, member_client(CLIENT) as client:
+        async with holders(tmp_path, 2) as sources, member_client(CLIENT) as client:
 
             def kill_all(progress: FetchProgress) -> None:
                 if progress.chunks_here == 5:
-                    for one in made:
-                        one.process.kill()
+                    for source in sources:
+                        source.process.kill()
 
             first = Fetcher(tmp_path, client, deadline_s=6.0, on_progress=kill_all)
             with pytest.raises(Unavailable, match=r"chunks are missing: .*cannot be reached"):
-                await first.fetch([one.contact for one in made], LARGE.blob_hash)
+                await first.fetch([source.contact for source in sources], LARGE.blob_hash)
             assert 5 <= len(first.progress) < MANY
         async with holder(tmp_path, 0) as again, member_client(CLIENT) as client:
             second = Fetcher(tmp_path, client, deadline_s=60.0)
             await second.fetch([again.contact], LARGE.blob_hash)
             second.require_whole(LARGE)
-            # at the deadline a chunk may be on disk that nobody was told of; none was lost
-            was_here = second.progress[0].chunks_here - 1
-            assert 0 <= was_here - len(first.progress) <= WRITERS
-            assert len(second.progress) == MANY - was_here
+            # at the deadline a chunk may be written but not yet reported; none was lost
+            already_stored = second.progress[0].chunks_here - 1
+            assert 0 <= already_stored - len(first.progress) <= WRITERS
+            assert len(second.progress) == MANY - already_stored
 
     asyncio.run(asyncio.wait_for(play(), 120))
 
 
 @asynccontextmanager
 async def one_holder(folder: Path) -> AsyncIterator[tuple[Contact, BulkClient]]:
-    """In this process, and a client to ask it."""
+    """Run an in-process holder, and a client for it."""
     async with (
         serve_members(make_person("holder 0"), folder, [ALICE]) as host,
         member_client(ALICE) as client,
@@ -136,7 +136,7 @@ async def one_holder(folder: Path) -> AsyncIterator[tuple[Contact, BulkClient]]:
 
 
 @pytest.mark.slow
-def test_a_disk_that_fills_up_is_one_clear_error_and_goes_on_when_there_is_room(
+def test_real_full_disk_gives_clear_error_and_download_resumes(
     tmp_path: Path,
 ) -> None:
     async def play(disk: Path) -> None:
@@ -146,8 +146,8 @@ def test_a_disk_that_fills_up_is_one_clear_error_and_goes_on_when_there_is_room(
             fetcher = Fetcher(disk, client)
             with pytest.raises(StorageError, match=r"No space left.*free some space"):
                 await fetcher.fetch([host])
-            here = len(fetcher.progress)
-            assert 0 < here < CHUNKS
+            stored = len(fetcher.progress)
+            assert 0 < stored < CHUNKS
             filler.unlink()
             await fetcher.fetch([host])
             fetcher.require_whole()
@@ -157,8 +157,8 @@ def test_a_disk_that_fills_up_is_one_clear_error_and_goes_on_when_there_is_room(
         asyncio.run(play(disk))
 
 
-async def test_a_limit_on_file_sizes_is_one_clear_error(tmp_path: Path) -> None:
-    """What `ulimit -f` does, to this process for a moment."""
+async def test_file_size_limit_gives_clear_error(tmp_path: Path) -> None:
+    """Applies the equivalent of `ulimit -f` to this process temporarily."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     async with one_holder(tmp_path / "holder") as (host, client):
         fetcher = Fetcher(tmp_path, client)

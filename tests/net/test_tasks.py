@@ -1,4 +1,4 @@
-"""Tasks that are to end do so."""
+"""Reliable cancellation of tasks."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from psyche_p2p.net.tasks import cancel_all
 DEADLINE_S = 30.0
 
 
-async def test_a_task_that_missed_its_cancellation_is_cancelled_again() -> None:
-    """As `wait_for` makes it miss one now and then, before Python 3.12."""
+async def test_task_that_swallows_cancellation_is_cancelled_again() -> None:
+    """Before Python 3.12, `wait_for` occasionally swallows a cancellation."""
 
     async def go_on() -> None:
         with suppress(asyncio.CancelledError):

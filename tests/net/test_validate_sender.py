@@ -1,4 +1,4 @@
-"""Strangers ask to join and say that they are ready, members say everything, one key orders."""
+"""Gossip sender rules: non-members may join and report warm-up; only the owner gives orders."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def outcome(message: object, sender: Identity, *, is_member: bool) -> Outcome:
     return validate_sender(envelope, OWNER.peer_id, is_member=is_member).outcome
 
 
-def test_who_may_say_what() -> None:
+def test_message_kinds_are_restricted_by_sender() -> None:
     join, leave = make_join(), Withdraw(EpochIndex(0), "bye", 2)
     order = OwnerOrder(OwnerAction.PAUSE, 1)
     assert outcome(join, OTHER, is_member=False) is Outcome.ACCEPT

@@ -1,4 +1,4 @@
-"""Members that are trusted and do not deserve it: servers whose Fetch lies, stalls, or stops."""
+"""Byzantine members: Fetch services that corrupt, stall or crash."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ import grpc
 
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.bulk.services import BlobMethods, Described, DescribeMethods, expand_ranges
+from psyche_p2p.net.bulk.services import (
+    BlobMethods,
+    DescribeMethods,
+    DescriptionSource,
+    expand_ranges,
+)
 from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import ChunkRequest
@@ -20,25 +25,25 @@ Trick = Callable[[int, bytes], AsyncIterator[bytes]]
 
 
 class TrickyBlobs(BlobMethods):
-    """Sends what the trick makes of each chunk."""
+    """Blob methods whose Fetch passes each chunk through a trick."""
 
-    def __init__(self, shelf: ChunkReader, trick: Trick) -> None:
-        super().__init__(shelf, lambda _: True)
+    def __init__(self, reader: ChunkReader, trick: Trick) -> None:
+        super().__init__(reader, lambda _: True)
         self._trick = trick
 
     async def fetch(self, call: Call, request: bytes) -> None:
-        asked = decode(ChunkRequest, request)
-        blob = await self._open(asked.blob_hash)
-        for index in expand_ranges(asked.ranges):
+        query = decode(ChunkRequest, request)
+        blob = await self._open(query.blob_hash)
+        for index in expand_ranges(query.ranges):
             async for data in self._trick(index, blob.read(index)):
                 await call.send(data)
 
 
-def serving(trick: Trick, described: Described | None = None) -> MakeService:
-    """A member's service with this Fetch."""
+def serving(trick: Trick, described: DescriptionSource | None = None) -> MakeService:
+    """Build a member service whose Fetch applies `trick`."""
 
-    def make_service(wrapper: CallWrapper, shelf: ChunkReader) -> grpc.GenericRpcHandler:
-        blobs, run = TrickyBlobs(shelf, trick), DescribeMethods(described)
+    def make_service(wrapper: CallWrapper, reader: ChunkReader) -> grpc.GenericRpcHandler:
+        blobs, run = TrickyBlobs(reader, trick), DescribeMethods(described)
         return grpc.method_handlers_generic_handler(
             MEMBER_SERVICE,
             {
@@ -52,8 +57,8 @@ def serving(trick: Trick, described: Described | None = None) -> MakeService:
     return make_service
 
 
-def lies_in(chunk: int) -> Trick:
-    """Changes one bit of one chunk."""
+def corrupts_chunk(chunk: int) -> Trick:
+    """Flip one bit of one chunk."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         yield bytes([data[0] ^ 1]) + data[1:] if index == chunk else data
@@ -62,7 +67,7 @@ def lies_in(chunk: int) -> Trick:
 
 
 def sends_too_much_in(chunk: int, excess: int) -> Trick:
-    """Makes one chunk longer than it is."""
+    """Append `excess` bytes to one chunk."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         yield data + b"x" * excess if index == chunk else data
@@ -70,8 +75,8 @@ def sends_too_much_in(chunk: int, excess: int) -> Trick:
     return trick
 
 
-def lies_after(honest: int) -> Trick:
-    """Changes one bit of every chunk after so many, whichever they are."""
+def corrupts_after(honest: int) -> Trick:
+    """Flip one bit of every chunk after the first `honest` ones."""
     sent = count()
 
     async def trick(_: int, data: bytes) -> AsyncIterator[bytes]:
@@ -81,7 +86,7 @@ def lies_after(honest: int) -> Trick:
 
 
 def hangs_after(honest: int, act: Callable[[], None] = lambda: None) -> Trick:
-    """Does something after so many chunks, and sends nothing more."""
+    """Call `act` and stall after sending `honest` chunks."""
     sent = count()
 
     async def trick(_: int, data: bytes) -> AsyncIterator[bytes]:
@@ -94,7 +99,7 @@ def hangs_after(honest: int, act: Callable[[], None] = lambda: None) -> Trick:
 
 
 def repeats(chunk: int) -> Trick:
-    """Sends one chunk twice, so that there is one message too many."""
+    """Send one chunk twice, so that there is one message too many."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         yield data
@@ -105,7 +110,7 @@ def repeats(chunk: int) -> Trick:
 
 
 def omits(chunk: int) -> Trick:
-    """Leaves one chunk out."""
+    """Omit one chunk."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         if index != chunk:
@@ -115,7 +120,7 @@ def omits(chunk: int) -> Trick:
 
 
 def stalls_in(chunk: int) -> Trick:
-    """Sends nothing more from one chunk on, with the connection open."""
+    """Stall from one chunk on, keeping the connection open."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         if index >= chunk:
@@ -126,7 +131,7 @@ def stalls_in(chunk: int) -> Trick:
 
 
 def dies_in(chunk: int, kill: Callable[[], None]) -> Trick:
-    """Is killed when it should send one chunk."""
+    """Crash instead of sending one chunk."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         if index == chunk:
@@ -138,7 +143,7 @@ def dies_in(chunk: int, kill: Callable[[], None]) -> Trick:
 
 
 def counts(sent: list[int]) -> Trick:
-    """Is honest, and notes what it sends."""
+    """Serve honestly and record the chunks sent."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         sent.append(index)
@@ -148,7 +153,7 @@ def counts(sent: list[int]) -> Trick:
 
 
 def counts_slowly(sent: list[int]) -> Trick:
-    """The same, on a line of ten chunks a second."""
+    """Serve honestly at ten chunks a second, and record the chunks sent."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         sent.append(index)
@@ -159,7 +164,7 @@ def counts_slowly(sent: list[int]) -> Trick:
 
 
 def waits_in(chunk: int, reached: asyncio.Event) -> Trick:
-    """Is honest up to one chunk, then says so and waits."""
+    """Serve honestly up to one chunk, then set `reached` and stall."""
 
     async def trick(index: int, data: bytes) -> AsyncIterator[bytes]:
         if index == chunk:

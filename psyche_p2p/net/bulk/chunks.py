@@ -1,4 +1,4 @@
-"""What a peer serves of its blob store, chunk by chunk."""
+"""Chunk-wise reads from the blob store, for serving to other peers."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
 class OpenBlob:
-    """A blob's file and manifest; stays readable when the store evicts the blob.
+    """A blob's open file and manifest; stays readable after the store evicts the blob.
 
-    A chunk is checked when it is first read: to hand on what a bad disk made of it would make us
-    look like a liar.
+    Each chunk is verified on its first read: serving data that a bad disk corrupted would make this
+    peer look Byzantine.
     """
 
     def __init__(
@@ -39,14 +39,14 @@ class OpenBlob:
         weakref.finalize(self, os.close, descriptor)
 
     def require(self, index: int) -> None:
-        """NotHeld unless the chunk is here."""
+        """Raise NotHeld unless the chunk is available."""
         if index >= len(self.manifest.chunks):
             raise NotHeld(f"there is no chunk {index}")
         if self._partial is not None and not self._partial.has(index):
             raise NotHeld(f"chunk {index} is not here yet")
 
     def read(self, index: int) -> bytes:
-        """One chunk as it was hashed; a StorageError if the disk gives something else."""
+        """Read one chunk; raise StorageError if it is unreadable or does not match its hash."""
         length = chunk_length(self.manifest, index)
         try:
             data = os.pread(self._descriptor, length, index * CHUNK_BYTES)
@@ -60,10 +60,7 @@ class OpenBlob:
 
 
 class ChunkReader:
-    """What this peer serves of its store; safe to use from threads.
-
-    Whole blobs, and chunks of those that are on their way.
-    """
+    """Thread-safe access to complete blobs, and to the chunks of downloads in progress."""
 
     def __init__(self, store: BlobStore) -> None:
         self._store = store
@@ -72,18 +69,18 @@ class ChunkReader:
         self._lock = threading.Lock()
 
     def share(self, blob_hash: BlobHash, partial: PartialBlob) -> None:
-        """Serve what is here of a blob on its way."""
+        """Start serving the chunks of a download in progress."""
         with self._lock:
             self._partials[blob_hash] = partial
 
     def unshare(self, blob_hash: BlobHash) -> None:
-        """Stop that: the blob is complete, or given up."""
+        """Stop serving a partial blob whose download has finished or was abandoned."""
         with self._lock:
             self._partials.pop(blob_hash, None)
             self._open.pop(blob_hash, None)
 
     def holding(self, blob_hash: BlobHash) -> Holding:
-        """Which chunks of a blob can be had here."""
+        """Return the bitmap of the blob's locally available chunks."""
         try:
             manifest = self.open(blob_hash).manifest
         except NotHeld:
@@ -97,19 +94,19 @@ class ChunkReader:
         return Holding(count, bytes(bits))
 
     def open(self, blob_hash: BlobHash) -> OpenBlob:
-        """The blob, ready to be read; NotHeld if nothing of it is here."""
+        """Open a blob for reading; raise NotHeld if it is neither stored nor being downloaded."""
         with self._lock:
-            found = self._open.pop(blob_hash, None) or self._open_anew(blob_hash)
-            self._open[blob_hash] = found
+            blob = self._open.pop(blob_hash, None) or self._open_file(blob_hash)
+            self._open[blob_hash] = blob
             if len(self._open) > MAX_OPEN_BLOBS:
                 self._open.popitem(last=False)
-            return found
+            return blob
 
-    def _open_anew(self, blob_hash: BlobHash) -> OpenBlob:
-        for one in [one for one in self._open if not self._is_here(one)]:
-            del self._open[one]  # as long as a file is open, its room on the disk is not free
+    def _open_file(self, blob_hash: BlobHash) -> OpenBlob:
+        for evicted in [opened for opened in self._open if not self._is_held(opened)]:
+            del self._open[evicted]  # an open file keeps its disk space allocated
         partial = self._partials.get(blob_hash)
-        if not self._is_here(blob_hash):
+        if not self._is_held(blob_hash):
             raise NotHeld(f"blob {short_id(blob_hash)} is not here")
         path = self._store.folders.blob(blob_hash) if partial is None else partial.data_path
         manifest = self._store.manifest(blob_hash) if partial is None else partial.manifest
@@ -120,19 +117,19 @@ class ChunkReader:
         except OSError as error:
             raise storage_error("cannot read", path, error) from error
 
-    def _is_here(self, blob_hash: BlobHash) -> bool:
+    def _is_held(self, blob_hash: BlobHash) -> bool:
         return blob_hash in self._partials or self._store.has(blob_hash)
 
     def forget(self, blob_hash: BlobHash) -> None:
-        """Open the blob anew next time: what we had open was damaged."""
+        """Drop the cached handle of a corrupted blob, so that the next read reopens it."""
         with self._lock:
             self._open.pop(blob_hash, None)
 
 
 class ChunkCache:
-    """The chunks served last, in memory: a blob just committed is fetched by everyone.
+    """LRU cache of served chunks: all peers fetch a blob right after it is committed.
 
-    One thread's: the event loop's.
+    Not thread-safe; use it from the event loop only.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -141,14 +138,14 @@ class ChunkCache:
         self._chunks: OrderedDict[tuple[BlobHash, int], bytes] = OrderedDict()
 
     def get(self, key: tuple[BlobHash, int]) -> bytes | None:
-        """The chunk, if it is here; it is then the last to go."""
-        found = self._chunks.get(key)
-        if found is not None:
+        """Return the chunk if it is cached, and mark it as most recently used."""
+        chunk = self._chunks.get(key)
+        if chunk is not None:
             self._chunks.move_to_end(key)
-        return found
+        return chunk
 
     def put(self, key: tuple[BlobHash, int], chunk: bytes) -> None:
-        """Keep a chunk, and let go of those that were not used for longest."""
+        """Cache a chunk, evicting the least recently used ones."""
         before = self._chunks.pop(key, b"")
         self._chunks[key] = chunk
         self._size_bytes += len(chunk) - len(before)

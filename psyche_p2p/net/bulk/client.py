@@ -1,4 +1,4 @@
-"""Calls to other peers' bulk services, over one TLS channel a peer, kept open and bounded."""
+"""gRPC client for other peers' bulk services, with a bounded pool of TLS channels."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ MAX_CHANNELS = 128
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """Where a peer listens, and the one certificate it may show."""
+    """A peer's address and its pinned TLS certificate."""
 
     certificate: PinnedCertificate
     address: str
@@ -76,52 +76,52 @@ class Contact:
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
-    """How long a client waits."""
+class CallTimeouts:
+    """Timeouts of a bulk client's calls."""
 
     answer_s: float = 10.0
     stall_s: float = 10.0
-    """Between two messages of a stream."""
+    """Longest gap between two messages of a stream."""
 
 
 class BulkClient:
-    """A member's calls to members, or (with no certificate of its own) a joiner's."""
+    """Client of the member service or, without a certificate of its own, the joiner service."""
 
     def __init__(
         self,
         own: TlsCertificate | None,
-        patience: Patience,
+        timeouts: CallTimeouts,
         paths: RelayPaths | None = None,
         make_pass: Callable[[PeerId], JoinerPass] | None = None,
     ) -> None:
-        """Without `paths`, peers behind relays are out of reach.
+        """Create a client; without `paths`, peers behind relays are unreachable.
 
-        `make_pass` signs a joiner's pass for the called peer; without one only open runs serve it.
+        `make_pass` signs a joiner pass for the called peer; without one only open runs serve it.
         """
         self._make_pass = make_pass
         self._own = own
         self._paths = paths
-        self._patience = patience
+        self._timeouts = timeouts
         self._service = JOINER_SERVICE if own is None else MEMBER_SERVICE
         self._channels: OrderedDict[tuple[str, bytes], grpc.aio.Channel] = OrderedDict()
         self._closing: set[asyncio.Task[None]] = set()
 
     async def have(self, contact: Contact, hashes: Sequence[BlobHash]) -> tuple[Holding, ...]:
-        """What the peer has of each of these blobs."""
-        raw = await self._ask(contact, "Have", encode(HaveRequest(tuple(hashes))))
+        """Ask which chunks of each blob the peer holds."""
+        raw = await self._call(contact, "Have", encode(HaveRequest(tuple(hashes))))
         holdings = _decode(contact, HaveReply, raw).holdings
         if len(holdings) != len(hashes):
             raise _misbehaviour(contact, f"{len(holdings)} holdings for {len(hashes)} blobs")
         return holdings
 
     async def manifest(self, contact: Contact, blob_hash: BlobHash) -> bytes:
-        """A blob's manifest, which the caller must check."""
-        return await self._ask(contact, "Manifest", encode(BlobRequest(blob_hash)))
+        """Fetch a blob's encoded manifest, which the caller must verify."""
+        return await self._call(contact, "Manifest", encode(BlobRequest(blob_hash)))
 
     async def fetch(
         self, contact: Contact, blob_hash: BlobHash, indices: Sequence[int]
     ) -> AsyncGenerator[bytes, None]:
-        """Chunks of a blob in this order, which the caller must check; cancelled when left."""
+        """Stream chunks in the given order, unverified. Closing the generator cancels the call."""
         request, count = encode(ChunkRequest(blob_hash, tuple(compress_ranges(indices)))), 0
         async with aclosing(self._stream(contact, "Fetch", request, len(indices))) as chunks:
             async for chunk in chunks:
@@ -131,60 +131,62 @@ class BulkClient:
             raise _misbehaviour(contact, f"{count} messages where {len(indices)} were asked for")
 
     async def log(self, contact: Contact, first: Height, count: int) -> list[DecidedBlock]:
-        """Decided blocks from a height on, as they were sent: the caller checks the chain."""
-        most = min(count, MAX_BLOCKS_PER_CALL)
-        received = self._stream(contact, "Log", encode(LogRequest(first, most)), most)
+        """Fetch decided blocks from height `first` on; the caller must verify the chain."""
+        limit = min(count, MAX_BLOCKS_PER_CALL)
+        received = self._stream(contact, "Log", encode(LogRequest(first, limit)), limit)
         return [_decode(contact, DecidedBlock, raw) async for raw in received]
 
     async def describe(
         self, contact: Contact, run_id: RunId, tier: Tier | None = None
     ) -> RunDescription:
-        """The run as the peer describes it, which the caller must check; UnknownRun if it cannot.
+        """Fetch a peer's unverified description of a run; raise UnknownRun if it is not in it.
 
-        With a tier, the peer learns that its parameters are wanted. Raises VersionError if the run
-        has another protocol version. The run id commits to that, so no peer can fake a mismatch.
+        Passing `tier` also requests a parameter snapshot. Raises VersionError if the run has
+        another protocol version; the run id commits to that, so no peer can fake a mismatch.
         """
-        most = MAX_DESCRIPTION_PIECES
-        told = await self._ask_about(contact, "Describe", DescribeRequest(run_id, tier), most)
-        config = peek_described_config(told)
+        limit = MAX_DESCRIPTION_PIECES
+        response = await self._call_in_pieces(
+            contact, "Describe", DescribeRequest(run_id, tier), limit
+        )
+        config = peek_described_config(response)
         if hash_bytes(config) == run_id:
             require_config_version(config, f"run {short_id(run_id)}")
-        return _decode(contact, RunDescription, told)
+        return _decode(contact, RunDescription, response)
 
     async def admission(self, contact: Contact, request: AdmissionRequest) -> AdmissionReply:
         """Ask a peer whether a join would be accepted."""
-        raw = await self._ask(contact, "Admission", encode(request))
+        raw = await self._call(contact, "Admission", encode(request))
         return _decode(contact, AdmissionReply, raw)
 
     async def data_files(self, contact: Contact, run_id: RunId) -> bytes:
-        """The encoded manifest of the data that the peer trains on, which the caller must check.
+        """Fetch the peer's encoded data manifest, which the caller must verify.
 
-        UnknownRun if it is not in the run.
+        Raises UnknownRun if the peer is not in the run.
         """
         request = DescribeRequest(run_id, None)
-        return await self._ask_about(contact, "DataFiles", request, MAX_DOCUMENT_PIECES)
+        return await self._call_in_pieces(contact, "DataFiles", request, MAX_DOCUMENT_PIECES)
 
     async def data(self, contact: Contact, run_id: RunId, name: str, start: int) -> bytes:
-        """A part of the run's data, which the caller must check; NotHeld if it is not there."""
+        """Fetch a part of the run's data, unverified; raise NotHeld if the peer lacks it."""
         request = encode(DataRequest(run_id, name, start))
         pieces = self._stream(contact, "Data", request, MAX_DATA_PIECES)
         return b"".join([piece async for piece in pieces])
 
     async def schema(self, contact: Contact, run_id: RunId) -> bytes:
-        """The encoded schema of the peer's model, which the caller must check.
+        """Fetch the encoded schema of the peer's model, which the caller must verify.
 
-        UnknownRun if it is not in the run.
+        Raises UnknownRun if the peer is not in the run.
         """
         request = DescribeRequest(run_id, None)
-        return await self._ask_about(contact, "Schema", request, MAX_DOCUMENT_PIECES)
+        return await self._call_in_pieces(contact, "Schema", request, MAX_DOCUMENT_PIECES)
 
     async def compare(self, contact: Contact, ours: AntiEntropyDigest) -> AntiEntropyDigest:
-        """The peer's digest for ours."""
-        raw = await self._ask(contact, "Compare", encode(ours))
+        """Exchange anti-entropy digests and return the peer's."""
+        raw = await self._call(contact, "Compare", encode(ours))
         return _decode(contact, AntiEntropyDigest, raw)
 
     async def pull(self, contact: Contact, ours: PullRequest) -> tuple[PullRequest, list[bytes]]:
-        """What the peer lacks of ours, and the envelopes that we lack."""
+        """Return the ids of statements that the peer lacks, and the envelopes that we lack."""
         wanted: PullRequest | None = None
         envelopes, size_bytes = [], 0
         async for raw in self._stream(contact, "Pull", encode(ours), 1 + MAX_PULLED_STATEMENTS):
@@ -198,9 +200,9 @@ class BulkClient:
         return wanted or PullRequest(()), envelopes
 
     async def push(self, contact: Contact, envelopes: Iterable[bytes]) -> PushReply:
-        """Hand statements over: the second path beside gossip."""
+        """Send statements directly to the peer: the second delivery path beside gossip."""
         call = self._method(contact, "stream_unary", "Push")(
-            iter(envelopes), timeout=self._patience.answer_s
+            iter(envelopes), timeout=self._timeouts.answer_s
         )
         with _translating_errors(contact):
             return _decode(contact, PushReply, await call)
@@ -213,41 +215,41 @@ class BulkClient:
         self._channels.clear()
         await asyncio.gather(*channels, *self._closing)
 
-    async def _ask_about(
-        self, contact: Contact, method: str, request: DescribeRequest, most: int
+    async def _call_in_pieces(
+        self, contact: Contact, method: str, request: DescribeRequest, limit: int
     ) -> bytes:
-        pieces = self._stream(contact, method, encode(request), most)
+        pieces = self._stream(contact, method, encode(request), limit)
         return b"".join([piece async for piece in pieces])
 
-    async def _ask(self, contact: Contact, method: str, request: bytes) -> bytes:
+    async def _call(self, contact: Contact, method: str, request: bytes) -> bytes:
         try:
-            return await self._ask_once(contact, method, request)
+            return await self._call_once(contact, method, request)
         except Renewing:
-            return await self._ask_once(contact, method, request)
+            return await self._call_once(contact, method, request)
 
-    async def _ask_once(self, contact: Contact, method: str, request: bytes) -> bytes:
+    async def _call_once(self, contact: Contact, method: str, request: bytes) -> bytes:
         call = self._method(contact, "unary_unary", method)(
-            request, timeout=self._patience.answer_s
+            request, timeout=self._timeouts.answer_s
         )
         with _translating_errors(contact):
-            answer: bytes = await call
-        return answer
+            response: bytes = await call
+        return response
 
     async def _stream(
-        self, contact: Contact, method: str, request: bytes, most: int
+        self, contact: Contact, method: str, request: bytes, limit: int
     ) -> AsyncGenerator[bytes, None]:
-        """The messages of a stream, at most so many."""
+        """Yield the messages of a server-streaming call, at most `limit` of them."""
         call = self._method(contact, "unary_stream", method)(request)
         count = 0
         try:
-            with _translating_errors(contact), Watchdog(self._patience.stall_s) as watchdog:
+            with _translating_errors(contact), Watchdog(self._timeouts.stall_s) as watchdog:
                 while (message := await call.read()) is not grpc.aio.EOF:
-                    if count == most:
-                        raise _misbehaviour(contact, f"more than the {most} messages asked for")
+                    if count == limit:
+                        raise _misbehaviour(contact, f"more than the {limit} messages asked for")
                     count += 1
-                    watchdog.rest()  # what the caller does with it may take its time
+                    watchdog.suspend()  # the consumer's time does not count as a stall
                     yield message
-                    watchdog.pat()
+                    watchdog.reset()
         finally:
             call.cancel()
 
@@ -276,18 +278,18 @@ class BulkClient:
 
     def _retire(self, channel: grpc.aio.Channel) -> None:
         """Close a channel once its calls have ended."""
-        spawn(self._closing, channel.close(grace=self._patience.stall_s))
+        spawn(self._closing, channel.close(grace=self._timeouts.stall_s))
 
 
 def require_direct(contact: Contact) -> str:
-    """The contact's address; Unreachable if it leads through a relay."""
+    """Return the contact's address; raise Unreachable if it is a relay address."""
     if is_relay_address(contact.address):
         raise Unreachable(f"peer {short_id(contact.peer)} can be reached only through a relay")
     return contact.address
 
 
 def compress_ranges(indices: Sequence[int]) -> list[ChunkRange]:
-    """The same chunks in the same order, as runs."""
+    """Run-length encode chunk indices, preserving their order."""
     runs = groupby(enumerate(indices), lambda pair: pair[1] - pair[0])
     spans = ([index for _, index in run] for _, run in runs)
     return [ChunkRange(span[0], len(span)) for span in spans]

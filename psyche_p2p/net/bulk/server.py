@@ -1,8 +1,7 @@
-"""A gRPC server of the bulk plane on one port: members' or joiners'.
+"""gRPC server of the bulk plane, and the admission, limits and deadlines applied to every call.
 
-The two are separate servers on separate ports with separate limits, so that a joiner has no path to
-a member's method whatever it asks for, and a flood of joiners takes no place from members. What
-every call passes on its way to a method is here as well: admission, limits, deadlines.
+Members and joiners use separate servers with separate ports and limits, so a joiner cannot reach a
+member method and a flood of joiners cannot starve members.
 """
 
 from __future__ import annotations
@@ -28,26 +27,26 @@ from psyche_p2p.net.transport.protocol import server_options, status_code
 _STOP_GRACE_S = 0.5
 _log = get_logger(__name__)
 ItemT = TypeVar("ItemT")
-Answer = Callable[["Call", bytes], Awaitable[bytes]]
-Stream = Callable[["Call", bytes], Awaitable[None]]
-Intake = Callable[["Call"], Awaitable[bytes]]
+UnaryMethod = Callable[["Call", bytes], Awaitable[bytes]]
+ServerStreamMethod = Callable[["Call", bytes], Awaitable[None]]
+ClientStreamMethod = Callable[["Call"], Awaitable[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
 class ServerLimits:
-    """What connections may cost, before anyone has said who it is."""
+    """Connection limits that apply before a caller is authenticated."""
 
     max_connections: int = 4096
     max_calls: int = 1024
-    """Calls in progress, waiting ones included; beyond that they are refused at once."""
+    """Calls in progress, queued ones included; further calls are refused immediately."""
     idle_s: float = 300.0
     handshake_s: float = 10.0
     drain_s: float = 60.0
-    """How long calls may go on that began before the members changed."""
+    """Grace period for calls that began before a membership change."""
 
 
 class BulkServer:
-    """Listens while it is entered."""
+    """A gRPC server that listens inside `async with`."""
 
     def __init__(
         self,
@@ -63,7 +62,7 @@ class BulkServer:
         self._server: Any = None
         self._draining: set[asyncio.Task[None]] = set()
         self.ports: list[int] = []
-        """The port of each address, where that asked for any (`:0`)."""
+        """The bound port of each address, with `:0` resolved."""
 
     async def __aenter__(self) -> Self:
         for address in self._addresses:
@@ -76,10 +75,10 @@ class BulkServer:
         await self._server.stop(_STOP_GRACE_S)
 
     async def renew(self) -> None:
-        """Make the credentials anew, for every handshake from now on.
+        """Reload the TLS credentials for all future handshakes.
 
-        A new server listens on the same port before the old one stops to; calls in progress go on
-        (each is still checked), and clients open their next one on a new connection.
+        A new server binds the same port before the old one stops listening. Calls in progress
+        continue (each is still authorized), and clients reconnect for their next call.
         """
         old = self._server
         pairs = zip(self._addresses, self.ports, strict=True)
@@ -102,7 +101,7 @@ class BulkServer:
         return server
 
     async def _drain(self, server: Any, stopped: asyncio.Event) -> None:
-        """Stop listening at once, and the rest when its calls have ended."""
+        """Stop listening immediately, and shut down once the calls in progress have ended."""
         stopping = asyncio.ensure_future(server.stop(self._limits.drain_s))
         await asyncio.sleep(0)  # `stop` closes the listeners before it first waits
         stopped.set()
@@ -117,12 +116,12 @@ def _bind(server: Any, address: str, credentials: grpc.ServerCredentials) -> int
     try:
         port: int = server.add_secure_port(address, credentials)
     except RuntimeError as error:
-        raise _taken(address) from error
+        raise _bind_error(address) from error
     return port
 
 
 def _require_free(address: str) -> None:
-    """A ResourceError if someone listens there, whom gRPC would share the port with."""
+    """Raise ResourceError if the port is in use; gRPC would silently share it (SO_REUSEPORT)."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -132,41 +131,41 @@ def _require_free(address: str) -> None:
             probe.bind((host, int(port)))
             probe.listen(1)
     except (OSError, ValueError, OverflowError) as error:
-        raise _taken(address) from error
+        raise _bind_error(address) from error
 
 
-def _taken(address: str) -> ResourceError:
+def _bind_error(address: str) -> ResourceError:
     return ResourceError(
         f"cannot listen on {address!r}", "choose a free port and an address of this machine"
     )
 
 
 class CallWrapper:
-    """Makes gRPC handlers of methods that know callers and our errors, and nothing of gRPC."""
+    """Adapter from methods that use `Call` and `PsycheError` to gRPC handlers."""
 
     def __init__(self, gate: Gate, limiter: CallLimiter, clock: Clock) -> None:
         self.gate = gate
         self.limiter = limiter
         self.clock = clock
 
-    def unary(self, answer: Answer) -> grpc.RpcMethodHandler:
-        """A request and its reply."""
+    def unary(self, answer: UnaryMethod) -> grpc.RpcMethodHandler:
+        """Wrap a unary method."""
 
         async def handle(request: bytes, context: Any) -> bytes | None:
             return await self._serve(context, lambda call: answer(call, request))
 
         return grpc.unary_unary_rpc_method_handler(handle)
 
-    def stream(self, produce: Stream) -> grpc.RpcMethodHandler:
-        """A request and a stream of messages."""
+    def stream(self, produce: ServerStreamMethod) -> grpc.RpcMethodHandler:
+        """Wrap a server-streaming method."""
 
         async def handle(request: bytes, context: Any) -> None:
             await self._serve(context, lambda call: produce(call, request))
 
         return grpc.unary_stream_rpc_method_handler(handle)
 
-    def intake(self, consume: Intake) -> grpc.RpcMethodHandler:
-        """A stream of messages and a reply."""
+    def intake(self, consume: ClientStreamMethod) -> grpc.RpcMethodHandler:
+        """Wrap a client-streaming method."""
 
         async def handle(_: Any, context: Any) -> bytes | None:
             return await self._serve(context, consume)
@@ -185,7 +184,7 @@ class CallWrapper:
             code = status_code(error)
             _log.debug("call refused", code=code.name, cause=str(error))
             if is_stuck:
-                # No status can follow a message that will not leave: gRPC resets the stream.
+                # No status can follow a blocked write, so have gRPC reset the stream.
                 raise asyncio.CancelledError from error
             await context.abort(code, str(error) or "too slow")
         return None
@@ -215,26 +214,26 @@ class Call:
         return self.wrapper.clock.monotonic_s()
 
     async def send(self, data: bytes) -> None:
-        """Send one message within the caller's bandwidth, once it has taken those before."""
-        self.wrapper.gate.require_still(self.caller)
+        """Send one message, subject to the caller's bandwidth limit and to flow control."""
+        self.wrapper.gate.reauthorize(self.caller)
         await self.pause(self.wrapper.limiter.spend_bytes(self.caller.key, len(data), self.now))
         self.is_writing = True
         await self.context.write(data)
         self.is_writing = False
 
     async def pause(self, seconds: float) -> None:
-        """Hold back what is to be sent; the caller is not blamed for the silence."""
+        """Delay the response without counting the delay as a stall of the caller."""
         if seconds > 0:
-            self.watchdog.rest()
+            self.watchdog.suspend()
             await asyncio.sleep(seconds)
-        self.watchdog.pat()
+        self.watchdog.reset()
 
     async def received(self) -> AsyncIterator[bytes]:
-        """The messages of the caller's stream, which must not pause for long."""
+        """Yield the messages of the caller's stream, subject to the stall timeout."""
         while True:
-            self.watchdog.pat()
+            self.watchdog.reset()
             message = await self.context.read()
             if message is grpc.aio.EOF:
                 return
-            self.wrapper.gate.require_still(self.caller)
+            self.wrapper.gate.reauthorize(self.caller)
             yield message

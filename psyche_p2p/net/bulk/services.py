@@ -1,4 +1,4 @@
-"""The methods of the bulk plane: blobs, the log, and the statements that peers compare."""
+"""RPC methods of the bulk plane: blobs, the block log, run descriptions and anti-entropy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from psyche_p2p.errors import StorageError, WireCode, WireError
 from psyche_p2p.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, NOTHING, ChunkCache, ChunkReader, OpenBlob
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import Pace
+from psyche_p2p.net.limits import BlobRateLimiter
 from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
     MAX_BLOCKS_PER_CALL,
@@ -44,65 +44,65 @@ from psyche_p2p.wire.requests import (
 
 
 class Statements(Protocol):
-    """What a peer has heard and still needs: the node's, compared with others' (anti-entropy)."""
+    """The node's pool of open statements, as anti-entropy sees it."""
 
     def digest(self) -> AntiEntropyDigest:
-        """Hashes of everything held."""
+        """Return the hashes of all statement sets."""
 
     def lacking(self, theirs: PullRequest) -> Sequence[bytes]:
-        """The envelopes held here that are not in their sets."""
+        """Return the local envelopes that are missing from the remote sets."""
 
     def wanted(self, theirs: PullRequest) -> PullRequest:
-        """What is in their sets and not held here."""
+        """Return the ids in the remote sets that are missing locally."""
 
     def accept(self, envelope: bytes) -> bool:
-        """Take a statement in; whether it was new. A WireError if it is not one."""
+        """Add a statement and return whether it was new; raise WireError if it is invalid."""
 
 
 class Log(Protocol):
     """The decided blocks."""
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
-        """Up to `count` blocks from a height on, as many as there are."""
+        """Return up to `count` blocks from height `first` on."""
 
 
-class Described(Protocol):
-    """The run that a peer is in, as it tells it to whoever asks."""
+class DescriptionSource(Protocol):
+    """Source of the public description of the run that this peer is in."""
 
     @property
     def run_id(self) -> RunId:
-        """The only run it describes."""
+        """The id of the described run."""
 
     def data_files(self) -> bytes:
-        """The encoded manifest of the run's data, as this peer has it; empty without any."""
+        """Return this peer's encoded data manifest; empty if it has none."""
 
     def schema(self) -> bytes:
-        """The encoded schema of the run's model, as this peer's software has it."""
+        """Return the encoded model schema, as this peer's software derives it."""
 
     def describe(self, wanted: Tier | None) -> RunDescription:
-        """What is known of it now; whoever asks may want parameters of a tier."""
+        """Return the current description; `wanted` requests a parameter snapshot of a tier."""
 
 
 class DataSource(Protocol):
-    """The training data of a run that gives it to whoever asks."""
+    """The training data of a run that serves it to peers."""
 
     @property
     def run_id(self) -> RunId:
-        """The only run whose data this is."""
+        """The id of the run that the data belongs to."""
 
     def read_data(self, name: str, start: int) -> bytes:
-        """A block of a file, or what says which there are; NotHeld if it is not here."""
+        """Read a part of a file, or an index of the data; raise NotHeld if it is missing."""
 
 
 class BlobMethods:
-    """Have, Manifest and Fetch, over the blobs that this service may show."""
+    """Have, Manifest and Fetch, restricted to the blobs that this service exposes."""
 
     def __init__(
         self,
         reader: ChunkReader,
         is_shown: Callable[[BlobHash], bool],
         cache: ChunkCache | None = None,
-        pace: Pace | None = None,
+        pace: BlobRateLimiter | None = None,
     ) -> None:
         self._reader = reader
         self._is_shown = is_shown
@@ -115,7 +115,7 @@ class BlobMethods:
             raise _out_of_range(f"{len(hashes)} hashes, at most {MAX_HASHES_PER_CALL}")
         shown = frozenset(filter(self._is_shown, hashes))
         holdings = await asyncio.to_thread(
-            lambda: [self._reader.holding(one) if one in shown else NOTHING for one in hashes]
+            lambda: [self._reader.holding(blob) if blob in shown else NOTHING for blob in hashes]
         )
         return encode(HaveReply(tuple(holdings)))
 
@@ -124,21 +124,21 @@ class BlobMethods:
         return encode(blob.manifest)
 
     async def fetch(self, call: Call, request: bytes) -> None:
-        """Send the chunks in order, each read when the one before is on its way."""
-        asked = decode(ChunkRequest, request)
-        indices = list(expand_ranges(asked.ranges))
-        blob = await self._open(asked.blob_hash)
+        """Stream the chunks in order, reading each only after the previous one is sent."""
+        query = decode(ChunkRequest, request)
+        indices = list(expand_ranges(query.ranges))
+        blob = await self._open(query.blob_hash)
         for index in indices:
             blob.require(index)
         try:
             for index in indices:
-                chunk = await self._read(asked.blob_hash, blob, index)
+                chunk = await self._read(query.blob_hash, blob, index)
                 if self._pace is not None:
-                    wait_s = self._pace.wait_s(asked.blob_hash, len(chunk), call.now)
+                    wait_s = self._pace.wait_s(query.blob_hash, len(chunk), call.now)
                     await call.pause(wait_s)
                 await call.send(chunk)
         except StorageError:
-            self._reader.forget(asked.blob_hash)
+            self._reader.forget(query.blob_hash)
             raise
 
     async def _read(self, blob_hash: BlobHash, blob: OpenBlob, index: int) -> bytes:
@@ -155,35 +155,35 @@ class BlobMethods:
 
 
 class LogMethods:
-    """The run's log, block by block."""
+    """Log: streams the run's decided blocks."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
 
     async def blocks(self, call: Call, request: bytes) -> None:
-        asked = decode(LogRequest, request)
-        count = min(asked.count, MAX_BLOCKS_PER_CALL)
+        query = decode(LogRequest, request)
+        count = min(query.count, MAX_BLOCKS_PER_CALL)
         for offset in range(count):
-            found = self._log.blocks(Height(asked.first_height + offset), 1)
-            if not found:
+            blocks = self._log.blocks(Height(query.first_height + offset), 1)
+            if not blocks:
                 return
-            await call.send(encode(found[0]))
+            await call.send(encode(blocks[0]))
 
 
 class DescribeMethods:
-    """Describe, DataFiles and Schema: what a newcomer must know before anything else."""
+    """Describe, DataFiles and Schema: the first calls of a joining peer."""
 
-    def __init__(self, described: Described | None) -> None:
+    def __init__(self, described: DescriptionSource | None) -> None:
         self._described = described
         self._last: RunDescription | None = None
         self._encoded = b""
 
     async def describe(self, call: Call, request: bytes) -> None:
-        asked = decode(DescribeRequest, request)
-        if asked.tier is not None and asked.tier > MAX_TIER:
-            raise _out_of_range(f"tier {asked.tier}, at most {MAX_TIER} is possible")
-        described = self._require_in(asked.run_id)
-        await _send_in_pieces(call, self._encode(described.describe(asked.tier)))
+        query = decode(DescribeRequest, request)
+        if query.tier is not None and query.tier > MAX_TIER:
+            raise _out_of_range(f"tier {query.tier}, at most {MAX_TIER} is possible")
+        described = self._require_in(query.run_id)
+        await _send_in_pieces(call, self._encode(described.describe(query.tier)))
 
     async def data_files(self, call: Call, request: bytes) -> None:
         described = self._require_in(decode(DescribeRequest, request).run_id)
@@ -193,34 +193,34 @@ class DescribeMethods:
         described = self._require_in(decode(DescribeRequest, request).run_id)
         await _send_in_pieces(call, described.schema())
 
-    def _require_in(self, run_id: RunId) -> Described:
+    def _require_in(self, run_id: RunId) -> DescriptionSource:
         if self._described is None or self._described.run_id != run_id:
             raise UnknownRun(f"not in run {short_id(run_id)}")
         return self._described
 
     def _encode(self, description: RunDescription) -> bytes:
-        """Encoded once for all callers until it changes: many may ask for a large genesis."""
+        """Encode a description, cached until it changes: many may request a large genesis."""
         if description != self._last:
             self._last, self._encoded = description, encode(description)
         return self._encoded
 
 
 class DataMethods:
-    """Data: the run's token files, block by block."""
+    """Data: streams parts of the run's token files."""
 
     def __init__(self, source: DataSource | None) -> None:
         self._source = source
 
     async def data(self, call: Call, request: bytes) -> None:
-        asked = decode(DataRequest, request)
-        if self._source is None or self._source.run_id != asked.run_id:
-            raise UnknownRun(f"not in run {short_id(asked.run_id)}")
-        found = await asyncio.to_thread(self._source.read_data, asked.name, asked.start)
-        await _send_in_pieces(call, found)
+        query = decode(DataRequest, request)
+        if self._source is None or self._source.run_id != query.run_id:
+            raise UnknownRun(f"not in run {short_id(query.run_id)}")
+        part = await asyncio.to_thread(self._source.read_data, query.name, query.start)
+        await _send_in_pieces(call, part)
 
 
 class StatementMethods:
-    """Compare, Pull and Push: how members bring each other up to date."""
+    """Compare, Pull and Push: anti-entropy between members."""
 
     def __init__(self, statements: Statements) -> None:
         self._statements = statements
@@ -230,10 +230,10 @@ class StatementMethods:
         return encode(self._statements.digest())
 
     async def pull(self, call: Call, request: bytes) -> None:
-        asked = decode(PullRequest, request)
-        await call.send(encode(self._statements.wanted(asked)))
+        query = decode(PullRequest, request)
+        await call.send(encode(self._statements.wanted(query)))
         sent = 0
-        for envelope in self._statements.lacking(asked):
+        for envelope in self._statements.lacking(query):
             sent += len(envelope)
             if sent > MAX_PULLED_BYTES:
                 return
@@ -254,12 +254,15 @@ def member_service(
     reader: ChunkReader,
     log: Log,
     statements: Statements,
-    described: Described | None = None,
+    described: DescriptionSource | None = None,
     cache: ChunkCache | None = None,
-    pace: Pace | None = None,
+    pace: BlobRateLimiter | None = None,
 ) -> grpc.GenericRpcHandler:
-    """What members serve each other; without `described` the peer is in no run."""
-    blobs, told = BlobMethods(reader, lambda _: True, cache, pace), StatementMethods(statements)
+    """Build the service that members offer each other; `described` is None outside a run."""
+    blobs, anti_entropy = (
+        BlobMethods(reader, lambda _: True, cache, pace),
+        StatementMethods(statements),
+    )
     return grpc.method_handlers_generic_handler(
         MEMBER_SERVICE,
         {
@@ -268,15 +271,15 @@ def member_service(
             "Fetch": wrapper.stream(blobs.fetch),
             "Log": wrapper.stream(LogMethods(log).blocks),
             "Describe": wrapper.stream(DescribeMethods(described).describe),
-            "Compare": wrapper.unary(told.compare),
-            "Pull": wrapper.stream(told.pull),
-            "Push": wrapper.intake(told.push),
+            "Compare": wrapper.unary(anti_entropy.compare),
+            "Pull": wrapper.stream(anti_entropy.pull),
+            "Push": wrapper.intake(anti_entropy.push),
         },
     )
 
 
 def joiner_service(
-    wrapper: CallWrapper, log: Log, described: Described | None = None
+    wrapper: CallWrapper, log: Log, described: DescriptionSource | None = None
 ) -> grpc.GenericRpcHandler:
     """Serve a run's description and block log, which are public."""
     run = DescribeMethods(described)
@@ -306,7 +309,7 @@ def admission_service(
 def download_service(
     wrapper: CallWrapper, blobs: BlobMethods, data: DataSource | None = None
 ) -> grpc.GenericRpcHandler:
-    """Serve a run's training data and parameters to the joiners that the wrapper's gate lets in."""
+    """Serve a run's training data and parameters to joiners that the wrapper's gate admits."""
     return grpc.method_handlers_generic_handler(
         JOINER_SERVICE,
         {
@@ -319,12 +322,12 @@ def download_service(
 
 
 def expand_ranges(ranges: Sequence[ChunkRange]) -> Iterator[int]:
-    """The chunks that ranges name; a WireError if they name none, or more than a call may."""
-    total = sum(one.count for one in ranges)
+    """Yield the chunk indices in `ranges`; raise WireError if there are none or too many."""
+    total = sum(span.count for span in ranges)
     if not 0 < total <= MAX_CHUNKS_PER_CALL:
         raise _out_of_range(f"{total} chunks in a call, 1 to {MAX_CHUNKS_PER_CALL} are allowed")
-    for one in ranges:
-        yield from range(one.first, one.first + one.count)
+    for span in ranges:
+        yield from range(span.first, span.first + span.count)
 
 
 async def _send_in_pieces(call: Call, encoded: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Connecting to addresses that this peer was given, and what is learned from it."""
+"""Dialing bootstrap addresses, and the clock check that comes with it."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from psyche_p2p.net.libp2p.control import ControlSocket
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.tasks import cancel_all
 
-_GREETING_S = 1.0
+_HANDSHAKE_TIMEOUT_S = 1.0
 # multistream-select 1.0: both sides begin with this (length-prefixed) line
-_GREETING = b"\x13/multistream/1.0.0\n"
+_MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """What became of trying each bootstrap address once: one that works is enough."""
+    """The result of dialing each bootstrap address once; one success is enough."""
 
     reached: tuple[PeerId, ...] = ()
     failures: tuple[PsycheError, ...] = ()
     clock_offsets_s: tuple[float, ...] = ()
-    """How far ahead of ours the clock of each reached peer is."""
+    """Each reached peer's clock minus ours."""
 
     @property
     def clock_offset_s(self) -> float:
-        """How far we are off: as little as any peer says, so that one liar cannot stop us."""
+        """The offset of least magnitude, so that one Byzantine peer cannot fail the check."""
         return min(self.clock_offsets_s, key=abs, default=0.0)
 
 
@@ -40,16 +40,16 @@ async def try_addresses(
     dht: Dht,
     addresses: Sequence[Multiaddr],
     clock: Clock,
-    patience_s: float | None = None,
+    timeout_s: float | None = None,
 ) -> Attempt:
-    """Connect to every address at once and introduce ourselves to whoever answers."""
-    tries = [asyncio.create_task(_try_one(control, dht, one, clock)) for one in addresses]
+    """Dial all addresses concurrently and ping the DHT node of each peer that answers."""
+    tries = [asyncio.create_task(_try_one(control, dht, address, clock)) for address in addresses]
     try:
         if tries:
-            await asyncio.wait(tries, timeout=patience_s)
+            await asyncio.wait(tries, timeout=timeout_s)
     finally:
         await cancel_all(tries)
-    results = [one.exception() or one.result() for one in tries if not one.cancelled()]
+    results = [task.exception() or task.result() for task in tries if not task.cancelled()]
     for result in results:
         if isinstance(result, BaseException) and not isinstance(result, PsycheError):
             raise result
@@ -73,8 +73,8 @@ async def _try_one(
     return peer, its_time_s - (asked_at_s + answered_at_s) / 2
 
 
-def none_reached(failures: Sequence[PsycheError]) -> PsycheError:
-    """The one error for a bootstrap list of which nothing works."""
+def bootstrap_error(failures: Sequence[PsycheError]) -> PsycheError:
+    """Combine the failures of all bootstrap addresses into one error."""
     first = failures[0]
     if len(failures) == 1 and first.cure:
         return first
@@ -87,7 +87,7 @@ def none_reached(failures: Sequence[PsycheError]) -> PsycheError:
 
 
 def require_clock(attempt: Attempt) -> None:
-    """A ResourceError if this machine's clock is not the swarm's."""
+    """Raise ResourceError if the local clock is too far from those of the reached peers."""
     offset_s = attempt.clock_offset_s
     if abs(offset_s) > CLOCK_TOLERANCE_S:
         direction = "behind" if offset_s > 0 else "ahead of"
@@ -99,22 +99,22 @@ def require_clock(attempt: Attempt) -> None:
 
 
 async def is_libp2p_at(address: Multiaddr) -> bool:
-    """Whether a libp2p host greets us there.
+    """Return whether a libp2p host answers the multistream handshake at `address`.
 
-    Who it is cannot be asked under its own name: libp2p refuses to dial itself.
+    Its identity cannot be checked when it may be our own: libp2p refuses to dial itself.
     """
     if address.parts[1][0] != "tcp":
         return False
     try:
-        return await asyncio.wait_for(_hear_greeting(address), _GREETING_S)
+        return await asyncio.wait_for(_exchange_header(address), _HANDSHAKE_TIMEOUT_S)
     except (OSError, EOFError, asyncio.TimeoutError):
         return False
 
 
-async def _hear_greeting(address: Multiaddr) -> bool:
+async def _exchange_header(address: Multiaddr) -> bool:
     reader, writer = await asyncio.open_connection(address.host, address.port)
     try:
-        writer.write(_GREETING)
-        return await reader.readexactly(len(_GREETING)) == _GREETING
+        writer.write(_MULTISTREAM_HEADER)
+        return await reader.readexactly(len(_MULTISTREAM_HEADER)) == _MULTISTREAM_HEADER
     finally:
         writer.close()

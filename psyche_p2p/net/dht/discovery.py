@@ -1,9 +1,8 @@
-"""Who is in which run, and where: our records in the DHT, and everyone else's.
+"""Peer discovery: publishes this peer's records in the DHT and looks up those of others.
 
-Kept up as long as it lives: records are written again at a third of their life, a restarted daemon
-gets its DHT node, its connections and its records back, and bootstrap peers that were out of reach
-are tried again, so that two swarms that formed apart become one as soon as they can. Peers met in
-an earlier life stand in for bootstrap peers that are gone.
+A background task republishes records after a third of their TTL, restores the DHT node, connections
+and records after a daemon restart, and redials unreachable bootstrap peers so that partitioned
+swarms merge. Peers known from earlier sessions replace bootstrap peers that are gone.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.dht.attempts import (
     Attempt,
+    bootstrap_error,
     is_libp2p_at,
-    none_reached,
     require_clock,
     try_addresses,
 )
@@ -36,10 +35,10 @@ from psyche_p2p.net.dht.records import (
     FoundPeer,
     FoundRun,
     RecordValidator,
-    found_peer,
-    found_relays,
-    found_runs,
     owner_of,
+    parse_peer_record,
+    parse_relay_listings,
+    parse_run_listings,
     run_key,
     subkey_of,
 )
@@ -49,19 +48,19 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire import PeerRecord, RelayListing, RunListing, encode
 
-JOIN_PATIENCE_S = 10.0
-LOOK_AROUND_S = 5.0
-"""How often bootstrap peers and neighbours that are not connected are tried."""
+JOIN_TIMEOUT_S = 10.0
+REDIAL_INTERVAL_S = 5.0
+"""Interval between redials of disconnected bootstrap peers and mesh neighbours."""
 NEIGHBOURS = 12
-GREETING_PATIENCE_S = 3.0
-"""How long peers from an earlier life are tried: some of these machines may be switched off."""
-REUNION_S = 60.0
-"""How often peers from an earlier life are tried while others are there."""
-MOST_MET = 128
-"""Addresses; somebody may have many."""
-RELAY_LIFE_S = 180.0
-"""How long a relay's word lasts: peers that look for one should not meet many dead ones."""
-_MOST_ADDRESSES = 8
+KNOWN_PEER_TIMEOUT_S = 3.0
+"""Timeout for dialing peers known from earlier sessions, some of which may be offline."""
+KNOWN_PEER_INTERVAL_S = 60.0
+"""Interval between redials of peers known from earlier sessions, while others are connected."""
+MAX_KNOWN_ADDRESSES = 128
+"""Counted in addresses, of which one peer may have many."""
+RELAY_TTL_S = 180.0
+"""TTL of a relay listing; short, so that lookups return few dead relays."""
+_MAX_ADDRESSES_PER_PEER = 8
 _FIRST_BACKOFF_S = 0.25
 _RETRY_S = 1.0
 _log = get_logger(__name__)
@@ -73,11 +72,11 @@ class _Announcement:
     name: str
     life_s: float
     expires_at_s: float = 0.0
-    """When what we published last ends; a record that lasts longer was written after it."""
+    """Expiry of our last published record; a record that expires later was written after it."""
 
 
 class Discovery:
-    """Our place in the DHT, inside `async with`."""
+    """This peer's DHT node and the records it maintains, inside `async with`."""
 
     def __init__(
         self,
@@ -87,7 +86,7 @@ class Discovery:
         met_before: Sequence[Multiaddr] = (),
         on_met: Callable[[Sequence[Multiaddr]], None] = lambda _: None,
         clock: Clock | None = None,
-        look_around_s: float = LOOK_AROUND_S,
+        redial_interval_s: float = REDIAL_INTERVAL_S,
     ) -> None:
         self._daemon = daemon
         self._bootstrap = tuple(a for a in bootstrap if a.peer != daemon.peer_id)
@@ -96,43 +95,43 @@ class Discovery:
         self._ourselves = tuple(a for a in bootstrap if a.peer == daemon.peer_id)
         self._is_seed = len(self._bootstrap) < len(bootstrap) or not bootstrap
         self._clock = clock or SystemClock()
-        self._look_around_s = look_around_s
+        self._redial_interval_s = redial_interval_s
         self._validator = RecordValidator(daemon.config.identity, self._clock)
         self._announcements: dict[RunId, _Announcement] = {}
         self._due_at: dict[RunId, float] = {}
-        self._reunion_at = 0.0
+        self._redial_known_at = 0.0
         self._relay: str | None = None
         self._relay_due_at = 0.0
         self._is_client = daemon.config.is_private
         self._retired: Dht | None = None
         self._dht: Dht | None = None
-        self._keeper: asyncio.Task[None] | None = None
+        self._supervisor: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """Enter the swarm: a bootstrap peer must be reached, and clocks must agree.
+        """Join the DHT, which requires a reachable bootstrap peer and synchronized clocks.
 
-        A peer that is in its own bootstrap list is a seed: it may be the first. So may one that met
-        others in an earlier life, because everyone may have gone in the meantime.
+        A peer in its own bootstrap list is a seed and may start alone. So may one that knows peers
+        from an earlier session, because all of them may have left since.
         """
         generation = self._daemon.generation
         self._dht = await self._start_dht()
         with ExitStack() as undo:
             undo.callback(self._abandon)
-            await self._require_nobody_like_us(self._ourselves)
-            if self._bootstrap:  # else we are the first
-                attempt = await self._join_patiently(self._dht)
+            await self._require_no_duplicate_host(self._ourselves)
+            if self._bootstrap:  # otherwise this is the first peer
+                attempt = await self._join_with_retries(self._dht)
                 require_clock(attempt)
                 await self._dht.explore()
             elif self._met_before:
-                await self._look_around()
+                await self._redial()
             undo.pop_all()
-        self._keeper = asyncio.create_task(self._keep(generation), name="discovery-keeper")
-        self._keeper.add_done_callback(report_bug)
+        self._supervisor = asyncio.create_task(self._supervise(generation), name="discovery-keeper")
+        self._supervisor.add_done_callback(report_bug)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._keeper is not None:
-            await cancel_all([self._keeper])
+        if self._supervisor is not None:
+            await cancel_all([self._supervisor])
         self._abandon()
 
     def _abandon(self) -> None:
@@ -141,64 +140,64 @@ class Discovery:
                 dht.abandon()
 
     async def own_addresses(self) -> tuple[str, ...]:
-        """Where the daemon believes it can be reached, for a record."""
+        """Return the addresses that the daemon advertises, for use in a peer record."""
         _, addresses = await self._daemon.control.identify()
         return tuple(str(address) for address in addresses)
 
     async def announce(
         self, run_id: RunId, record: PeerRecord, life_s: float, name: str = ""
     ) -> None:
-        """Publish our record of a run, and its name, now or soon and until further notice.
+        """Publish our record of a run and the run's name, and keep republishing them.
 
-        ResourceError if another process with our identity is already in the run.
+        Raises ResourceError if another process with our identity is already in the run.
         """
         await self._require_identity_free(run_id, record)
         self._announcements[run_id] = _Announcement(record, name, min(life_s, MAX_RECORD_LIFE_S))
         try:
             await self._publish(run_id)
-        except Unavailable as error:  # on a busy machine, say; we look again all the time
+        except Unavailable as error:  # e.g. on a busy machine; maintenance retries
             _log.warning("our record is not published yet", cause=str(error))
 
     async def revise(self, run_id: RunId, record: PeerRecord) -> None:
-        """Publish another record of a run that is announced already, now or soon."""
+        """Replace our record of an announced run; a failed publish is retried."""
         self._announcements[run_id] = replace(self._announcements[run_id], record=record)
         self._due_at[run_id] = 0.0
         with suppress(Unavailable):
             await self._publish(run_id)
 
     async def announce_relay(self, address: str | None) -> None:
-        """Publish where this peer relays, now or soon and until further notice; None: no more."""
+        """Publish this peer's relay address and keep republishing it; None stops that."""
         self._relay, self._relay_due_at = address, 0.0
         with suppress(Unavailable):
             await self._publish_relay()
 
     async def find_relays(self) -> tuple[str, ...]:
-        """Addresses of relays, each written down by its owner; nobody vouches for them."""
-        return found_relays(await self._require_dht().get(RELAYS_KEY))
+        """Return the listed relay addresses, each signed by its owner but otherwise unverified."""
+        return parse_relay_listings(await self._require_dht().get(RELAYS_KEY))
 
     async def become_client(self) -> None:
-        """Keep nothing for others from now on: they were found unable to reach this machine."""
+        """Switch to DHT client mode, because other peers cannot reach this machine."""
         if self._retired is not None:
-            return  # found in another place before
+            return  # already switched at an earlier network location
         self._is_client = True
-        with suppress(Unavailable):  # a node that begins again begins as a client
+        with suppress(Unavailable):  # after a daemon restart the new node is a client anyway
             former = self._require_dht()
             await former.retire()
             self._dht, self._retired = await self._start_dht(), former
             await try_addresses(self._daemon.control, self._dht, self._bootstrap, self._clock)
             if self._dht.is_alone:
-                await self._try_met_before(self._dht)
+                await self._dial_known_peers(self._dht)
             await self._dht.explore()
         self._publish_all_soon()
 
     async def find_runs(self) -> tuple[FoundRun, ...]:
-        """The runs that peers of this network say they are in, the most populous first."""
+        """Return the runs that peers of this network list, by descending peer count."""
         entries = await self._require_dht().get(RUNS_KEY)
-        return found_runs(value for value, _ in entries.values())
+        return parse_run_listings(value for value, _ in entries.values())
 
     async def lookup(self, run_id: RunId) -> dict[PeerId, FoundPeer]:
-        """Everyone who is in a run, ourselves included once we have announced it."""
-        found = {}
+        """Return the records of a run's peers, including our own once announced."""
+        peers = {}
         for subkey, (value, expires_at_s) in (
             await self._require_dht().get(run_key(run_id))
         ).items():
@@ -206,61 +205,61 @@ class Discovery:
             if peer is None or not isinstance(value, bytes):
                 continue
             with suppress(RemoteError):
-                found[peer] = found_peer(peer, value, expires_at_s)
-        return found
+                peers[peer] = parse_peer_record(peer, value, expires_at_s)
+        return peers
 
     async def meet(self, run_id: RunId) -> None:
-        """Connect to some peers of a run that we do not announce, so that our gossip gets there."""
+        """Connect to some peers of a run without announcing it, so that our gossip reaches them."""
         await self._connect_neighbours(await self.lookup(run_id))
 
-    def hear_of(self, addresses: Iterable[Multiaddr]) -> None:
-        """Others may be there: tried while we are alone, like those met in an earlier life."""
-        new = (one for one in addresses if one.peer != self._daemon.peer_id)
-        self._met_before += tuple(one for one in new if one not in self._met_before)
+    def add_known_addresses(self, addresses: Iterable[Multiaddr]) -> None:
+        """Add fallback addresses, dialed like those of peers known from earlier sessions."""
+        new = (address for address in addresses if address.peer != self._daemon.peer_id)
+        self._met_before += tuple(address for address in new if address not in self._met_before)
 
     def _require_dht(self) -> Dht:
         if self._dht is None:
             raise daemon_gone()
         return self._dht
 
-    async def _join_patiently(self, dht: Dht) -> Attempt:
-        """Try all bootstrap addresses, again and again until one works or patience ends."""
+    async def _join_with_retries(self, dht: Dht) -> Attempt:
+        """Dial all bootstrap addresses with backoff, until one works or the timeout expires."""
         clock = asyncio.get_running_loop().time
-        deadline, backoff_s = clock() + JOIN_PATIENCE_S, _FIRST_BACKOFF_S
-        # libp2p names the true cause once, and for 5 s after that only says that it waits
+        deadline, backoff_s = clock() + JOIN_TIMEOUT_S, _FIRST_BACKOFF_S
+        # libp2p reports the real cause once, then only "dial backoff" for 5 s
         failures: tuple[PsycheError, ...] = ()
         while True:
             attempt = await try_addresses(self._daemon.control, dht, self._bootstrap, self._clock)
             if attempt.reached or self._is_seed:
                 return attempt
             failures = failures or attempt.failures
-            again = await self._try_met_before(dht)
+            again = await self._dial_known_peers(dht)
             if again.reached:
                 return again
             if self._met_before:
-                _log.warning("nobody whom this peer knows is there yet; it goes on trying")
+                _log.warning("no known peer is reachable yet; retrying")
                 return again
-            is_hopeless = all(isinstance(f, ConfigError) for f in failures)
-            if is_hopeless or clock() + backoff_s > deadline:
-                raise none_reached(failures)
+            is_permanent = all(isinstance(f, ConfigError) for f in failures)
+            if is_permanent or clock() + backoff_s > deadline:
+                raise bootstrap_error(failures)
             await asyncio.sleep(backoff_s)
             backoff_s *= 2
 
-    async def _keep(self, generation: int) -> None:
-        """Serve one generation of the daemon after the other."""
+    async def _supervise(self, generation: int) -> None:
+        """Run maintenance for each successive generation of the daemon."""
         while True:
             stopped = asyncio.create_task(self._daemon.stopped(generation))
-            upkeep = asyncio.create_task(self._keep_up())
+            upkeep = asyncio.create_task(self._maintain())
             try:
                 await asyncio.wait({stopped, upkeep}, return_when=asyncio.FIRST_COMPLETED)
                 if upkeep.done():
-                    upkeep.result()  # a bug: it never ends by itself
+                    upkeep.result()  # re-raises a bug: the task never returns
             finally:
                 await cancel_all([stopped, upkeep])
-            generation = await self._begin_again(generation)
+            generation = await self._restart_dht(generation)
 
-    async def _begin_again(self, generation: int) -> int:
-        """Replace the node of a dead daemon by one over its successor."""
+    async def _restart_dht(self, generation: int) -> int:
+        """Replace a dead daemon's DHT node with one on the restarted daemon."""
         self._abandon()
         self._dht = None
         while self._dht is None:
@@ -275,7 +274,7 @@ class Discovery:
         self._relay_due_at = 0.0
 
     async def _start_dht(self) -> Dht:
-        """A node over the running daemon; Unavailable as soon as that dies."""
+        """Start a DHT node on the running daemon; raise Unavailable as soon as that dies."""
         control = self._daemon.control
         stopped = asyncio.create_task(self._daemon.stopped(self._daemon.generation))
         starting = asyncio.create_task(
@@ -289,95 +288,95 @@ class Discovery:
             stopped.cancel()
             if not is_wanted:
                 await cancel_all([starting])
-                if not starting.cancelled() and starting.exception() is None:  # it was just ready
+                if not starting.cancelled() and starting.exception() is None:  # started just now
                     starting.result().abandon()
         if not is_wanted:
             raise daemon_gone()
         return starting.result()
 
-    async def _keep_up(self) -> None:
-        """Look around and refresh records, until the daemon dies."""
+    async def _maintain(self) -> None:
+        """Redial peers and refresh records until the daemon dies."""
         while True:
             try:
-                await self._look_around()
+                await self._redial()
                 if self._clock.monotonic_s() >= self._relay_due_at:
                     await self._publish_relay()
                 for run_id in list(self._announcements):
                     await self._refresh(run_id)
                 pause_s = self._pause_s()
             except PsycheError as error:
-                _log.debug("discovery will try again", cause=str(error))
-                pause_s = min(_RETRY_S, self._look_around_s)
+                _log.debug("discovery failed; retrying", cause=str(error))
+                pause_s = min(_RETRY_S, self._redial_interval_s)
             await asyncio.sleep(pause_s)
 
     def _pause_s(self) -> float:
         now = self._clock.monotonic_s()
         due_in = [due_at - now for due_at in self._due_at.values()]
         due_in += [self._relay_due_at - now] if self._relay else []
-        return max(0.1, min([self._look_around_s, *due_in]))
+        return max(0.1, min([self._redial_interval_s, *due_in]))
 
-    async def _look_around(self) -> None:
-        """Reach bootstrap peers that are not connected; make two swarms one if it worked."""
+    async def _redial(self) -> None:
+        """Redial disconnected bootstrap peers; on success, merge with their swarm."""
         control, dht = self._daemon.control, self._require_dht()
         connected = await control.connected_peers()
-        if dht.is_alone:  # they were silent for a while, though their connections lived on
+        if dht.is_alone:  # the DHT dropped them as unresponsive, although still connected
             connected = frozenset()
         missing = [address for address in self._bootstrap if address.peer not in connected]
         attempt = await try_addresses(control, dht, missing, self._clock)
         if not attempt.reached and dht.is_alone:
-            attempt = await self._try_met_before(dht)
-        elif not attempt.reached and self._clock.monotonic_s() >= self._reunion_at:
-            # perhaps others came back elsewhere, and found only each other
-            self._reunion_at = self._clock.monotonic_s() + REUNION_S
-            attempt = await self._try_met_before(dht, connected)
+            attempt = await self._dial_known_peers(dht)
+        elif not attempt.reached and self._clock.monotonic_s() >= self._redial_known_at:
+            # known peers may have restarted and formed a separate swarm
+            self._redial_known_at = self._clock.monotonic_s() + KNOWN_PEER_INTERVAL_S
+            attempt = await self._dial_known_peers(dht, connected)
         if attempt.reached:
             await dht.explore()
             self._publish_all_soon()
             reached = ", ".join(short_id(peer) for peer in attempt.reached)
-            _log.info("others are reached now", peers=reached)
+            _log.info("connected to peers", peers=reached)
         try:
             require_clock(attempt)
         except ResourceError as error:
-            _log.error("the clock is wrong", cause=str(error))
+            _log.error("clock skew detected", cause=str(error))
 
-    async def _try_met_before(
+    async def _dial_known_peers(
         self, dht: Dht, connected: Collection[PeerId] = frozenset()
     ) -> Attempt:
-        """Whom we met in an earlier life, in place of who is gone."""
+        """Dial the peers known from earlier sessions that are not connected."""
         control = self._daemon.control
-        addresses = [one for one in self._met_before if one.peer not in connected]
-        return await try_addresses(control, dht, addresses, self._clock, GREETING_PATIENCE_S)
+        addresses = [address for address in self._met_before if address.peer not in connected]
+        return await try_addresses(control, dht, addresses, self._clock, KNOWN_PEER_TIMEOUT_S)
 
     async def _refresh(self, run_id: RunId) -> None:
-        found = await self.lookup(run_id)
-        await self._connect_neighbours(found)
-        await self._note_met(found)
-        ours = found.get(self._daemon.peer_id)
-        if ours and self._is_anothers(run_id, ours):
+        peers = await self.lookup(run_id)
+        await self._connect_neighbours(peers)
+        await self._record_known_peers(peers)
+        ours = peers.get(self._daemon.peer_id)
+        if ours and self._is_overwritten(run_id, ours):
             _log.error("another process uses this identity", peer=self._daemon.peer_id)
         if self._clock.monotonic_s() >= self._due_at.get(run_id, 0.0) or ours is None:
             await self._publish(run_id)
 
-    async def _note_met(self, found: dict[PeerId, FoundPeer]) -> None:
-        """Have the run's peers written down that we are connected to: they really are there.
+    async def _record_known_peers(self, peers: dict[PeerId, FoundPeer]) -> None:
+        """Report the addresses of the run's connected peers, which are proven live, for storage.
 
-        Those from earlier come after them, as far as there is room: they may be back some day.
+        Previously known addresses follow, as far as there is room: those peers may return.
         """
         connected = await self._daemon.control.connected_peers()
-        near = (peer for peer in self._rank_others(found) if peer in connected)
+        near = (peer for peer in self._rank_others(peers) if peer in connected)
         met = tuple(
             Multiaddr((*address.parts, ("p2p", peer)))
             for peer in near
-            for address in found[peer].addresses[:_MOST_ADDRESSES]
+            for address in peers[peer].addresses[:_MAX_ADDRESSES_PER_PEER]
         )
-        here = {one.peer for one in met}
-        met += tuple(one for one in self._met_before if one.peer not in here)
-        if here and met[:MOST_MET] != self._met_before:
-            self._met_before = met[:MOST_MET]
+        here = {address.peer for address in met}
+        met += tuple(address for address in self._met_before if address.peer not in here)
+        if here and met[:MAX_KNOWN_ADDRESSES] != self._met_before:
+            self._met_before = met[:MAX_KNOWN_ADDRESSES]
             self._on_met(self._met_before)
 
-    def _is_anothers(self, run_id: RunId, ours: FoundPeer) -> bool:
-        """Whether somebody else wrote our record after us: before us, we did in an earlier life."""
+    def _is_overwritten(self, run_id: RunId, ours: FoundPeer) -> bool:
+        """Return whether another process overwrote our record; an older one is our own."""
         announcement = self._announcements[run_id]
         is_later = 0 < announcement.expires_at_s < ours.expires_at_s
         return is_later and ours.record.instance != announcement.record.instance
@@ -387,7 +386,7 @@ class Discovery:
         life_s, name = announcement.life_s, announcement.name
         expires_at_s = self._clock.time_ms() / 1000 + life_s
         if not await self._store(run_key(run_id), announcement.record, life_s):
-            raise Unavailable("no peer took our record", "it is published again by itself")
+            raise Unavailable("no DHT node stored our record", "it is republished automatically")
         announcement = self._announcements[run_id]
         self._announcements[run_id] = replace(announcement, expires_at_s=expires_at_s)
         if name:
@@ -396,36 +395,36 @@ class Discovery:
 
     async def _publish_relay(self) -> None:
         if self._relay:
-            is_taken = await self._store(RELAYS_KEY, RelayListing(self._relay), RELAY_LIFE_S)
-            pause_s = RELAY_LIFE_S / 3 if is_taken else _RETRY_S
+            is_taken = await self._store(RELAYS_KEY, RelayListing(self._relay), RELAY_TTL_S)
+            pause_s = RELAY_TTL_S / 3 if is_taken else _RETRY_S
             self._relay_due_at = self._clock.monotonic_s() + pause_s
 
-    async def _store(self, key: str, said: object, life_s: float) -> bool:
+    async def _store(self, key: str, message: object, life_s: float) -> bool:
         expires_at_s = self._clock.time_ms() / 1000 + life_s
         subkey = subkey_of(self._daemon.peer_id)
-        return await self._require_dht().store(key, subkey, encode(said), expires_at_s)
+        return await self._require_dht().store(key, subkey, encode(message), expires_at_s)
 
-    async def _connect_neighbours(self, found: dict[PeerId, FoundPeer]) -> None:
-        """Connect to some peers of the run, so that its gossip is one mesh.
+    async def _connect_neighbours(self, peers: dict[PeerId, FoundPeer]) -> None:
+        """Connect to some peers of the run, so that its gossip forms one mesh.
 
-        Others stand in for those that are out of reach: a stranger may have written down hundreds.
+        Random others replace unreachable ones: an attacker may have published hundreds of records.
         """
         control = self._daemon.control
         connected = await control.connected_peers()
-        others = self._rank_others(found)
+        others = self._rank_others(peers)
         near, rest = (
-            [found[peer] for peer in some if peer not in connected]
+            [peers[peer] for peer in some if peer not in connected]
             for some in (others[:NEIGHBOURS], others[NEIGHBOURS:])
         )
-        reached = await asyncio.gather(*(_try_to_connect(control, one) for one in near))
+        reached = await asyncio.gather(*(_try_to_connect(control, record) for record in near))
         stand_ins = random.SystemRandom().sample(rest, min(len(rest), reached.count(False)))
-        await asyncio.gather(*(_try_to_connect(control, one) for one in stand_ins))
+        await asyncio.gather(*(_try_to_connect(control, record) for record in stand_ins))
 
-    def _rank_others(self, found: Iterable[PeerId]) -> list[PeerId]:
-        """All but ourselves, in an order of our own."""
+    def _rank_others(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        """Return the other peers in a pseudorandom order that is specific to this peer."""
         own_key = public_key_from_peer_id(self._daemon.peer_id)
         return sorted(
-            (peer for peer in found if peer != self._daemon.peer_id),
+            (peer for peer in peers if peer != self._daemon.peer_id),
             key=lambda peer: hash_parts("neighbour", own_key, public_key_from_peer_id(peer)),
         )
 
@@ -433,10 +432,10 @@ class Discovery:
         ours = (await self.lookup(run_id)).get(self._daemon.peer_id)
         if ours is None or ours.record.instance == record.instance:
             return
-        await self._require_nobody_like_us(ours.addresses)
+        await self._require_no_duplicate_host(ours.addresses)
 
-    async def _require_nobody_like_us(self, addresses: Iterable[Multiaddr]) -> None:
-        """ResourceError if a peer that is not us answers where our identity is said to be."""
+    async def _require_no_duplicate_host(self, addresses: Iterable[Multiaddr]) -> None:
+        """Raise ResourceError if another host answers at an address listed for our identity."""
         ports_here = {address.port for address in self._daemon.listen}
         for address in addresses:
             if address.port not in ports_here and await is_libp2p_at(address):
@@ -450,6 +449,6 @@ async def _try_to_connect(control: ControlSocket, found: FoundPeer) -> bool:
     try:
         await control.connect(found.peer, found.addresses)
     except PsycheError as error:
-        _log.debug("a neighbour is out of reach", peer=short_id(found.peer), cause=error.cause)
+        _log.debug("mesh neighbour unreachable", peer=short_id(found.peer), cause=error.cause)
         return False
     return True

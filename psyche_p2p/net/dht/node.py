@@ -1,7 +1,7 @@
-"""hivemind's Kademlia over our daemon: the one place that knows hivemind.
+"""Wrapper around hivemind's Kademlia DHT on our daemon; the only module that imports hivemind.
 
-hivemind does not notice that a daemon has died and waits for ever; here everything is abandoned
-when that happens.
+hivemind does not notice that the daemon has died and would wait forever; this wrapper fails all
+pending calls instead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from psyche_p2p.net.dht.records import RecordValidator, subkey_of
 from psyche_p2p.net.dht.storage import BoundedStorage
 from psyche_p2p.net.libp2p.control import daemon_gone
 
-_HOLLOW = ("hivemind", "hivemind.dht", "hivemind.utils")
+_STUBBED = ("hivemind", "hivemind.dht", "hivemind.utils")
 _UTILS = {  # what the modules of the DHT take from the package `hivemind.utils` itself
     "hivemind.utils.serializer": ("MSGPackSerializer", "SerializerBase"),
     "hivemind.utils.logging": ("get_logger",),
@@ -34,32 +34,31 @@ _UTILS = {  # what the modules of the DHT take from the package `hivemind.utils`
 
 
 def _load(name: str) -> Any:
-    """One of hivemind's modules, without the rest of it.
+    """Import one hivemind module without the rest of the package.
 
-    `import hivemind` imports torch, scipy and all of its training (200 MiB, and seconds), of which
-    a node of the DHT needs nothing. The packages whose `__init__` imports all that stand in as
-    empty ones while the module is loaded, and are taken away again, so that a later
-    `import hivemind` of somebody else is the whole one.
+    `import hivemind` imports torch, scipy and its training code (200 MiB, and seconds), none of
+    which a DHT node needs. The packages whose `__init__` does that are replaced by empty stubs
+    during the import and removed afterwards, so a later `import hivemind` elsewhere is complete.
     """
-    with warnings.catch_warnings():  # what it and its dependencies deprecate is not ours to mend
+    with warnings.catch_warnings():  # deprecation warnings of hivemind and its dependencies
         warnings.simplefilter("ignore")
         if name in sys.modules or "hivemind" in sys.modules:
             return importlib.import_module(name)
         try:
-            with _hollow_packages():
+            with _stub_packages():
                 return importlib.import_module(name)
         except (ImportError, AttributeError):  # another version, built differently
             return importlib.import_module(name)
 
 
 @contextmanager
-def _hollow_packages() -> Iterator[None]:
+def _stub_packages() -> Iterator[None]:
     spec = importlib.util.find_spec("hivemind")
     if spec is None or not spec.submodule_search_locations:
         raise ImportError("hivemind is not installed")
     root = Path(spec.submodule_search_locations[0]).parent
     try:
-        for name in _HOLLOW:
+        for name in _STUBBED:
             package = ModuleType(name)
             package.__path__ = [str(root.joinpath(*name.split(".")))]
             sys.modules[name] = package
@@ -69,7 +68,7 @@ def _hollow_packages() -> Iterator[None]:
                 setattr(sys.modules["hivemind.utils"], attribute, getattr(module, attribute))
         yield
     finally:
-        for name in _HOLLOW:
+        for name in _STUBBED:
             sys.modules.pop(name, None)
 
 
@@ -84,15 +83,15 @@ P2P, PeerID = _p2p.P2P, _p2p.PeerID
 CALL_TIMEOUT_S = 15.0
 RPC_TIMEOUT_S = 3.0
 MAX_KEYS_PER_CALL = 8
-"""A search names one; its answer has all that is kept under it, up to 2 MiB."""
+"""A lookup names one key; the response holds all entries under it, up to 2 MiB."""
 _NEVER_SUFFICIENT = math.nan
 T = TypeVar("T")
 
 
 class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
-    """hivemind's, which answers any number of questions in one call, and remembers all who ask.
+    """hivemind's protocol, with bounds on keys per call and on routing table entries.
 
-    The name of the class is part of what other nodes call, and hivemind reads the method's types.
+    The class name is part of the RPC names, and hivemind reads the methods' type annotations.
     """
 
     async def rpc_find(
@@ -100,7 +99,7 @@ class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
         request: dht_pb2.FindRequest,  # type: ignore[name-defined]
         context: Any,
     ) -> dht_pb2.FindResponse:  # type: ignore[name-defined]
-        """Naming a full key a thousand times would take gigabytes to answer."""
+        """Limit keys per request: naming a full key 1,000 times would take gigabytes to answer."""
         if len(request.keys) > MAX_KEYS_PER_CALL:
             raise ValueError(f"{len(request.keys)} keys, at most {MAX_KEYS_PER_CALL} are allowed")
         return await super().rpc_find(request, context)
@@ -110,7 +109,7 @@ class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
         request: dht_pb2.PingRequest,  # type: ignore[name-defined]
         context: Any,
     ) -> dht_pb2.PingResponse:  # type: ignore[name-defined]
-        """Also called for every other question, where an error would only fill the log."""
+        """Ignore oversized node ids; every RPC calls this, so raising would flood the log."""
         if len(request.peer.node_id) > DHTID.HASH_NBYTES:
             return dht_pb2.PingResponse()
         return await super().rpc_ping(request, context)
@@ -118,9 +117,9 @@ class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
     async def update_routing_table(
         self, node_id: Any, peer_id: Any, responded: bool = True
     ) -> None:
-        """A peer is one node, its newest, and few wait for a place.
+        """Keep only a peer's newest node id, and bound each bucket's replacement list.
 
-        Or one stranger could be thousands of nodes, and those that are asked first.
+        Otherwise one attacker could register thousands of nodes, including those queried first.
         """
         table = self.routing_table
         former = table.get(peer_id=peer_id)
@@ -132,17 +131,17 @@ class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
 
 
 def _forget_nodes(table: Any, nodes: Iterable[Any]) -> None:
-    for one in nodes:
+    for node_id in nodes:
         with suppress(KeyError):  # hivemind looks for a few of all ids in the wrong bucket
-            del table[one]
+            del table[node_id]
 
 
 _sockets: ContextVar[ExitStack] = ContextVar("sockets")
-"""What closes those of the node that is being started."""
+"""Cleanup stack for the sockets of the node that is being started."""
 
 
 class _Connector(_client.DaemonConnector):  # type: ignore[misc,name-defined]
-    """hivemind leaves a socket open if a call breaks off, or a task is cancelled before it ran."""
+    """Connector that tracks its sockets: hivemind leaks one if a call is aborted or cancelled."""
 
     async def open_connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await super().open_connection()
@@ -156,7 +155,7 @@ DHTNode, DHTID = _node.DHTNode, _node.DHTID
 
 
 class Dht:
-    """One node of the DHT; lives as long as one daemon does."""
+    """A DHT node, valid for the lifetime of one daemon process."""
 
     def __init__(self, node: Any, p2p: Any, sockets: ExitStack) -> None:
         self._node = node
@@ -173,11 +172,11 @@ class Dht:
     async def start(
         cls, control_socket: Path, validator: RecordValidator, *, is_client: bool = False
     ) -> Dht:
-        """Become a node over the daemon behind a control socket; knows nobody yet.
+        """Start a node with an empty routing table on the daemon behind `control_socket`.
 
-        A client keeps nothing for others: right for a peer that they cannot reach.
+        A client stores no records for others, which suits a peer that they cannot reach.
         """
-        use_hivemind_log_handler("nowhere")  # our own lines say what matters
+        use_hivemind_log_handler("nowhere")  # this package logs the relevant events
         address = HivemindMultiaddr(f"/unix{control_socket}")
         with ExitStack() as undo:
             token = _sockets.set(undo)
@@ -204,17 +203,17 @@ class Dht:
                 _sockets.reset(token)
             sockets = undo.pop_all()
         BoundedStorage(node.protocol.storage, subkey_of(PeerId(p2p.peer_id.to_base58())))
-        # the cache has no bounds, is believed first, and others may ask for an entry to go there
+        # hivemind's cache is unbounded, takes precedence, and is writable by remote peers
         node.protocol.cache = node.protocol.storage
         return cls(node, p2p, sockets)
 
     @property
     def is_alone(self) -> bool:
-        """Whether it knows no other node."""
+        """True if the routing table is empty."""
         return not self._node.protocol.routing_table.uid_to_peer_id
 
     async def meet(self, peer: PeerId) -> float:
-        """Learn of a connected peer, and it of us; its clock in seconds. Unavailable if silent."""
+        """Introduce ourselves to a connected peer; return its clock (s), or raise Unavailable."""
         try:
             return await self._unless_gone(self._meet(PeerID.from_base58(peer)))
         except Unavailable as error:
@@ -223,14 +222,14 @@ class Dht:
     async def _meet(self, peer: Any) -> float:
         protocol = self._node.protocol
         request = dht_pb2.PingRequest(peer=protocol.node_info, validate=False)
-        answer = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
+        response = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
         await protocol.call_ping(peer)
-        return float(answer.dht_time)
+        return float(response.dht_time)
 
     async def retire(self) -> None:
-        """Answer nobody any more; a node that is only a client takes our place.
+        """Stop serving requests, before a client-mode node replaces this one.
 
-        Abandoned later, with the daemon: closing this node's connection to it would end it.
+        The node is abandoned later, with the daemon: closing its connection would end the daemon.
         """
         protocol = self._node.protocol
         if not protocol.client_mode:
@@ -238,24 +237,24 @@ class Dht:
             await self._unless_gone(protocol.remove_p2p_handlers(self._p2p))
 
     async def explore(self) -> None:
-        """Meet the nodes nearest to us, so that others find us and hand us what we should keep."""
+        """Look up our own node id, so that nearby nodes learn of us and hand over records."""
         await self._unless_gone(self._node.find_nearest_nodes([self._node.node_id]))
 
     async def store(self, key: str, subkey: bytes, value: bytes, expires_at_s: float) -> bool:
-        """Write an entry; False if a later one is there already or nobody takes it."""
+        """Store an entry; return False if a later one exists or no node accepts it."""
         stored = self._node.store(key, value, expiration_time=expires_at_s, subkey=subkey)
         return bool(await self._unless_gone(stored))
 
     async def get(self, key: str) -> dict[bytes, tuple[bytes, float]]:
-        """Every live entry under a key: subkey to (value, expiry)."""
+        """Return all live entries under a key, as a map from subkey to (value, expiry)."""
         # Not `latest`: that search ends with the first node that claims an infinite expiry.
         search = self._node.get_many([key], sufficient_expiration_time=_NEVER_SUFFICIENT)
-        found = (await self._unless_gone(search))[key]
-        entries = found.value if found is not None and isinstance(found.value, dict) else {}
+        result = (await self._unless_gone(search))[key]
+        entries = result.value if result is not None and isinstance(result.value, dict) else {}
         return {subkey: (entry.value, entry.expiration_time) for subkey, entry in entries.items()}
 
     def abandon(self) -> None:
-        """End everything that runs: the daemon has died, or is about to be stopped."""
+        """Fail all pending calls, because the daemon has died or is about to be stopped."""
         if not self._gone.done():
             self._gone.set_result(None)
         self._node.is_alive = False
@@ -263,17 +262,17 @@ class Dht:
         for call in list(control._pending_calls.values()):
             if not call.done():
                 call.set_exception(ConnectionError("the daemon is gone"))
-        control.call_unary_handler = _refuse  # what hivemind still has in the air ends as well
+        control.call_unary_handler = _refuse  # also fails hivemind's background calls
         self._sockets.close()
 
     def _on_broken(self, task: asyncio.Future[None]) -> None:
-        """One way to the daemon has ended: so does the other, and the daemon begins anew."""
+        """Close the daemon connection once its reader or writer ends; the daemon then restarts."""
         if not task.cancelled():
-            task.exception()  # seen: asyncio need not report it
+            task.exception()  # mark as retrieved, so asyncio does not log it
         self._p2p._client.control.close()
 
     async def _unless_gone(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result, or Unavailable at once when the daemon goes."""
+        """Await `work`; raise Unavailable on timeout or as soon as the daemon dies."""
         task = asyncio.ensure_future(work)
         waited: set[asyncio.Future[Any]] = {task, self._gone}
         try:
@@ -282,12 +281,12 @@ class Dht:
         finally:
             task.cancel()
         if not is_done:
-            raise daemon_gone() if self._gone.done() else Unavailable("the DHT is silent")
+            raise daemon_gone() if self._gone.done() else Unavailable("the DHT call timed out")
         return _result_of(task)
 
 
 def _result_of(task: asyncio.Future[T]) -> T:
-    """What hivemind returned; what it raised has no common kind, and becomes ours here."""
+    """Return the task's result, translating any of hivemind's exceptions to Unavailable."""
     error = task.exception()
     if error is None or isinstance(error, Unavailable):
         return task.result()
@@ -295,19 +294,19 @@ def _result_of(task: asyncio.Future[T]) -> T:
 
 
 class _Calls(dict[Any, "asyncio.Future[bytes]"]):
-    """Those that wait for an answer.
+    """Pending calls, with finished futures hidden.
 
-    hivemind hands an answer to whatever is in here. To one that was given up at that very moment it
-    cannot, and after that error it never reads another one: the DHT would be silent for ever.
+    hivemind delivers a response to any future in this dict. If that was just cancelled, its reader
+    task crashes and the DHT never receives another response.
     """
 
     def __contains__(self, call: object) -> bool:
-        found = self.get(call)
-        return found is not None and not found.done()
+        future = self.get(call)
+        return future is not None and not future.done()
 
 
 class _Handlers(dict[Any, "asyncio.Task[None]"]):
-    """Those that answer others; hivemind keeps each one for ever whose caller gives up."""
+    """Handler tasks that remove themselves: hivemind leaks each one whose caller gives up."""
 
     def __setitem__(self, call: Any, task: asyncio.Task[None]) -> None:
         super().__setitem__(call, task)

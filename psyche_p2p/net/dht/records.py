@@ -1,8 +1,8 @@
-"""What may be written into the DHT: a peer's own record of a run, signed, small and short-lived.
+"""DHT records and their validation: signed by their owner, small and short-lived.
 
-hivemind asks a validator before it stores an entry and again before it believes one. Whatever the
-validator does not understand is refused, because an unprotected key belongs to whoever writes it
-last with the farthest expiry (docs/protocol.md, "Discovery").
+hivemind calls the validator before it stores an entry and before it returns one. Unrecognized
+entries are rejected, because an unprotected key goes to the writer with the latest expiry
+(docs/reference/protocol.md, "Discovery").
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from psyche_p2p.wire import PeerRecord, RelayListing, RunListing, decode, max_en
 RECORD_CONTEXT = "dht-record"
 MAX_RECORD_LIFE_S = 3600.0
 CLOCK_TOLERANCE_S = 3.0
-"""hivemind's own: peers whose clocks differ by more cannot share a DHT."""
-_MAX_REMEMBERED = 4096
+"""hivemind's limit: peers whose clocks differ by more cannot share a DHT."""
+_CACHE_SIZE = 4096
 _SUBKEY_PREFIX = b"ed25519:"
 _SUBKEY_BYTES = len(_SUBKEY_PREFIX) + PUBLIC_KEY_BYTES
 # hivemind shows subkeys and values as MessagePack wrote them: a type, a length, the bytes.
@@ -46,7 +46,7 @@ _BIN8, _BIN16 = 0xC4, 0xC5
 
 
 class DhtRecord(Protocol):
-    """What hivemind hands to a validator."""
+    """An entry as hivemind passes it to a validator."""
 
     @property
     def key(self) -> bytes: ...
@@ -59,23 +59,23 @@ class DhtRecord(Protocol):
 
 
 def run_key(run_id: RunId) -> str:
-    """The DHT key under which the peers of a run are found."""
+    """Return the DHT key that lists a run's peers."""
     return f"psyche-p2p/v1/run/{run_id.hex()}"
 
 
 RUNS_KEY = "psyche-p2p/v1/runs"
-"""The DHT key under which every peer says which run it is in."""
+"""The DHT key under which each peer lists its run."""
 RELAYS_KEY = "psyche-p2p/v1/relays"
-"""The DHT key under which every relay says where it listens."""
+"""The DHT key under which each relay lists its address."""
 
 
 def subkey_of(peer: PeerId) -> bytes:
-    """The subkey that belongs to one peer."""
+    """Return the subkey that a peer owns."""
     return _SUBKEY_PREFIX + public_key_from_peer_id(peer)
 
 
 def owner_of(subkey: bytes) -> PeerId | None:
-    """The peer whose subkey this is."""
+    """Return the peer that owns a subkey, or None if it is malformed."""
     key = subkey.removeprefix(_SUBKEY_PREFIX)
     if len(subkey) != _SUBKEY_BYTES or not is_acceptable_key(key):
         return None
@@ -84,17 +84,17 @@ def owner_of(subkey: bytes) -> PeerId | None:
 
 @dataclass(frozen=True, slots=True)
 class FoundPeer:
-    """A peer of a run, as it describes itself; its signature and certificate are checked."""
+    """A peer's self-published record of a run, with signature and certificate verified."""
 
     peer: PeerId
     record: PeerRecord
     addresses: tuple[Multiaddr, ...]
-    """Those of its addresses that this peer can use."""
+    """The listed addresses whose transport this peer supports."""
     expires_at_s: float
 
 
-def found_peer(peer: PeerId, value: bytes, expires_at_s: float) -> FoundPeer:
-    """What a peer wrote; RemoteError if it is no record or its certificate is another's."""
+def parse_peer_record(peer: PeerId, value: bytes, expires_at_s: float) -> FoundPeer:
+    """Decode a peer record; raise RemoteError if it is malformed or has a foreign certificate."""
     record = decode(PeerRecord, value)
     certificate, signature = record.certificate, record.certificate_signature
     if certificate and not _is_certificate_of(peer, certificate, signature):
@@ -105,15 +105,15 @@ def found_peer(peer: PeerId, value: bytes, expires_at_s: float) -> FoundPeer:
 
 @dataclass(frozen=True, slots=True)
 class FoundRun:
-    """A run that peers say they are in."""
+    """A run listed in the DHT, with the number of peers that list it."""
 
     run_id: RunId
     name: str
     peers: int
 
 
-def found_runs(values: Iterable[object]) -> tuple[FoundRun, ...]:
-    """The runs in these listings, the most populous first; what is none is left out."""
+def parse_run_listings(values: Iterable[object]) -> tuple[FoundRun, ...]:
+    """Return the listed runs by descending peer count, skipping malformed listings."""
     peers: Counter[tuple[RunId, str]] = Counter()
     for value in values:
         if not isinstance(value, bytes):
@@ -124,8 +124,8 @@ def found_runs(values: Iterable[object]) -> tuple[FoundRun, ...]:
     return tuple(FoundRun(*key, count) for key, count in peers.most_common())
 
 
-def found_relays(entries: Mapping[bytes, tuple[object, float]]) -> tuple[str, ...]:
-    """The relays in these entries; what is none, or names another peer, is left out."""
+def parse_relay_listings(entries: Mapping[bytes, tuple[object, float]]) -> tuple[str, ...]:
+    """Return the listed relay addresses, skipping malformed ones and those of other peers."""
     relays = []
     for subkey, (value, _) in entries.items():
         if isinstance(value, bytes):
@@ -137,7 +137,7 @@ def found_relays(entries: Mapping[bytes, tuple[object, float]]) -> tuple[str, ..
 
 
 class RecordValidator:
-    """The interface of hivemind's validators, without importing hivemind."""
+    """A record validator that implements hivemind's interface without importing it."""
 
     priority = 10
 
@@ -146,29 +146,29 @@ class RecordValidator:
         self._clock = clock
 
     def validate(self, record: DhtRecord) -> bool:
-        """Whether the owner of the subkey signed exactly this, and not for too long."""
+        """Return whether the subkey's owner signed the record and its TTL is within bounds."""
         owner = self._owner(record)
         value, signature = record.value[:-SIGNATURE_BYTES], record.value[-SIGNATURE_BYTES:]
         if owner is None or not _is_packed_value(value):
             return False
         latest = self._clock.time_ms() / 1000 + MAX_RECORD_LIFE_S + CLOCK_TOLERANCE_S
-        if not record.expiration_time <= latest:  # also refuses what is not a number
+        if not record.expiration_time <= latest:  # also rejects NaN
             return False
         return _is_signed(owner, _signed_part(record, value), signature)
 
     def sign_value(self, record: DhtRecord) -> bytes:
-        """Our own value with our signature behind it; anyone else's as it is."""
+        """Append our signature to our own values; return other values unchanged."""
         if self._owner(record) != self._identity.peer_id:
             return record.value
         signed = _signed_part(record, record.value)
         return record.value + self._identity.sign(RECORD_CONTEXT, signed)
 
     def strip_value(self, record: DhtRecord) -> bytes:
-        """A valid value without its signature."""
+        """Remove the signature from a validated value."""
         return record.value[:-SIGNATURE_BYTES]
 
     def merge_with(self, _other: object) -> bool:
-        """hivemind asks whether two validators can become one: this one stands alone."""
+        """Decline hivemind's request to merge with another validator."""
         return False
 
     def _owner(self, record: DhtRecord) -> PeerId | None:
@@ -177,11 +177,11 @@ class RecordValidator:
         return owner_of(record.subkey[2:])
 
 
-# Everyone reads the same records every few seconds, from several nodes.
-_is_certificate_of = lru_cache(_MAX_REMEMBERED)(is_certificate_of)
+# The same records are read every few seconds, from several nodes.
+_is_certificate_of = lru_cache(_CACHE_SIZE)(is_certificate_of)
 
 
-@lru_cache(_MAX_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _is_signed(owner: PeerId, signed: bytes, signature: bytes) -> bool:
     return verify(owner, RECORD_CONTEXT, signed, signature)
 
@@ -192,9 +192,9 @@ def _signed_part(record: DhtRecord, value: bytes) -> bytes:
 
 
 def _is_packed_value(value: bytes) -> bool:
-    """Whether these are MessagePack's bytes of one byte string of a record's size.
+    """Return whether `value` is one MessagePack byte string no larger than a record.
 
-    A value that hivemind cannot unpack would break every search that finds it.
+    A value that hivemind cannot unpack would break every lookup that finds it.
     """
     if len(value) >= 2 and value[0] == _BIN8:
         return len(value) - 2 == value[1]

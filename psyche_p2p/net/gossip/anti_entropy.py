@@ -1,8 +1,8 @@
-"""Anti-entropy: members compare what they hold, so that everyone has it though gossip loses some.
+"""Anti-entropy: members reconcile their statement pools to recover what gossip loses.
 
-Every period a peer compares its digest with that of one random member; where they differ, both
-sides end with the union (push-pull: Demers et al., 1987, whose analysis says that what a share `p`
-of the peers lack is lacked by about `p * p` of them one exchange later).
+Each period a peer compares its digest with that of one random member; where they differ, both end
+with the union. This is push-pull (Demers et al., 1987): if a fraction `p` of the peers lack a
+statement, about `p * p` lack it one exchange later.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STRIKES = 3
 _PENALTY_S = 60.0
 _LONGEST_PENALTY_S = 3600.0
 EXCHANGE_S = 60.0
-"""Who gives a little now and then would otherwise hold up the comparing for ever."""
+"""Deadline of one exchange, so that a peer that trickles data cannot block anti-entropy."""
 _log = get_logger(__name__)
 FindMembers = Callable[[], Mapping[PeerId, Contact]]
 OnBlocks = Callable[[PeerId, Sequence[DecidedBlock]], None]
@@ -34,17 +34,17 @@ OnHeight = Callable[[PeerId, Height], None]
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """What to ask a member for, now that its digest is known."""
+    """The requests to send to a member, given its digest."""
 
     pull: PullRequest | None
     """Our sets that differ from its own."""
     first_block: Height | None
-    """Its log is longer than ours: blocks are missing from here on."""
+    """The first missing height, if the member's log is longer than ours."""
     block_count: int = 0
 
 
 class AntiEntropy:
-    """When to compare with whom, and what to do with the answer: without IO or a clock."""
+    """Sans-IO core of anti-entropy: scheduling, partner choice and backoff."""
 
     def __init__(
         self,
@@ -57,20 +57,20 @@ class AntiEntropy:
         self._choose = choose
         self._next_at: float | None = None
         self._strikes: dict[PeerId, int] = {}
-        self._shunned_until: dict[PeerId, float] = {}
+        self._backoff_until: dict[PeerId, float] = {}
 
     def next_deadline(self) -> float | None:
-        """When to call `on_due`; None before the first time."""
+        """Return when to call `on_due`; None before the first call."""
         return self._next_at
 
     def on_due(self, members: Sequence[PeerId], now: float) -> PeerId | None:
-        """The member to compare with now, of those that have not wasted our time."""
+        """Choose the next partner among the members that are not in backoff."""
         self._next_at = now + self._period_s
-        partners = [peer for peer in members if self._shunned_until.get(peer, 0.0) <= now]
+        partners = [peer for peer in members if self._backoff_until.get(peer, 0.0) <= now]
         return self._choose(partners) if partners else None
 
     def on_digest(self, theirs: AntiEntropyDigest) -> Exchange:
-        """Compare."""
+        """Compare a member's digest with ours and plan the exchange."""
         height = self._pool.frontier.height
         pull = self._pool.differing(theirs)
         behind = max(0, theirs.height - height)
@@ -81,36 +81,36 @@ class AntiEntropy:
         )
 
     def on_pulled(self, wanted: PullRequest, envelopes: Sequence[bytes]) -> list[bytes]:
-        """Keep what is new; what to push, because the member asked for it.
+        """Add the pulled statements, and return the envelopes that the member wants pushed.
 
-        A WireError if the member sent something that is no statement, and so is at fault itself.
+        Raises WireError if the member sent an invalid statement, which is its own fault.
         """
         for envelope in envelopes:
             self._pool.accept(envelope)
         return self._pool.named(wanted)
 
     def on_failure(self, peer: PeerId, now: float) -> None:
-        """The member could not be asked, or what it sent was not acceptable."""
+        """Count a failed exchange; repeated failures put the member in exponential backoff."""
         strikes = self._strikes[peer] = self._strikes.get(peer, 0) + 1
         if strikes >= _STRIKES:  # and again with every failure, until it answers
-            self._shunned_until = {
-                one: until for one, until in self._shunned_until.items() if until > now
+            self._backoff_until = {
+                other: until for other, until in self._backoff_until.items() if until > now
             }
             penalty_s = _PENALTY_S * 2.0 ** min(strikes - _STRIKES, 10)
-            self._shunned_until[peer] = now + min(penalty_s, _LONGEST_PENALTY_S)
+            self._backoff_until[peer] = now + min(penalty_s, _LONGEST_PENALTY_S)
 
     def on_success(self, peer: PeerId) -> None:
-        """An exchange went well: what was before is forgiven."""
+        """Reset a member's failure count after a successful exchange."""
         self._strikes.pop(peer, None)
 
     def forgive(self, peer: PeerId) -> None:
-        """It is reached another way now: what failed before says nothing."""
+        """Clear a member's failures and backoff, because its route has changed."""
         self._strikes.pop(peer, None)
-        self._shunned_until.pop(peer, None)
+        self._backoff_until.pop(peer, None)
 
 
 class Reconciler:
-    """Compares with one member after the other, over the bulk plane, for as long as `run` runs."""
+    """Driver that performs the exchanges of `AntiEntropy` over the bulk plane."""
 
     def __init__(
         self,
@@ -131,7 +131,7 @@ class Reconciler:
         self._on_height = on_height
 
     async def run(self) -> None:
-        """Until cancelled; a member that fails costs one period."""
+        """Run until cancelled; a failed exchange costs one period."""
         while True:
             await self._wait_until_due()
             members = self._find_members()

@@ -1,7 +1,7 @@
-"""A run's gossip: signed envelopes to everyone, and from everyone what the filter lets through.
+"""A run's gossipsub topic: broadcasts signed envelopes and validates incoming ones.
 
-Gossip is a hint. It may lose anything (the daemon drops what is not read in time), and what matters
-is pulled by anti-entropy. Nothing of more than 64 KiB is published.
+Delivery is best-effort (the daemon drops messages that are not read in time); anti-entropy recovers
+the ones that matter. Messages are at most 64 KiB.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from psyche_p2p.wire.messages import OwnerOrder, Revocation, WarmupDone
 
 INBOX_MESSAGES = 1024
 RETRY_S = 0.05
-POLICE_S = 1.0
-# A peer that speaks a newer protocol is not an enemy.
-_NOT_ITS_FAULT = (WireCode.UNKNOWN_VERSION, WireCode.UNKNOWN_KIND)
-_MAX_AUTHORS = 1024  # remembered: more than a run has members
+BAN_CHECK_S = 1.0
+# A peer with a newer protocol version is not penalized.
+_UNPENALIZED = (WireCode.UNKNOWN_VERSION, WireCode.UNKNOWN_KIND)
+_MAX_AUTHORS = 1024  # authors tracked; exceeds the members of any run
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """What a message deserves, and why."""
+    """The verdict on a message (accept, ignore or reject) and its reason."""
 
     outcome: Outcome
     reason: str = ""
@@ -63,7 +63,7 @@ Validator = Callable[[Envelope], Validation]
 
 @dataclass(frozen=True, slots=True)
 class GossipLimits:
-    """How much one author may send, and how much is forgiven."""
+    """Per-author rate limits and ban thresholds."""
 
     messages_per_s: float = 50.0
     messages_burst: int = 400
@@ -72,30 +72,31 @@ class GossipLimits:
     remembered: int = 1 << 14
     """Ids of accepted messages kept to recognise duplicates."""
     max_strikes: float = 10.0
-    """A rejected message is one strike, one over the rate a tenth; this many ban the author."""
+    """Strikes that ban an author: 1 per rejected message, 0.1 per message over the rate limit."""
     forgiven_per_s: float = 0.1
     ban_s: float = 300.0
 
 
 def topic_of(run_id: RunId) -> str:
-    """The topic of a run (docs/protocol.md, "Gossip")."""
+    """Return a run's topic name (docs/reference/protocol.md, "Gossip")."""
     return f"psyche-p2p/v1/{run_id.hex()}"
 
 
 def everyone_is_a_member(_: PeerId) -> bool:
-    """For runs whose members are not known yet: everyone has a budget of their own."""
+    """Give every author its own rate limit; for runs whose members are not known yet."""
     return True
 
 
 def validate_sender(envelope: Envelope, owner: str, *, is_member: bool) -> Validation:
-    """Strangers may only ask to join, and the run's owner alone may give orders.
+    """Check that a sender may send this kind of message.
 
-    Whoever is let in may be warm before we hear that it is let in. A revocation may come from the
-    owner or from a member that is offline; the mempool checks its sender.
+    Only the run's owner may give orders, and non-members may send only joins, warm-up notices and
+    revocations. An admitted peer may finish its warm-up before we learn of its admission. A
+    revocation may come from the owner or from an offline member; the mempool checks its sender.
     """
     if isinstance(envelope.message, OwnerOrder):
         is_owner = envelope.sender == owner
-        return ACCEPTED if is_owner else reject("an order of somebody else than the owner")
+        return ACCEPTED if is_owner else reject("an order that is not from the owner")
     if isinstance(envelope.message, (Join, WarmupDone, Revocation)) or is_member:
         return ACCEPTED
     return ignore("not a member of this run")
@@ -130,7 +131,7 @@ class Gossip:
 
     @property
     def banned(self) -> frozenset[PeerId]:
-        """Authors that nothing is taken from for now, and that are kept disconnected."""
+        """Authors that are temporarily ignored and kept disconnected."""
         return self._filter.banned(time.monotonic())
 
     async def subscribed(self) -> None:
@@ -138,30 +139,30 @@ class Gossip:
         await self._subscribed.wait()
 
     async def peers(self) -> frozenset[PeerId]:
-        """Connected peers that subscribe to the run's topic."""
+        """Return the connected peers that subscribe to the run's topic."""
         return await self._daemon.control.topic_peers(self.topic)
 
     async def publish(self, message: Any) -> Envelope:
-        """Sign a message and send it to everyone; ValueError if it is too large to be sent."""
+        """Sign and broadcast a message; raise ValueError if it is too large."""
         envelope = open_envelope(seal(message, self._run_id, self._identity), self._run_id)
         await self.pass_on(envelope.raw)
         return envelope
 
     async def pass_on(self, data: bytes) -> None:
-        """Send an envelope, of whomever, to everyone; Unavailable while the daemon is away."""
+        """Broadcast a sealed envelope of any sender; raise Unavailable if the daemon is down."""
         if len(data) > MAX_ENVELOPE_BYTES:
             raise ValueError(f"{len(data)} bytes, at most {MAX_ENVELOPE_BYTES} may be gossiped")
         await self._publisher.publish(self._daemon.control, self.topic, data)
 
     async def receive(self) -> Envelope:
-        """The next envelope that was accepted."""
+        """Wait for the next accepted envelope."""
         received = await self._inbox.get()
         if isinstance(received, BaseException):
             raise received
         return received
 
     async def __aenter__(self) -> Self:
-        for job in (self._listen, self._police):
+        for job in (self._listen, self._disconnect_banned):
             task = asyncio.create_task(job(), name=f"gossip{job.__name__}")
             task.add_done_callback(self._on_task_done)
             self._tasks.append(task)
@@ -173,14 +174,14 @@ class Gossip:
         self._publisher.close()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """A bug in a validator reaches whoever receives, instead of silence."""
+        """Forward a background task's exception, such as a validator bug, to `receive`."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if self._inbox.full():
                 self._inbox.get_nowait()
             self._inbox.put_nowait(error)
 
     async def _listen(self) -> None:
-        """Subscribe, and again whenever the daemon has been restarted."""
+        """Subscribe to the topic, and resubscribe after each daemon restart."""
         while True:
             await self._daemon.running()
             with suppress(Unavailable):
@@ -196,14 +197,14 @@ class Gossip:
             return  # the daemon sends us our own messages as well
         validation, envelope = self._filter.on_message(author, data, time.monotonic())
         if envelope is not None:
-            await self._inbox.put(envelope)  # waits for a slow receiver: memory stays bounded
+            await self._inbox.put(envelope)  # backpressure keeps memory bounded
         elif validation.outcome is Outcome.REJECT:
             _log.debug("gossip rejected", author=short_id(author), reason=validation.reason)
             if self.banned:
                 self._has_offenders.set()
 
-    async def _police(self) -> None:
-        """Disconnect banned authors, and again whenever they come back."""
+    async def _disconnect_banned(self) -> None:
+        """Disconnect banned authors, also when they reconnect."""
         while True:
             await self._has_offenders.wait()
             banned = self.banned
@@ -213,18 +214,18 @@ class Gossip:
             with suppress(Unavailable):
                 control = self._daemon.control
                 for peer in banned & await control.connected_peers():
-                    _log.warning("a peer is disconnected for its gossip", peer=peer)
+                    _log.warning("disconnecting a peer banned for invalid gossip", peer=peer)
                     await control.disconnect(peer)
-            await asyncio.sleep(POLICE_S)
+            await asyncio.sleep(BAN_CHECK_S)
 
 
 class GossipFilter:
-    """Decides what to do with a message that gossip brought, and with who sent it (sans-IO).
+    """Sans-IO validation, rate limiting and banning for incoming gossip.
 
-    The daemon forwards whatever its author signed, so all judgement is ours: size, rate and
-    duplicates first, then the envelope's signature, then the run's own validator. Who is rejected
-    too often is banned for a while. Members have a budget each; all strangers together have one, so
-    that a crowd of invented identities buys nothing. `now` is any monotonic time in seconds.
+    The daemon forwards any message that its author signed, so all checks happen here: size, rate
+    and duplicates first, then the envelope's signature, then the run's validator. An author with
+    too many rejections is banned temporarily. Each member has its own budget and all non-members
+    share one, so Sybil identities gain nothing. `now` is any monotonic time in seconds.
     """
 
     def __init__(
@@ -239,7 +240,7 @@ class GossipFilter:
         self._is_member = is_member
         self._limits = limits
         self._members: OrderedDict[PeerId, _Budget] = OrderedDict()
-        self._strangers = _Budget(limits)
+        self._non_members = _Budget(limits)
         self._strikes: OrderedDict[PeerId, tuple[float, float]] = OrderedDict()
         self._banned: OrderedDict[PeerId, float] = OrderedDict()
         self._seen: OrderedDict[bytes, float] = OrderedDict()
@@ -247,25 +248,25 @@ class GossipFilter:
     def on_message(
         self, author: PeerId, data: bytes, now: float
     ) -> tuple[Validation, Envelope | None]:
-        """What a message deserves, and its envelope if it is accepted."""
+        """Validate a message; return the verdict and, if it is accepted, its envelope."""
         validation, envelope = self._validate(author, data, now)
         if validation.outcome is Outcome.REJECT:
             self._strike(author, 1.0, now)
         return validation, envelope
 
     def remember(self, data: bytes, now: float) -> None:
-        """Take an accepted message as known for a while.
+        """Add an accepted message to the duplicate cache.
 
-        Not for ever: agreement refuses what it has no use for yet, and relies on its repetition.
+        Entries expire, because consensus drops premature messages and relies on retransmission.
         """
-        known = hash_bytes(data)
-        self._seen[known] = now
-        self._seen.move_to_end(known)
+        message_id = hash_bytes(data)
+        self._seen[message_id] = now
+        self._seen.move_to_end(message_id)
         while len(self._seen) > self._limits.remembered:
             self._seen.popitem(last=False)
 
     def banned(self, now: float) -> frozenset[PeerId]:
-        """Authors that nothing is taken from for now."""
+        """Return the authors that are currently banned."""
         for peer in [peer for peer, until in self._banned.items() if until <= now]:
             del self._banned[peer]
         return frozenset(self._banned)
@@ -273,7 +274,7 @@ class GossipFilter:
     def _validate(
         self, author: PeerId, data: bytes, now: float
     ) -> tuple[Validation, Envelope | None]:
-        """Every check, the cheapest first; what is seen is remembered only after the last one."""
+        """Run all checks, cheapest first; a message counts as seen only after passing them."""
         if self._banned.get(author, now) > now:
             return ignore("its author is banned"), None
         if len(data) > MAX_ENVELOPE_BYTES:
@@ -287,7 +288,7 @@ class GossipFilter:
         try:
             envelope = open_envelope(data, self._run_id)
         except WireError as error:
-            is_fault = error.code not in _NOT_ITS_FAULT
+            is_fault = error.code not in _UNPENALIZED
             return (reject if is_fault else ignore)(error.cause), None
         validation = self._validator(envelope)
         if validation.outcome is not Outcome.ACCEPT:
@@ -298,7 +299,7 @@ class GossipFilter:
     def _budget(self, author: PeerId) -> _Budget:
         if not self._is_member(author):
             self._members.pop(author, None)
-            return self._strangers
+            return self._non_members
         budget = self._members.setdefault(author, _Budget(self._limits))
         self._members.move_to_end(author)
         if len(self._members) > _MAX_AUTHORS:
@@ -319,7 +320,7 @@ class GossipFilter:
 
 
 class _Budget:
-    """What an author may still send: messages and bytes."""
+    """An author's token buckets for messages and bytes."""
 
     def __init__(self, limits: GossipLimits) -> None:
         self._messages = TokenBucket(limits.messages_per_s, limits.messages_burst)

@@ -1,8 +1,8 @@
-"""The signed statements a peer holds about what is still open, in sets that can be compared.
+"""The pool of signed statements about open rounds and heights, grouped for anti-entropy (pure).
 
-Pure. A statement is an envelope; its set is the round, or (votes and proposals) the height it is
-about. Only what is open is held, only from members, and only so much of each: a second, different
-statement must be kept, because it is evidence, but not a thousandth.
+A statement is an envelope. Its set is its round or, for votes and proposals, its height. The pool
+holds only members' statements in open sets, with a quota per sender: a second, conflicting
+statement must be kept as evidence, but not a thousandth.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from psyche_p2p.wire import (
 )
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 
-_MAX_IDS = 7000  # what a PullRequest holds
+_MAX_IDS = 7000  # capacity of a PullRequest
 _MAX_PER_SENDER = {
     Topic.COMMITMENTS: 16,
     Topic.ATTESTATIONS: 32,
@@ -34,13 +34,13 @@ _MAX_PER_SENDER = {
     Topic.VOTES: 128,
 }
 MAX_BYTES_PER_SENDER = 256 << 10
-"""In one set: four of the largest statements. What honest members say is far smaller."""
+"""Quota per set: four of the largest statements. Honest members send far less."""
 _ROUND_TOPICS = (Topic.COMMITMENTS, Topic.ATTESTATIONS, Topic.REFUSALS)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SetKey:
-    """What a set of statements is about."""
+    """The key of a statement set: a topic, and a round or height."""
 
     topic: Topic
     epoch: EpochIndex
@@ -49,17 +49,17 @@ class SetKey:
 
 @dataclass(frozen=True, slots=True)
 class Frontier:
-    """What is open: the log's end, and the rounds that are not closed."""
+    """The tip of the log and the rounds that are still open."""
 
     height: Height
     block_hash: BlockHash
     view: View
     rounds: tuple[tuple[EpochIndex, RoundIndex], ...]
     genesis: BlockHash | None = None
-    """What was said in another founding is of no use."""
+    """Hash of the current genesis; statements signed under another are dropped."""
 
     def open_sets(self) -> set[SetKey]:
-        """The sets that may be filled."""
+        """Return the keys of the sets that accept statements."""
         rounds = {
             SetKey(topic, epoch, index) for epoch, index in self.rounds for topic in _ROUND_TOPICS
         }
@@ -75,7 +75,7 @@ class _Set:
 
 
 class StatementPool:
-    """Everything that was heard and is still of use."""
+    """The received statements that are still relevant."""
 
     def __init__(
         self,
@@ -95,25 +95,25 @@ class StatementPool:
         return self._frontier
 
     def move_to(self, frontier: Frontier) -> None:
-        """Forget what was closed and open what is new."""
+        """Advance the frontier, dropping closed sets and opening new ones."""
         self._frontier = frontier
         self._sets = {key: self._sets.get(key, _Set()) for key in frontier.open_sets()}
 
     def accept(self, envelope: bytes) -> bool:
-        """Hold a statement that is new and of use; a WireError if it is not one at all.
+        """Verify and add a statement; return whether it was new and relevant.
 
-        Whoever handed it over need not have said it: what counts is who signed.
+        Any peer may relay a statement: only its signer matters. Raises WireError if it is invalid.
         """
         if self._is_held(hash_bytes(envelope)):
-            return False  # most of what gossip and others bring: not worth a signature check
+            return False  # duplicates are the common case: skip the signature check
         return self._hold(open_envelope(envelope, self._run_id))
 
     def add(self, opened: Envelope) -> bool:
-        """Hold a statement that was checked elsewhere: our own, or one from gossip."""
+        """Add an already verified statement: our own, or one from gossip."""
         return not self._is_held(opened.id) and self._hold(opened)
 
     def digest(self) -> AntiEntropyDigest:
-        """What others compare with theirs."""
+        """Return the digest that other peers compare with theirs."""
         frontier = self._frontier
         rounds = tuple(
             RoundDigest(
@@ -127,49 +127,56 @@ class StatementPool:
         return AntiEntropyDigest(frontier.height, frontier.block_hash, frontier.view, votes, rounds)
 
     def differing(self, theirs: AntiEntropyDigest) -> PullRequest:
-        """Our sets where theirs are not the same."""
+        """Build a pull request for the sets whose digests differ from the remote ones."""
         ours, different = self.digest(), []
         if theirs.height == ours.height and theirs.votes != ours.votes:
             different.append(_votes_for(ours.height + 1))
-        our_rounds = {(one.epoch, one.round): one for one in ours.rounds}
+        our_rounds = {(digest.epoch, digest.round): digest for digest in ours.rounds}
         for their in theirs.rounds:
             our = our_rounds.get((their.epoch, their.round))
             if our is not None:
                 different += _differing_keys(our, their)
-        return PullRequest(tuple(self._ids(key) for key in self._as_fit(different)))
+        return PullRequest(tuple(self._ids(key) for key in self._fit_request(different)))
 
     def lacking(self, theirs: PullRequest) -> list[bytes]:
-        """What we hold of these sets and they do not."""
+        """Return the local envelopes that are missing from the remote sets."""
         envelopes: list[bytes] = []
-        for one, held in self._shared(theirs):
-            known = set(one.ids)
+        for remote, held in self._shared(theirs):
+            known = set(remote.ids)
             envelopes += [raw for id_, raw in held.items() if id_ not in known]
         return envelopes
 
     def wanted(self, theirs: PullRequest) -> PullRequest:
-        """What they hold of these sets and we do not."""
+        """Return the ids in the remote sets that are missing locally."""
         sets = [
-            replace(one, ids=tuple(known for known in one.ids if known not in held))
-            for one, held in self._shared(theirs)
+            replace(remote, ids=tuple(known for known in remote.ids if known not in held))
+            for remote, held in self._shared(theirs)
         ]
-        return PullRequest(tuple(one for one in sets if one.ids))
+        return PullRequest(tuple(missing for missing in sets if missing.ids))
 
     def named(self, wanted: PullRequest) -> list[bytes]:
-        """The statements that another asked for by their ids."""
+        """Return the envelopes that a peer requested by id."""
         return [
-            held[known] for one, held in self._shared(wanted) for known in one.ids if known in held
+            held[known]
+            for remote, held in self._shared(wanted)
+            for known in remote.ids
+            if known in held
         ]
 
     def _shared(self, request: PullRequest) -> Iterator[tuple[StatementSet, dict[BlobHash, bytes]]]:
-        """A request's sets that are open here too, with what is held of each.
+        """Pair each requested set that is open locally with its local statements.
 
-        Each once: naming one twice must not double the answer.
+        Sets are deduplicated, so that naming one twice does not double the response.
         """
-        by_key = {SetKey(one.topic, one.epoch, one.index): one for one in request.sets}
-        return ((one, self._sets[key].held) for key, one in by_key.items() if key in self._sets)
+        by_key = {
+            SetKey(remote.topic, remote.epoch, remote.index): remote for remote in request.sets
+        }
+        return (
+            (remote, self._sets[key].held) for key, remote in by_key.items() if key in self._sets
+        )
 
     def _is_held(self, statement_id: bytes) -> bool:
-        return any(statement_id in one.held for one in self._sets.values())
+        return any(statement_id in bucket.held for bucket in self._sets.values())
 
     def _hold(self, opened: Envelope) -> bool:
         key = _key_of(opened)
@@ -177,26 +184,26 @@ class StatementPool:
             return False
         if not self._is_member(opened.sender):
             return False
-        found, sender = self._sets[key], opened.sender
-        size_bytes = found.bytes_per_sender[sender] + len(opened.raw)
-        is_full = found.per_sender[sender] >= _MAX_PER_SENDER[key.topic]
-        if is_full or size_bytes > MAX_BYTES_PER_SENDER or len(found.held) >= _MAX_IDS:
+        bucket, sender = self._sets[key], opened.sender
+        size_bytes = bucket.bytes_per_sender[sender] + len(opened.raw)
+        is_full = bucket.per_sender[sender] >= _MAX_PER_SENDER[key.topic]
+        if is_full or size_bytes > MAX_BYTES_PER_SENDER or len(bucket.held) >= _MAX_IDS:
             return False
-        found.held[BlobHash(opened.id)] = opened.raw
-        found.per_sender[sender] += 1
-        found.bytes_per_sender[sender] = size_bytes
-        found.digest = None
+        bucket.held[BlobHash(opened.id)] = opened.raw
+        bucket.per_sender[sender] += 1
+        bucket.bytes_per_sender[sender] = size_bytes
+        bucket.digest = None
         self._on_new(opened)
         return True
 
     def _digest(self, key: SetKey) -> BlobHash:
-        found = self._sets[key]
-        if found.digest is None:
-            found.digest = BlobHash(hash_parts("statements", *sorted(found.held)))
-        return found.digest
+        bucket = self._sets[key]
+        if bucket.digest is None:
+            bucket.digest = BlobHash(hash_parts("statements", *sorted(bucket.held)))
+        return bucket.digest
 
-    def _as_fit(self, keys: list[SetKey]) -> Iterator[SetKey]:
-        """The first of these sets whose ids fit a request; the others' turn comes with the next."""
+    def _fit_request(self, keys: list[SetKey]) -> Iterator[SetKey]:
+        """Yield the leading sets whose ids fit in one request; the rest wait for the next."""
         total = 0
         for key in keys:
             total += len(self._sets[key].held)
@@ -231,4 +238,6 @@ def _differing_keys(our: RoundDigest, their: RoundDigest) -> list[SetKey]:
         (Topic.ATTESTATIONS, our.attestations, their.attestations),
         (Topic.REFUSALS, our.refusals, their.refusals),
     )
-    return [SetKey(topic, our.epoch, our.round) for topic, one, other in pairs if one != other]
+    return [
+        SetKey(topic, our.epoch, our.round) for topic, digest, other in pairs if digest != other
+    ]

@@ -1,8 +1,7 @@
-"""Talks to a running libp2p daemon over its control socket.
+"""Client of the libp2p daemon's control socket.
 
-Every request has a connection of its own, so a daemon that dies ends all of them at once: nothing
-waits for an answer that cannot come (hivemind's client, which shares one connection, waits for
-ever).
+Each request has its own connection, so all requests fail immediately when the daemon dies.
+hivemind's client shares one connection and would wait forever.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ CONNECT_TIMEOUT_S = 10
 _READ_BYTES = 1 << 16
 _DIAL_FAILURES = {
     "dial to self attempted": "that is this peer itself",
-    "connection refused": "nobody listens there",
+    "connection refused": "connection refused",
     "i/o timeout": "no answer",
     "deadline exceeded": "no answer",
     "network is unreachable": "this machine has no route to it (IPv4 only, or IPv6 only?)",
     "no route to host": "this machine has no route to it",
-    "no such host": "the name is not known",
+    "no such host": "unknown host name",
     "no good addresses": "no address that this machine could dial",
     "no addresses": "no address is known",
     "dial backoff": "it could not be reached a moment ago",
@@ -38,7 +37,7 @@ _DIAL_FAILURES = {
 
 
 class Session:
-    """One connection to the control socket, used for one request after the other."""
+    """One connection to the control socket, used for sequential requests."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -47,11 +46,13 @@ class Session:
 
     @property
     def is_over(self) -> bool:
-        """Whether the daemon, or an answer that never came, has ended it."""
+        """True once the daemon or a timeout has closed the connection."""
         return self.reader.at_eof() or self.writer.is_closing()
 
-    async def ask(self, request: bytes, timeout_s: float = CALL_TIMEOUT_S) -> control.Answer:
-        """The daemon's answer; Unavailable if it refuses, is gone, or takes too long."""
+    async def ask(
+        self, request: bytes, timeout_s: float = CALL_TIMEOUT_S
+    ) -> control.DaemonResponse:
+        """Send a request and return the response; raise Unavailable on any failure."""
         async with self._lock:
             try:
                 answer = await asyncio.wait_for(self._exchange(request), timeout_s)
@@ -66,21 +67,21 @@ class Session:
             raise Unavailable(f"libp2p: {answer.error}")
         return answer
 
-    async def _exchange(self, request: bytes) -> control.Answer:
+    async def _exchange(self, request: bytes) -> control.DaemonResponse:
         self.writer.write(encode_frame(request))
         await self.writer.drain()
-        return control.decode_answer(await read_frame(self.reader.readexactly, MAX_FRAME_BYTES))
+        return control.decode_response(await read_frame(self.reader.readexactly, MAX_FRAME_BYTES))
 
 
 class ControlSocket:
-    """The requests a daemon understands. Errors are Unavailable unless said otherwise."""
+    """The daemon's request API. Methods raise Unavailable unless documented otherwise."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Session]:
-        """A connection for several requests."""
+        """Open a connection for several requests, as a context manager."""
         session = await self.open()
         try:
             yield session
@@ -88,26 +89,28 @@ class ControlSocket:
             session.writer.close()
 
     async def open(self) -> Session:
-        """A connection for several requests, which the caller closes."""
+        """Open a connection for several requests; the caller must close it."""
         try:
             return Session(*await asyncio.open_unix_connection(str(self.path)))
         except OSError as error:
             raise daemon_gone() from error
 
-    async def ask(self, request: bytes, timeout_s: float = CALL_TIMEOUT_S) -> control.Answer:
-        """One request and its answer."""
+    async def ask(
+        self, request: bytes, timeout_s: float = CALL_TIMEOUT_S
+    ) -> control.DaemonResponse:
+        """Send one request on a new connection and return the response."""
         async with self.session() as session:
             return await session.ask(request, timeout_s)
 
     async def identify(self) -> tuple[PeerId | None, tuple[Multiaddr, ...]]:
-        """The daemon's own id, and the addresses at which it believes it can be reached."""
+        """Return the daemon's peer id and the addresses that it advertises."""
         answer = await self.ask(control.identify_request())
-        return answer.peer, _understood(answer.addresses)
+        return answer.peer, _decode_supported(answer.addresses)
 
     async def connect(self, peer: PeerId, addresses: Sequence[Multiaddr]) -> None:
-        """Connect to a peer at one of these addresses, or at those the daemon knows of.
+        """Connect to a peer at these addresses, or at those in the daemon's peerstore.
 
-        ConfigError if another peer answers there.
+        Raises ConfigError if a different peer answers.
         """
         raw = [address.without_peer.to_bytes() for address in addresses]
         request = control.connect_request(peer, raw, CONNECT_TIMEOUT_S)
@@ -117,29 +120,29 @@ class ControlSocket:
             raise _connect_error(peer, addresses, error) from error
 
     async def disconnect(self, peer: PeerId) -> None:
-        """Close every connection with a peer; it may come back."""
+        """Close all connections to a peer, which may reconnect."""
         await self.ask(control.disconnect_request(peer))
 
     async def connected_peers(self) -> frozenset[PeerId]:
-        """Peers with an open connection."""
+        """Return the peers with an open connection."""
         return frozenset((await self.ask(control.list_peers_request())).peers)
 
     async def topic_peers(self, topic: str) -> frozenset[PeerId]:
-        """Connected peers that subscribe to a topic."""
+        """Return the connected peers that subscribe to a topic."""
         return frozenset((await self.ask(control.list_topic_peers_request(topic))).peers)
 
     @asynccontextmanager
     async def subscribe(self, topic: str) -> AsyncIterator[AsyncIterator[control.GossipMessage]]:
-        """A topic's messages, our own included, until the daemon goes (Unavailable)."""
+        """Stream a topic's messages, including ours; raise Unavailable when the daemon dies."""
         async with self.session() as session:
             await session.ask(control.subscribe_request(topic))
             yield _messages(session.reader)
 
 
 class Publisher:
-    """Publishes over one connection, opened when it is first needed and whenever it is gone.
+    """A publisher that reuses one lazily opened connection, and reopens it if it breaks.
 
-    Opening one for every message costs more than the message.
+    Opening a connection per message would cost more than the message.
     """
 
     def __init__(self) -> None:
@@ -149,33 +152,33 @@ class Publisher:
         self._is_closed = False
 
     async def publish(self, socket: ControlSocket, topic: str, data: bytes) -> None:
-        """Publish to a topic; Unavailable if the daemon is gone or refuses."""
-        async with self._opening:  # or of two that are opened one would never be closed
+        """Publish to a topic; raise Unavailable if the daemon is down or refuses."""
+        async with self._opening:  # concurrent opens would leak a connection
             session = self._session
             if session is None or session.is_over or self._path != socket.path:
-                self._let_go()
+                self._disconnect()
                 session = await socket.open()
                 self._session, self._path = session, socket.path
-            if self._is_closed:  # perhaps while the connection was made
-                self._let_go()
+            if self._is_closed:  # possibly closed while connecting
+                self._disconnect()
                 raise daemon_gone()
         await session.ask(control.publish_request(topic, data))
 
     def close(self) -> None:
-        """Let go of the connection, for good."""
+        """Close the connection permanently."""
         self._is_closed = True
-        self._let_go()
+        self._disconnect()
 
-    def _let_go(self) -> None:
+    def _disconnect(self) -> None:
         if self._session is not None:
             self._session.writer.close()
         self._session = None
 
 
 def daemon_gone() -> Unavailable:
-    """What every request says when the daemon is not there."""
+    """Build the error that requests raise while the daemon is down."""
     return Unavailable(
-        "the libp2p daemon is not running", "it is started again by itself: try again in a moment"
+        "the libp2p daemon is not running", "it restarts automatically: try again in a moment"
     )
 
 
@@ -199,15 +202,15 @@ async def _read_some(reader: asyncio.StreamReader) -> bytes:
 
 
 def _gossip_or_none(frame: bytes) -> control.GossipMessage | None:
-    """Peers with other keys than Ed25519 may gossip in our topic; nobody of ours did."""
+    """Decode a gossip message; None if invalid, e.g. from a foreign peer without Ed25519."""
     try:
         return control.decode_gossip(frame)
     except WireError:
         return None
 
 
-def _understood(raw_addresses: Sequence[bytes]) -> tuple[Multiaddr, ...]:
-    """The addresses of transports that we use."""
+def _decode_supported(raw_addresses: Sequence[bytes]) -> tuple[Multiaddr, ...]:
+    """Decode addresses, skipping those of unsupported transports."""
     addresses = []
     for raw in raw_addresses:
         with suppress(ValueError):
@@ -218,14 +221,14 @@ def _understood(raw_addresses: Sequence[bytes]) -> tuple[Multiaddr, ...]:
 def _connect_error(
     peer: PeerId, addresses: Sequence[Multiaddr], error: Unavailable
 ) -> Unavailable | ConfigError:
-    """What the daemon's long story about failed dials comes down to."""
+    """Condense the daemon's verbose dial error into a short one."""
     where = ", ".join(str(address.without_peer) for address in addresses) or "any known address"
     if "peer id mismatch" in error.cause or "peer IDs don't match" in error.cause:
         return ConfigError(
             f"another peer than {peer} answers at {where}",
-            "ask its operator for the present address, or check the id after /p2p/",
+            "ask its operator for the current address, or check the id after /p2p/",
         )
-    for sign, reason in _DIAL_FAILURES.items():
-        if sign in error.cause:
+    for fragment, reason in _DIAL_FAILURES.items():
+        if fragment in error.cause:
             return Unavailable(f"peer {short_id(peer)} cannot be reached at {where}: {reason}")
     return Unavailable(f"peer {short_id(peer)} cannot be reached at {where}: {error.cause[:200]}")

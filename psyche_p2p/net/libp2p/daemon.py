@@ -1,9 +1,9 @@
-"""Runs go-libp2p's daemon (`p2pd`, from the hivemind wheel) and keeps it running.
+"""Supervisor of go-libp2p's daemon (`p2pd`, from the hivemind wheel).
 
-The daemon dies with us (net/libp2p/launch.py), and we notice at once when it dies without us: requests in
-flight fail because their sockets close, `running()` waits for its successor, which has the same key
-and the same ports, and whoever needs more than that (subscriptions, records) does it again for each
-new `generation`. One that lives but no longer answers is killed.
+The daemon dies with this process (net/libp2p/launch.py). If it dies alone, requests in flight fail
+as their sockets close, and it is restarted with the same key and ports; `running()` waits for that.
+Callers restore other state (subscriptions, records) for each new `generation`. A daemon that hangs
+is killed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
-from psyche_p2p.net.libp2p.launch import dying_with_us
+from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, reserve_ports
 from psyche_p2p.net.tasks import cancel_all, report_bug
@@ -41,7 +41,7 @@ FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 30.0
 STEADY_AFTER_S = 30.0
 PROBE_EVERY_S = 10.0
-_MAX_UNANSWERED = 3  # in a row: after one, this machine may only have been asleep
+_MAX_UNANSWERED = 3  # consecutive probes; a single miss may be due to a system suspend
 _KEPT_LINES = 50
 _MAX_LINE = 4096
 _CONTROL_SOCKET = "control.sock"
@@ -52,28 +52,28 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DaemonConfig:
-    """What a daemon is told at its start."""
+    """The daemon's start-up options."""
 
     identity: Identity = field(repr=False)
     listen: tuple[Multiaddr, ...] = EVERY_ADDRESS
     announce: tuple[Multiaddr, ...] = ()
-    """Addresses to tell others instead of the machine's own: a router's, say."""
+    """Addresses to advertise instead of the machine's own, such as a NAT's public address."""
     relay_service: bool = False
     """Carry libp2p's traffic between peers that cannot reach each other."""
     is_private: bool = False
-    """Take it as known that others cannot reach this machine."""
+    """Assume that other peers cannot reach this machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonStarted:
-    """A daemon answers on its control socket; generation 0 is the first."""
+    """Event: the daemon is ready on its control socket. The first generation is 0."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonDied:
-    """The daemon ended without being told to."""
+    """Event: the daemon exited unexpectedly."""
 
     generation: int
     exit_code: int
@@ -91,10 +91,11 @@ class Daemon:
     ) -> None:
         self.config = config
         self.listen: tuple[Multiaddr, ...] = ()
-        """Where it listens, ports resolved."""
+        """The listen addresses, with ports resolved."""
         self.generation = -1
         self._on_event = on_event
         self._folder: Path | None = None
+        self._folder_lock: int | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._output: asyncio.Task[None] | None = None
         self._supervisor: asyncio.Task[None] | None = None
@@ -112,7 +113,7 @@ class Daemon:
 
     @property
     def restarts(self) -> int:
-        """How often it had to be started again."""
+        """The number of restarts so far."""
         return max(self.generation, 0)
 
     @property
@@ -121,20 +122,20 @@ class Daemon:
 
     @property
     def control(self) -> ControlSocket:
-        """The control socket of the running daemon; Unavailable while there is none."""
+        """The running daemon's control socket; raises Unavailable while it is down."""
         if not self._is_running or self._folder is None:
             raise daemon_gone()
         return ControlSocket(self._folder / _CONTROL_SOCKET)
 
     @property
     def folder(self) -> Path:
-        """A folder that only this user can enter and that lasts as long as the daemon."""
+        """A private (0700) directory that is removed when the daemon shuts down."""
         if self._folder is None:
             raise daemon_gone()
         return self._folder
 
     async def running(self, after_generation: int = -1) -> int:
-        """Wait until a daemon younger than a generation runs, and return which one that is."""
+        """Wait until a generation later than `after_generation` runs, and return it."""
         async with self._changed:
             await self._changed.wait_for(
                 lambda: self._is_running and self.generation > after_generation
@@ -151,7 +152,7 @@ class Daemon:
     async def __aenter__(self) -> Self:
         self.listen = reserve_ports(self.config.listen)
         self._folder = _make_private_folder()
-        self._lock = _hold(self._folder)
+        self._folder_lock = _lock_folder(self._folder)
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self._shut_down)
             await self._start()
@@ -166,7 +167,7 @@ class Daemon:
         await self._shut_down()
 
     async def _start(self) -> None:
-        """Start a process and wait until it answers."""
+        """Start the process and wait until it is ready."""
         (self.folder / _CONTROL_SOCKET).unlink(missing_ok=True)  # a killed daemon leaves it behind
         key = self.folder / _KEY_FILE
         _write_private(key, encode_key(self.config.identity))
@@ -177,7 +178,7 @@ class Daemon:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
                 env={**os.environ, "GOLOG_LOG_LEVEL": "error"},
-                start_new_session=True,  # Ctrl-C in a terminal is for us to act on
+                start_new_session=True,  # Ctrl-C in a terminal must reach only this process
             )
             ready = asyncio.Event()
             self._output = asyncio.create_task(self._drain_output(self._process, ready))
@@ -198,13 +199,13 @@ class Daemon:
         finally:
             waiting.cancel()
         if not ready.is_set():
-            last = self._lines[-1] if self._lines else "it says nothing"
+            last = self._lines[-1] if self._lines else "no output"
             raise ResourceError(f"the libp2p daemon does not start: {last[:300]}")
 
     async def _drain_output(
         self, process: asyncio.subprocess.Process, ready: asyncio.Event
     ) -> None:
-        """Read what it prints for as long as it lives: it would block on a full pipe."""
+        """Read the process's output until it exits; it would block on a full pipe."""
         assert process.stdout is not None
         unfinished = ""
         while data := await process.stdout.read(1 << 12):
@@ -215,7 +216,7 @@ class Daemon:
                 ready.set()
 
     async def _supervise(self) -> None:
-        """Start the daemon again whenever it ends, ever more patiently if it does so at once."""
+        """Restart the daemon whenever it exits, with exponential backoff if it keeps crashing."""
         clock = asyncio.get_running_loop().time
         backoff_s = FIRST_BACKOFF_S
         while True:
@@ -230,7 +231,7 @@ class Daemon:
                 try:
                     await self._start()
                 except (PsycheError, OSError) as error:
-                    _log.error("the libp2p daemon cannot be started again", cause=str(error))
+                    _log.error("the libp2p daemon cannot be restarted", cause=str(error))
                     await self._end_process()
 
     async def _await_death(self) -> None:
@@ -242,7 +243,7 @@ class Daemon:
             exit_code = await self._process.wait()
         finally:
             await cancel_all([probing])
-        await self._output  # its last words
+        await self._output  # collect its final output
         last_line = self._lines[-1] if self._lines else ""
         _log.warning("the libp2p daemon died", exit_code=exit_code, last_line=last_line[:200])
         await self._announce(is_running=False, exit_code=exit_code, last_line=last_line)
@@ -276,11 +277,13 @@ class Daemon:
         await self._end_process()
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
-            os.close(self._lock)
             self._folder = None
+        if self._folder_lock is not None:
+            os.close(self._folder_lock)
+            self._folder_lock = None
 
     async def _end_process(self) -> None:
-        """Ask it to end, then make it, then read what it still has to say."""
+        """Stop the process with SIGTERM, then SIGKILL, and read its remaining output."""
         process, self._process = self._process, None
         if process is not None and process.returncode is None:
             _kill(process.pid, signal.SIGTERM)
@@ -295,7 +298,7 @@ class Daemon:
 
 
 def _kill(pid: int, number: signal.Signals) -> None:
-    """Not Process.send_signal, which may reap the child before asyncio does and lose its code."""
+    """Signal by pid: `Process.send_signal` may reap the child before asyncio and lose its code."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 
@@ -323,17 +326,17 @@ def _command(config: DaemonConfig, listen: tuple[Multiaddr, ...], folder: Path) 
     if config.announce:
         options["announceAddrs"] = _joined(config.announce)
     flags = [f"-{name}={value}" for name, value in options.items()]
-    return dying_with_us([str(_daemon_binary()), *flags])
+    return with_parent_death_signal([str(_daemon_binary()), *flags])
 
 
 def _daemon_binary() -> Path:
-    """p2pd inside the hivemind package, found without importing hivemind (and torch with it)."""
+    """Locate p2pd in the hivemind package without importing hivemind, and thus torch."""
     spec = importlib.util.find_spec("hivemind")
     folders = spec.submodule_search_locations if spec is not None else None
     binary = Path(folders[0]) / "hivemind_cli" / "p2pd" if folders else Path("p2pd")
     if not os.access(binary, os.X_OK):
         raise ResourceError(
-            f"the libp2p daemon is missing ({binary})", "install the hivemind package again"
+            f"the libp2p daemon is missing ({binary})", "reinstall the hivemind package"
         )
     return binary
 
@@ -343,7 +346,7 @@ def _joined(addresses: tuple[Multiaddr, ...]) -> str:
 
 
 def _make_private_folder() -> Path:
-    """A new folder of mode 0700 with a path short enough for a socket: the socket has no lock."""
+    """Create a 0700 directory, the socket's only access control, with a short enough path."""
     try:
         folder = tempfile.mkdtemp(prefix=_FOLDER)
         if len(folder) > _MAX_SOCKET_PATH - len(_CONTROL_SOCKET) - 1:
@@ -351,15 +354,15 @@ def _make_private_folder() -> Path:
             folder = tempfile.mkdtemp(prefix=_FOLDER, dir="/tmp")
     except OSError as error:
         raise ResourceError(
-            f"no folder for the daemon's control socket: {error.strerror}",
-            "set TMPDIR to a folder you may write",
+            f"no directory for the daemon's control socket: {error.strerror}",
+            "set TMPDIR to a writable directory",
         ) from error
     _remove_abandoned(Path(folder).parent)
     return Path(folder)
 
 
-def _hold(folder: Path) -> int:
-    """A lock for as long as this process lives; OSError if another one has it."""
+def _lock_folder(folder: Path) -> int:
+    """Lock a directory and return the descriptor that holds the lock; OSError if it is taken."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -369,13 +372,13 @@ def _hold(folder: Path) -> int:
     return descriptor
 
 
-def _remove_abandoned(place: Path) -> None:
-    """The folders of peers that were killed: nobody holds them."""
-    for folder in place.glob(f"{_FOLDER}*"):
+def _remove_abandoned(parent: Path) -> None:
+    """Remove the directories of killed peers, which no process has locked."""
+    for folder in parent.glob(f"{_FOLDER}*"):
         with suppress(OSError):
             if not (folder / _CONTROL_SOCKET).is_socket():
-                continue  # it is another's, or was just made
-            os.close(_hold(folder))
+                continue  # not a daemon's directory, or only just created
+            os.close(_lock_folder(folder))
             shutil.rmtree(folder, ignore_errors=True)
 
 

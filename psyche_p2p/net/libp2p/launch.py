@@ -1,8 +1,7 @@
-"""Becomes another program that the kernel kills when our process dies.
+"""Launcher that execs a program with a parent-death signal (PR_SET_PDEATHSIG).
 
-`launch.py PARENT PROGRAM [ARGUMENT ...]` is run by an interpreter of its own. A `preexec_fn` would
-do the same in the forked child, but forking a process with threads (gRPC's, torch's) and running
-Python there can deadlock, so a fresh interpreter asks for the signal and then replaces itself.
+Usage: `launch.py PARENT PROGRAM [ARGUMENT ...]`, in its own interpreter. A `preexec_fn` could do
+the same, but running Python in the fork of a threaded process (gRPC, torch) can deadlock.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ import sys
 _PR_SET_PDEATHSIG = 1
 
 
-def dying_with_us(command: list[str]) -> list[str]:
-    """The command that becomes this one, and ends when the calling process does."""
+def with_parent_death_signal(command: list[str]) -> list[str]:
+    """Wrap a command so that the kernel kills it when the calling process exits."""
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *command]
 
 

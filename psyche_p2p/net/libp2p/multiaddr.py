@@ -1,8 +1,7 @@
-"""libp2p's addresses, as text and as bytes (https://github.com/multiformats/multiaddr).
+"""Text and binary forms of libp2p multiaddrs (https://github.com/multiformats/multiaddr).
 
-Only what a peer of ours can have is understood: an IP address or name, TCP or QUIC, the peer behind
-it, and the detour through a relay. The multiaddr code of hivemind writes /p2p wrongly, and the
-daemon refuses what it writes.
+Only the protocols that peers use are supported: IP address or DNS name, TCP or QUIC, peer id, and
+relay circuit. hivemind's multiaddr code encodes /p2p incorrectly, and the daemon rejects it.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class Multiaddr:
 
     @property
     def without_peer(self) -> Multiaddr:
-        """The way to the peer, without its name."""
+        """This address without its trailing peer id."""
         return Multiaddr(self.parts[:-1]) if self.peer else self
 
     @property
@@ -107,12 +106,12 @@ class Multiaddr:
         return int(self.parts[1][1])
 
     def with_port(self, port: int) -> Multiaddr:
-        """The same address at another port."""
+        """Return this address with a different port."""
         host, (transport, _), *rest = self.parts
         return Multiaddr((host, (transport, str(port)), *rest))
 
     def to_bytes(self) -> bytes:
-        """The binary form."""
+        """Return the binary encoding."""
         encoded = b""
         for name, value in self.parts:
             protocol = _PROTOCOLS[name]
@@ -126,17 +125,17 @@ class Multiaddr:
 
 
 def parse_multiaddr(text: str) -> Multiaddr:
-    """The address in a text; ValueError says what is wrong with it."""
+    """Parse the text form; raise ValueError with the reason if it is invalid."""
     if not text.startswith("/") or len(text) > _MAX_TEXT:
         raise ValueError("it does not begin with a slash")
-    words = text[1:].split("/")
+    segments = text[1:].split("/")
     parts: list[tuple[str, str]] = []
-    while words:
-        name = words.pop(0)
+    while segments:
+        name = segments.pop(0)
         protocol = _PROTOCOLS.get(name)
         if protocol is None:
             raise ValueError(f"{name[:40]!r} is not a protocol this peer speaks")
-        value = "" if protocol.size_bytes == 0 else (words.pop(0) if words else "")
+        value = "" if protocol.size_bytes == 0 else (segments.pop(0) if segments else "")
         if protocol.size_bytes != 0 and not value:
             raise ValueError(f"nothing follows /{name}")
         protocol.to_bytes(value)
@@ -145,7 +144,7 @@ def parse_multiaddr(text: str) -> Multiaddr:
 
 
 def decode_multiaddr(data: bytes) -> Multiaddr:
-    """The address in its binary form; ValueError for any this peer does not speak."""
+    """Decode the binary form; raise ValueError if it is malformed or unsupported."""
     parts: list[tuple[str, str]] = []
     while data:
         code, data = _take_varint(data)
@@ -163,7 +162,7 @@ def decode_multiaddr(data: bytes) -> Multiaddr:
 
 
 def require_address(text: str) -> Multiaddr:
-    """The address an operator gave; a ConfigError that says what is wrong with it."""
+    """Parse an operator-supplied address; raise ConfigError if it is invalid."""
     try:
         return parse_multiaddr(text)
     except ValueError as error:
@@ -173,7 +172,7 @@ def require_address(text: str) -> Multiaddr:
 
 
 def require_peer_address(text: str) -> Multiaddr:
-    """The address of a known peer an operator gave: it must end with the peer's id."""
+    """Parse an operator-supplied address that must end with a peer id."""
     address = require_address(text)
     if address.peer is None:
         raise ConfigError(

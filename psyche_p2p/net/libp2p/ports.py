@@ -1,4 +1,4 @@
-"""Where this machine can listen: found out before the daemon is told to."""
+"""Checks of listen addresses, made before the daemon starts."""
 
 from __future__ import annotations
 
@@ -18,12 +18,11 @@ _LISTEN_EVERYWHERE = " or ".join(str(address) for address in EVERY_ADDRESS)
 
 
 def reserve_ports(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
-    """The addresses with every port 0 replaced by a free one, so that a restart can keep it.
+    """Replace each port 0 with a free port, so that a restarted daemon keeps its ports.
 
-    Asked before the daemon starts, because it shares a TCP port with any other daemon of the same
-    user (SO_REUSEPORT) and is content when one of its addresses works: a taken port would go
-    unnoticed. An address this machine does not have is left out as long as another remains, so that
-    the default serves machines with IPv4 only, IPv6 only, and both.
+    The daemon itself would not notice a port in use: it shares TCP ports with other daemons of the
+    same user (SO_REUSEPORT) and starts if any one address works. Addresses that this machine lacks
+    are dropped as long as one remains, so the default suits IPv4-only, IPv6-only and dual stack.
     """
     reserved: list[Multiaddr] = []
     missing: list[Multiaddr] = []
@@ -40,7 +39,7 @@ def reserve_ports(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
 
 
 def can_listen(address: Multiaddr) -> bool:
-    """Whether this machine has the address, and nobody its port."""
+    """Return whether this machine has the address and its port is free."""
     try:
         return _free_port(address) is not None
     except ResourceError:
@@ -48,19 +47,19 @@ def can_listen(address: Multiaddr) -> bool:
 
 
 def has_moved(was: str, now: str) -> bool:
-    """Whether this machine has left one of these hosts for the other, where others may reach it.
+    """Return whether this machine's address changed from `was` to a non-loopback `now`.
 
-    Not while it has the old one as well, next to a VPN's, say, or none but its own.
+    It has not moved while it still has the old address too, for example next to a VPN's.
     """
     if was == now:
         return False
     old, new = ip_address(was), ip_address(now)
-    place = parse_multiaddr(f"/ip{old.version}/{old}/tcp/0")
-    return not new.is_loopback and (old.is_loopback or not can_listen(place))
+    old_address = parse_multiaddr(f"/ip{old.version}/{old}/tcp/0")
+    return not new.is_loopback and (old.is_loopback or not can_listen(old_address))
 
 
 def _free_port(address: Multiaddr) -> int | None:
-    """The port that can be had at an address; None if this machine has no such address."""
+    """Return the port that binding yields; None if this machine lacks the address."""
     (family, host), (transport, _) = address.parts[:2]
     if family not in _FAMILIES:
         raise ConfigError(f"{address} is a name, not an address to listen on", _LISTEN_EVERYWHERE)
@@ -87,5 +86,5 @@ def _cannot_listen(address: Multiaddr, error: OSError) -> ResourceError:
             "stop the program that holds it, or listen on another port",
         )
     if error.errno in (errno.EACCES, errno.EPERM):
-        return ResourceError(f"no right to listen on port {port}", "choose a port above 1023")
+        return ResourceError(f"no permission to listen on port {port}", "choose a port above 1023")
     return ResourceError(f"cannot listen on {address}: {error.strerror}", _LISTEN_EVERYWHERE)

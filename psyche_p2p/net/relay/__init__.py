@@ -1,1 +1,1 @@
-"""The blind relay: circuits between members that cannot reach each other, under the same TLS."""
+"""TCP relay for NAT traversal: circuits between members, with end-to-end TLS."""

@@ -1,7 +1,7 @@
-"""A peer that others reach through a relay, and one that reaches it: the two ends of a circuit.
+"""The two ends of a relay circuit: the listener behind NAT, and the dialer that reaches it.
 
-Both join the circuit to a plain loopback port, so that whatever speaks TLS over TCP works through
-it unchanged and the relay sees nothing but ciphertext.
+Both bridge the circuit to a loopback port, so any TLS-over-TCP protocol works unchanged and the
+relay sees only ciphertext.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ LONGEST_BACKOFF_S = 30.0
 MAX_CIRCUITS = 48
 MAX_DIALERS = 256
 PROBE_BYTES = 512 << 10
-"""What an echo sends back: several times as much as relays that mean small messages carry."""
+"""Size of an echo probe: several times the limit of relays meant for small messages."""
 _ECHO_BLOCK_BYTES = 16 << 10
 _LOOPBACK = "127.0.0.1"
 _REFUSALS = {
     RelayCode.BAD_TICKET: ("did not accept our ticket", "update the older of the two peers"),
     RelayCode.NOT_A_MEMBER: ("does not know us as a member", "wait until we are admitted"),
     RelayCode.NOT_LISTENING: ("does not know the peer we want", "try another relay"),
-    RelayCode.BUSY: ("has no place for us", "try another relay, or later"),
+    RelayCode.BUSY: ("is at capacity", "try another relay, or later"),
     RelayCode.NO_ANSWER: ("got no answer from the peer we want", "try later"),
 }
 MessageT = TypeVar("MessageT")
@@ -72,7 +72,7 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class RelayUser:
-    """A peer as it presents itself to the relays of a run."""
+    """The identity and run with which a peer authenticates to relays."""
 
     identity: Identity
     run_id: RunId
@@ -83,7 +83,7 @@ class RelayUser:
         target: PeerId,
         service: RelayService = RelayService.MEMBERS,
     ) -> socket.socket:
-        """A connection to another member through a relay."""
+        """Open a connection to another member through a relay."""
         return await self.ask(
             relay, RelayPurpose.DIAL, CIRCUIT_LIFE_S, target=target, service=service
         )
@@ -98,7 +98,7 @@ class RelayUser:
         call: BlobHash | None = None,
         service: RelayService | None = None,
     ) -> socket.socket:
-        """The connection on which the relay granted this; Unavailable or RemoteError otherwise."""
+        """Present a ticket; return the granted connection, or raise Unavailable or RemoteError."""
         connection = await connect_tcp(relay.host, relay.port, CONNECT_S)
         with ExitStack() as undo:
             undo.callback(connection.close)
@@ -125,18 +125,18 @@ class RelayUser:
 
 
 class RelayedCallers:
-    """Which connections to this machine's own servers come out of a relayed circuit.
+    """The connections to this machine's servers that come from relay circuits.
 
-    They come from this machine's own address, so whatever trusts or uses a caller's address
-    (dialling it back, above all) must ask here first.
+    Their source address is this machine's own, so code that uses a caller's address (dial-back
+    above all) must check here first.
     """
 
     def __init__(self) -> None:
         self._ports: set[int] = set()
 
     @contextmanager
-    def noted(self, connection: socket.socket) -> Iterator[None]:
-        """Count this connection, on which nothing has been sent yet, as one of them."""
+    def tracking(self, connection: socket.socket) -> Iterator[None]:
+        """Mark a connection as relayed; enter this before sending anything on it."""
         port: int = connection.getsockname()[1]
         self._ports.add(port)
         try:
@@ -144,48 +144,48 @@ class RelayedCallers:
         finally:
             self._ports.discard(port)
 
-    def is_one(self, caller: str) -> bool:
-        """Whether a caller, as gRPC names it, may have come so.
+    def is_relayed(self, caller: str) -> bool:
+        """Return whether a caller, given as a gRPC peer string, may be relayed.
 
-        Another machine that happens to call from the same port counts as one, too.
+        A remote machine that happens to use the same source port is a false positive.
         """
         port = caller.rpartition(":")[2]
         return port.isascii() and port.isdigit() and int(port) in self._ports
 
 
 @dataclass(frozen=True, slots=True)
-class LocalDoors:
-    """Where this machine's own servers listen, for the circuits that end here."""
+class LocalPorts:
+    """The ports of this machine's servers, to which incoming circuits are bridged."""
 
     members: int
     joiners: int | None = None
     host: str = _LOOPBACK
     relayed: RelayedCallers | None = None
-    """Told which connections come from circuits and not from here."""
+    """Registry in which bridged connections are marked as relayed."""
 
     def port_of(self, service: RelayService) -> int | None:
         return self.members if service is RelayService.MEMBERS else self.joiners
 
 
 class RelayListener:
-    """Keeps a peer reachable through a relay, inside `async with`: circuits end at local ports."""
+    """A registration at a relay that bridges circuits to local ports, inside `async with`."""
 
-    def __init__(self, user: RelayUser, relay: RelayAddress, doors: LocalDoors) -> None:
+    def __init__(self, user: RelayUser, relay: RelayAddress, ports: LocalPorts) -> None:
         self.is_listening = asyncio.Event()
         self.last_problem = "no answer"
-        self._is_silent = asyncio.Event()
+        self._is_disconnected = asyncio.Event()
         self._user = user
         self._relay = relay
-        self._doors = doors
+        self._ports = ports
         self._listening: asyncio.Task[None] | None = None
         self._circuits: set[asyncio.Task[None]] = set()
 
-    async def lost(self, patience_s: float) -> None:
-        """Wait until the relay has been away for so long."""
+    async def lost(self, timeout_s: float) -> None:
+        """Wait until the relay has been unreachable for `timeout_s`."""
         while True:
-            await self._is_silent.wait()
+            await self._is_disconnected.wait()
             try:
-                await asyncio.wait_for(self.is_listening.wait(), patience_s)
+                await asyncio.wait_for(self.is_listening.wait(), timeout_s)
             except asyncio.TimeoutError:
                 return
 
@@ -198,14 +198,14 @@ class RelayListener:
         await cancel_all([*listening, *self._circuits])
 
     async def _listen(self) -> None:
-        """Register again whenever the registration ends, ever more patiently while it fails."""
+        """Re-register whenever the registration ends, with exponential backoff on failure."""
         backoff_s = FIRST_BACKOFF_S
         while True:
             try:
                 with await self._user.ask(
                     self._relay, RelayPurpose.LISTEN, LISTEN_LIFE_S
                 ) as connection:
-                    self._is_silent.clear()
+                    self._is_disconnected.clear()
                     self.is_listening.set()
                     backoff_s = FIRST_BACKOFF_S
                     await self._answer_calls(connection)
@@ -213,7 +213,7 @@ class RelayListener:
                 self.last_problem = str(error)
                 _log.debug("no relay", relay=str(self._relay), cause=str(error))
             self.is_listening.clear()
-            self._is_silent.set()
+            self._is_disconnected.set()
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, LONGEST_BACKOFF_S)
 
@@ -235,15 +235,15 @@ class RelayListener:
             _log.info("a relayed circuit failed", caller=call.caller, cause=str(error))
 
     async def _join(self, call: RelayCall) -> None:
-        port, relayed = self._doors.port_of(call.service), self._doors.relayed
+        port, relayed = self._ports.port_of(call.service), self._ports.relayed
         if port is None:
             return
         with (
-            await connect_tcp(self._doors.host, port, CONNECT_S) as local,
-            relayed.noted(local) if relayed is not None else nullcontext(),
+            await connect_tcp(self._ports.host, port, CONNECT_S) as local,
+            relayed.tracking(local) if relayed is not None else nullcontext(),
             await self._take(call) as circuit,
         ):
-            await splice(local, circuit, _at_once)
+            await splice(local, circuit, _unthrottled)
 
     async def _take(self, call: RelayCall) -> socket.socket:
         return await self._user.ask(
@@ -252,7 +252,7 @@ class RelayListener:
 
 
 class RelayDialer:
-    """A local port whose every connection goes to one member through a relay."""
+    """A loopback port that forwards each connection to one member through a relay."""
 
     def __init__(
         self,
@@ -266,14 +266,14 @@ class RelayDialer:
         self._target = target
         self._service = service
         self.port = 0
-        """Where to connect, on the loopback, once it is open."""
+        """The loopback port to connect to, once the dialer is open."""
         self._socket: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
         self._circuits: set[asyncio.Task[None]] = set()
         self._has_failed = False
 
     def open(self) -> None:
-        """Listen from now on, inside a running loop, until `close`."""
+        """Start listening; requires a running event loop."""
         self._socket = listen_tcp(_LOOPBACK, 0)
         self.port = self._socket.getsockname()[1]
         self._accepting = asyncio.create_task(self._accept(self._socket), name="relay-dialer")
@@ -286,7 +286,7 @@ class RelayDialer:
         await self.close()
 
     async def close(self) -> None:
-        """End every circuit."""
+        """Stop listening and close all circuits."""
         accepting = () if self._accepting is None else (self._accepting,)
         await cancel_all([*accepting, *self._circuits])
         if self._socket is not None:
@@ -306,10 +306,10 @@ class RelayDialer:
             opening = self._user.open_circuit(self._relay, self._target, self._service)
             with local, await opening as circuit:
                 self._has_failed = False
-                await splice(local, circuit, _at_once)
+                await splice(local, circuit, _unthrottled)
         except (PsycheError, OSError) as error:
-            say = _log.debug if self._has_failed else _log.info  # gRPC tries again all the time
-            say("a circuit cannot be opened", target=self._target, cause=str(error))
+            emit = _log.debug if self._has_failed else _log.info  # gRPC retries continually
+            emit("a circuit cannot be opened", target=self._target, cause=str(error))
             self._has_failed = True
 
 
@@ -317,10 +317,10 @@ _Route = tuple[str, PeerId, RelayService]
 
 
 class RelayPaths:
-    """Where to connect so that a peer is reached: its own address, or a local port leading there.
+    """Resolver from peer addresses to addresses that gRPC can dial, inside `async with`.
 
-    gRPC connects to addresses. For a peer behind a relay it is given the port of a dialler here,
-    begun when it is first needed, which opens a circuit for each of its connections. `async with`.
+    A direct address resolves to itself. A relay address resolves to the loopback port of a lazily
+    started `RelayDialer`, which opens one circuit per connection.
     """
 
     def __init__(self, user: RelayUser) -> None:
@@ -329,9 +329,9 @@ class RelayPaths:
         self._closing: set[asyncio.Task[None]] = set()
 
     def resolve(self, address: str, peer: PeerId, service: RelayService) -> str:
-        """An address to connect to; Unreachable for one that cannot be read.
+        """Return the address to dial; raise Unreachable if a relay address is malformed.
 
-        Ask anew before every connection: the port of a route not asked for may close.
+        Call this before every connection: the port of an unused route may be closed.
         """
         if not is_relay_address(address):
             return address
@@ -365,16 +365,16 @@ class RelayPaths:
 
 
 async def _echo(circuit: socket.socket) -> None:
-    """Send back what comes, as much as a probe sends."""
+    """Echo up to `PROBE_BYTES` back to the sender."""
     loop, left = asyncio.get_running_loop(), PROBE_BYTES
     while left > 0 and (data := await loop.sock_recv(circuit, min(left, _ECHO_BLOCK_BYTES))):
         await loop.sock_sendall(circuit, data)
         left -= len(data)
     circuit.shutdown(socket.SHUT_WR)
-    await loop.sock_recv(circuit, 1)  # until the prober has what it wants
+    await loop.sock_recv(circuit, 1)  # wait for the prober to close
 
 
-def _at_once(_: int) -> float:
+def _unthrottled(_: int) -> float:
     return 0.0
 
 

@@ -1,4 +1,4 @@
-"""A relay for every run of its network: found through the DHT, and members known from there."""
+"""Hosting a relay for all runs of a network; the DHT lists the relay and supplies the members."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ REFRESH_S = 30.0
 FORGET_S = 600.0
 MAX_RUNS = 64
 MAX_PEERS_PER_RUN = 1024
-_LOOKS_PER_S, _LOOKS_BURST = 1.0, 3.0
+_LOOKUPS_PER_S, _LOOKUPS_BURST = 1.0, 3.0
 _NEW_RUNS_PER_S, _NEW_RUNS_BURST = 2.0, 16.0
 _log = get_logger(__name__)
 Lookup = Callable[[RunId], Awaitable[Mapping[PeerId, FoundPeer]]]
 
 
 @dataclass(frozen=True, slots=True)
-class RelayPlace:
-    """Where a relay listens, and how to learn at which host others find it at present."""
+class RelayBinding:
+    """A relay's listen address, and a callback that returns its current public host."""
 
     host: str
     port: int
@@ -41,29 +41,29 @@ class RelayPlace:
 
 
 def best_host(addresses: Sequence[Multiaddr]) -> str:
-    """Of a daemon's own addresses, the host that others are likeliest to reach."""
-    hosts = [one.host for one in addresses if not one.host.startswith(("127.", "::1"))]
+    """Return the daemon's first non-loopback host, the likeliest to be reachable."""
+    hosts = [address.host for address in addresses if not address.host.startswith(("127.", "::1"))]
     return hosts[0] if hosts else "127.0.0.1"
 
 
 @asynccontextmanager
 async def relaying(
-    peer: PeerId, discovery: Discovery, place: RelayPlace
+    peer: PeerId, discovery: Discovery, binding: RelayBinding
 ) -> AsyncIterator[tuple[RelayServer, RelayAddress]]:
-    """Relay, and say so in the DHT, while this is entered."""
+    """Run a relay and list it in the DHT, inside `async with`."""
     members = RunMembers(discovery.lookup, SystemClock())
     async with RelayServer(
         peer,
         members.is_member,
-        host=place.host,
-        port=place.port,
-        look_again=members.look_again,
+        host=binding.host,
+        port=binding.port,
+        refresh_members=members.refresh,
     ) as server:
-        address = RelayAddress(await place.find_host(), server.port, peer)
+        address = RelayAddress(await binding.find_host(), server.port, peer)
         await discovery.announce_relay(str(address))
         tasks = [
             asyncio.create_task(members.run(), name="relay-members"),
-            asyncio.create_task(_follow_moves(discovery, place, address), name="relay-address"),
+            asyncio.create_task(_follow_moves(discovery, binding, address), name="relay-address"),
         ]
         try:
             yield server, address
@@ -73,24 +73,23 @@ async def relaying(
             _log.info("stopped relaying", **asdict(server.counters))
 
 
-async def _follow_moves(discovery: Discovery, place: RelayPlace, address: RelayAddress) -> None:
-    """Say where the relay is whenever that is elsewhere: a router gives out addresses anew."""
+async def _follow_moves(discovery: Discovery, binding: RelayBinding, address: RelayAddress) -> None:
+    """Re-announce the relay whenever its address changes, for example by DHCP."""
     while True:
         await asyncio.sleep(REFRESH_S)
-        with suppress(Unavailable):  # the daemon is started again
-            host = await place.find_host()
+        with suppress(Unavailable):  # the daemon is restarting
+            host = await binding.find_host()
             if has_moved(address.host, host):
                 address = replace(address, host=host)
                 await discovery.announce_relay(str(address))
-                _log.info("this relay has another address", relay=str(address))
+                _log.info("relay address changed", relay=str(address))
 
 
 class RunMembers:
-    """Who may use a relay that belongs to no run: whoever has a record of the run in the DHT.
+    """Membership check of a relay that is in no run: any peer with a DHT record of the run.
 
-    The records are signed and expire. Anyone can write one, so this keeps nobody out who is
-    determined; it names who is there, and the relay's limits bound what they can take. Known are
-    the peers of the runs that were asked about, kept up by `run`.
+    Records are signed and expire, but any key can write one, so this identifies users rather than
+    excluding them; the relay's limits bound their cost. `run` refreshes the runs that were queried.
     """
 
     def __init__(self, lookup: Lookup, clock: Clock) -> None:
@@ -98,27 +97,27 @@ class RunMembers:
         self._clock = clock
         self._expiries_s: OrderedDict[RunId, dict[PeerId, float]] = OrderedDict()
         self._asked_s: dict[RunId, float] = {}
-        self._looks = CallerBuckets(_LOOKS_PER_S, _LOOKS_BURST)
+        self._lookups = CallerBuckets(_LOOKUPS_PER_S, _LOOKUPS_BURST)
         self._new_runs = TokenBucket(_NEW_RUNS_PER_S, _NEW_RUNS_BURST)
 
     def is_member(self, run_id: RunId, peer: PeerId) -> bool:
-        """Whether the peer's newest record, as far as it was read, has not expired."""
+        """Return whether the peer's latest fetched record is unexpired."""
         known = self._expiries_s.get(run_id)
         if known is None:
             return False
         self._asked_s[run_id] = self._clock.monotonic_s()
         return known.get(peer, 0.0) > self._clock.time_ms() / 1000
 
-    async def look_again(self, run_id: RunId) -> None:
-        """Read the run's records, unless that was done too often lately."""
+    async def refresh(self, run_id: RunId) -> None:
+        """Refetch a run's records, subject to a rate limit."""
         now = self._clock.monotonic_s()
         if run_id not in self._expiries_s and not self._new_runs.try_take(1, now):
-            return  # a crowd of invented runs costs few searches; those that are known go on
-        if self._looks.of(run_id.hex()).try_take(1, now):
+            return  # forged run ids cause few lookups, and known runs are unaffected
+        if self._lookups.of(run_id.hex()).try_take(1, now):
             await self._read(run_id)
 
     async def run(self) -> None:
-        """Read again, now and then, about every run that somebody still asks about."""
+        """Periodically refetch the records of runs that are still being queried."""
         while True:
             await asyncio.sleep(REFRESH_S)
             now = self._clock.monotonic_s()
@@ -130,17 +129,17 @@ class RunMembers:
 
     async def _read(self, run_id: RunId) -> None:
         try:
-            found = await self._lookup(run_id)
+            records = await self._lookup(run_id)
         except PsycheError as error:
             _log.debug("a run's members cannot be read", run=short_id(run_id), cause=str(error))
             return
-        if not found:
+        if not records:
             return
         now_s = self._clock.time_ms() / 1000
         known = self._expiries_s.pop(run_id, {})
-        known |= {peer: one.expires_at_s for peer, one in found.items()}
-        living = [(peer, expiry_s) for peer, expiry_s in known.items() if expiry_s > now_s]
-        self._expiries_s[run_id] = dict(living[-MAX_PEERS_PER_RUN:])
+        known |= {peer: record.expires_at_s for peer, record in records.items()}
+        unexpired = [(peer, expiry_s) for peer, expiry_s in known.items() if expiry_s > now_s]
+        self._expiries_s[run_id] = dict(unexpired[-MAX_PEERS_PER_RUN:])
         self._asked_s.setdefault(run_id, self._clock.monotonic_s())
         if len(self._expiries_s) > MAX_RUNS:
             self._forget(min(self._expiries_s, key=self._asked_s.__getitem__))

@@ -1,7 +1,7 @@
-"""Whether a relay carries what it promises: a peer behind it sends itself more than a little.
+"""Relay probe: a peer behind a relay echoes a large payload to itself through a circuit.
 
-Nobody vouches for a relay. One that is broken, or ends a circuit after a few messages as libp2p's
-relays do (128 KiB), is found out before others are told to come through it.
+Relays are untrusted. The probe detects one that is broken, or that cuts circuits short as libp2p's
+relays do (128 KiB), before the peer advertises it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _BLOCK_BYTES = 16 << 10
 
 @dataclass(frozen=True, slots=True)
 class ProbeVerdict:
-    """What came of a probe."""
+    """The result of a relay probe."""
 
     sent_bytes: int
     returned_bytes: int
@@ -32,7 +32,7 @@ class ProbeVerdict:
 
     @property
     def is_trusted(self) -> bool:
-        """Whether blobs may go this way."""
+        """True if the whole payload came back intact, so the relay can carry blobs."""
         return self.returned_bytes == self.sent_bytes and not self.cause
 
     def __str__(self) -> str:
@@ -45,7 +45,7 @@ class ProbeVerdict:
 
 
 async def try_relay(user: RelayUser, relay: RelayAddress) -> ProbeVerdict:
-    """The verdict on a relay at which this very peer is listening."""
+    """Probe a relay at which this peer is listening."""
     own = user.identity.peer_id
     return await probe_circuit(lambda: user.open_circuit(relay, own, RelayService.ECHO))
 
@@ -53,7 +53,7 @@ async def try_relay(user: RelayUser, relay: RelayAddress) -> ProbeVerdict:
 async def probe_circuit(
     open_circuit: Callable[[], Awaitable[socket.socket]], timeout_s: float = PROBE_S
 ) -> ProbeVerdict:
-    """Send as much as an echo returns, and compare what comes back."""
+    """Send `PROBE_BYTES` through an echo circuit and verify what comes back."""
     payload = random.Random(PROBE_BYTES).randbytes(PROBE_BYTES)
     try:
         circuit = await open_circuit()
@@ -74,7 +74,7 @@ async def probe_circuit(
 
 
 async def _compare(circuit: socket.socket, payload: bytes, returned: bytearray) -> str:
-    """Read until everything is back; what went wrong, or nothing."""
+    """Read the echo; return the failure cause, or an empty string on success."""
     loop = asyncio.get_running_loop()
     while len(returned) < len(payload):
         data = await loop.sock_recv(circuit, _BLOCK_BYTES)

@@ -1,4 +1,4 @@
-"""Who is at a relay, as a newcomer, a listener or a caller, and how much each may take (pure)."""
+"""A relay's bookkeeping of half-open connections, listeners and circuits, with quotas (pure)."""
 
 from __future__ import annotations
 
@@ -20,53 +20,53 @@ Member = tuple[RunId, PeerId | str]
 
 @dataclass(frozen=True, slots=True)
 class RelayLimits:
-    """What a relay spends on others. Each circuit costs it two buffers of 256 KiB."""
+    """A relay's resource limits. Each circuit costs two buffers of 256 KiB."""
 
     handshake_s: float = 5.0
-    """A connection without a ticket ends after this."""
+    """Time allowed for presenting a ticket."""
     half_open: int = 128
     half_open_per_host: int = 16
     listeners: int = 256
     listeners_per_host: int = 32
-    """Names cost nothing: one machine could be all the peers that a relay has places for."""
+    """Identities are free: without this, one machine could take all listener slots."""
     circuits: int = 128
     circuits_per_host: int = 96
     circuits_per_peer: int = 48
-    """Counted for both ends, waiting ones included."""
+    """Counted for both ends, including pending circuits."""
     guest_circuits: int = 16
-    """Those that newcomers asked for, who may be anyone."""
+    """Circuits dialed by joining peers, which need not be members."""
     guest_circuits_per_peer: int = 4
-    """To one peer."""
+    """Guest circuits to one target."""
     circuits_per_pair: int = 3
-    """So that one caller cannot take all the places of the peer it calls."""
+    """Keeps one caller from taking all of its target's slots."""
     dials_per_s: float = 5.0
-    """Of one caller, on average; it may save up `dials_burst`."""
+    """Average rate per caller, with bursts of up to `dials_burst`."""
     dials_burst: float = 20.0
     answer_s: float = 10.0
-    """How long a caller waits for the one it calls."""
+    """Time allowed for the target to accept a call."""
     idle_s: float = 120.0
-    """A circuit on which nothing moves for so long ends."""
+    """A circuit without traffic for this long is closed."""
     recheck_s: float = 1.0
-    """How often an open circuit's members are looked up again."""
+    """Interval between membership checks of an open circuit."""
     bytes_per_s: float = 64e6
-    """Of one circuit, both directions together."""
+    """Bandwidth per circuit, both directions together."""
     total_bytes_per_s: float = 256e6
 
 
 class HalfOpen(Generic[ConnectionT]):
-    """Places for connections that have not yet shown a ticket, in all and for each address.
+    """Slots for connections that have not yet presented a ticket, limited overall and per host.
 
-    The oldest gives way: an honest peer needs its place for two messages, and to turn newcomers
-    away would let whoever holds the places keep everyone out.
+    The oldest is evicted: an honest peer needs its slot for only two messages, whereas refusing new
+    connections would let an attacker that holds the slots lock all peers out.
     """
 
-    def __init__(self, most: int, most_per_host: int) -> None:
-        self._most = most
-        self._most_per_host = most_per_host
+    def __init__(self, limit: int, limit_per_host: int) -> None:
+        self._limit = limit
+        self._limit_per_host = limit_per_host
         self._hosts: dict[ConnectionT, str] = {}  # in the order of arrival
 
     def enter(self, connection: ConnectionT, host: str) -> ConnectionT | None:
-        """Take a place; the connection that lost its place to this one, if any."""
+        """Take a slot, and return the connection evicted for it, if any."""
         evicted = self._to_evict(host)
         if evicted is not None:
             del self._hosts[evicted]
@@ -74,20 +74,20 @@ class HalfOpen(Generic[ConnectionT]):
         return evicted
 
     def leave(self, connection: ConnectionT) -> None:
-        """Give the place back."""
+        """Release a connection's slot."""
         self._hosts.pop(connection, None)
 
     def _to_evict(self, host: str) -> ConnectionT | None:
-        neighbours = [each for each, its_host in self._hosts.items() if its_host == host]
-        if len(neighbours) >= self._most_per_host:
-            return neighbours[0]
-        if len(self._hosts) >= self._most:
+        same_host = [other for other, its_host in self._hosts.items() if its_host == host]
+        if len(same_host) >= self._limit_per_host:
+            return same_host[0]
+        if len(self._hosts) >= self._limit:
             return next(iter(self._hosts))
         return None
 
 
 class Registry(Generic[MailboxT, PromiseT]):
-    """The relay's lists. Mailboxes reach listeners, promises reach waiting callers."""
+    """The relay's tables. A mailbox reaches a listener; a promise reaches a waiting caller."""
 
     def __init__(self, limits: RelayLimits) -> None:
         self._limits = limits
@@ -96,12 +96,12 @@ class Registry(Generic[MailboxT, PromiseT]):
         self._circuits: Counter[Member] = Counter()
         self._pairs: Counter[tuple[Member, Member]] = Counter()
         self._guests: Counter[Member] = Counter()
-        """Of each peer, the circuits that newcomers asked for."""
+        """The number of guest circuits to each peer."""
         self.circuits = 0
-        """Open and waiting ones."""
+        """The number of open and pending circuits."""
 
     def add_listener(self, ticket: RelayTicket, mailbox: MailboxT) -> MailboxT | None:
-        """List a member as reachable; its own former mailbox, if it had one."""
+        """Register a member as reachable, and return its previous mailbox, if any."""
         member = (ticket.run_id, ticket.peer)
         former = self._listeners.get(member)
         if former is None and len(self._listeners) >= self._limits.listeners:
@@ -110,13 +110,13 @@ class Registry(Generic[MailboxT, PromiseT]):
         return former
 
     def remove_listener(self, ticket: RelayTicket, mailbox: MailboxT) -> None:
-        """Forget a mailbox, unless a newer one has taken its place."""
+        """Unregister a mailbox, unless a newer one has replaced it."""
         member = (ticket.run_id, ticket.peer)
         if self._listeners.get(member) is mailbox:
             del self._listeners[member]
 
     def find_listener(self, ticket: RelayTicket) -> MailboxT:
-        """The mailbox of the member that a dialler wants."""
+        """Return the mailbox of a dial's target; raise TicketRefused if it has none."""
         assert ticket.target is not None, "a checked dial names its target"
         mailbox = self._listeners.get((ticket.run_id, ticket.target))
         if mailbox is None:
@@ -125,9 +125,9 @@ class Registry(Generic[MailboxT, PromiseT]):
 
     @contextmanager
     def circuit(self, ticket: RelayTicket, caller: str = "") -> Iterator[None]:
-        """Hold a place for a circuit of a dialler's ticket.
+        """Hold a circuit slot for a dial ticket.
 
-        It is counted by `caller`, if there is one, instead of by the dialler's identity.
+        The slot is charged to `caller` if given, otherwise to the ticket's identity.
         """
         assert ticket.target is not None, "a checked dial names its target"
         ends = ((ticket.run_id, caller or ticket.peer), (ticket.run_id, ticket.target))
@@ -167,7 +167,7 @@ class Registry(Generic[MailboxT, PromiseT]):
 
     @contextmanager
     def call(self, ticket: RelayTicket, call: BlobHash, promise: PromiseT) -> Iterator[None]:
-        """Let the target answer this call while the caller waits."""
+        """Register a pending call that the target may accept while the caller waits."""
         assert ticket.target is not None, "a checked dial names its target"
         self._calls[call] = ((ticket.run_id, ticket.target), promise)
         try:
@@ -176,7 +176,7 @@ class Registry(Generic[MailboxT, PromiseT]):
             self._calls.pop(call, None)
 
     def take_call(self, ticket: RelayTicket) -> PromiseT:
-        """The promise behind the call that a listener answers: once, and only by the one called."""
+        """Claim a pending call's promise; only its target may, and only once."""
         assert ticket.call is not None, "a checked answer names its call"
         member, promise = self._calls.get(ticket.call, (None, None))
         if member != (ticket.run_id, ticket.peer) or promise is None:

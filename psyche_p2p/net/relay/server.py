@@ -1,8 +1,8 @@
-"""The relay itself: checks a ticket, joins two connections, and carries what it cannot read.
+"""The relay server: verifies tickets and splices pairs of connections that it cannot decrypt.
 
-It is no open proxy: who can be reached through it is a member of a run it serves, strangers are
-joined only to its doors for newcomers, few at a time, and it connects to nobody. It sends a
-stranger one small frame for each TCP connection, so it amplifies nothing.
+It is not an open proxy: only members of a run are reachable through it, non-members get only a few
+circuits and only to the joiner service, and it never dials out. It sends an unauthenticated peer
+one small frame per TCP connection, so it is no amplifier.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from psyche_p2p.wire.requests import (
 MAX_TICKET_BYTES = max_encoded_bytes(SignedRelayTicket)
 _CHALLENGE_BYTES = 32
 _BURST_S = 0.1
-LookAgain = Callable[[RunId], Awaitable[None]]
+RefreshMembers = Callable[[RunId], Awaitable[None]]
 
 
 @dataclass(eq=False, slots=True)
@@ -59,7 +59,7 @@ class _Listener:
 
 @dataclass(slots=True)
 class RelayCounters:
-    """What the relay did so far."""
+    """The relay's cumulative statistics."""
 
     circuits: int = 0
     carried_bytes: int = 0
@@ -68,7 +68,7 @@ class RelayCounters:
 
 
 class RelayServer:
-    """Listens inside `async with`."""
+    """A relay that listens inside `async with`."""
 
     def __init__(
         self,
@@ -78,17 +78,17 @@ class RelayServer:
         *,
         host: str = "0.0.0.0",
         port: int = 0,
-        look_again: LookAgain | None = None,
+        refresh_members: RefreshMembers | None = None,
     ) -> None:
-        """`look_again` is asked for a run's newest members before anyone is refused as none."""
+        """`refresh_members` is awaited before a ticket is refused as a non-member's."""
         self.limits = limits or RelayLimits()
         self.counters = RelayCounters()
         self._relay = relay
         self._is_member = is_member
-        self._look_again = look_again
+        self._refresh_members = refresh_members
         self._host = host
         self.port = port
-        """Where it listens; 0 becomes a free port."""
+        """The listen port; 0 is replaced by a free port on entry."""
         self._registry: Registry[_Listener, asyncio.Future[socket.socket]] = Registry(self.limits)
         self._half_open: HalfOpen[asyncio.Task[None]] = HalfOpen(
             self.limits.half_open, self.limits.half_open_per_host
@@ -96,9 +96,9 @@ class RelayServer:
         total_rate = self.limits.total_bytes_per_s
         self._total_bytes = TokenBucket(total_rate, total_rate * _BURST_S)
         self._dials = CallerBuckets(self.limits.dials_per_s, self.limits.dials_burst)
-        self._places: Counter[tuple[str, RelayPurpose]] = Counter()
+        self._slots: Counter[tuple[str, RelayPurpose]] = Counter()
         self.connections: set[asyncio.Task[None]] = set()
-        """Half-open ones, listeners and both ends of circuits."""
+        """Tasks of half-open connections, listeners and both ends of circuits."""
         self._accepting: asyncio.Task[None] | None = None
         self._socket: socket.socket | None = None
 
@@ -125,7 +125,7 @@ class RelayServer:
                 evicted.cancel()
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
-        """One connection, from its first byte to its last."""
+        """Serve one connection for its whole lifetime."""
         task = asyncio.current_task()
         assert task is not None
         with ExitStack() as stack:
@@ -147,16 +147,16 @@ class RelayServer:
     async def _admit(self, connection: socket.socket) -> RelayTicket:
         prepare(connection)
         hello = RelayHello(self._relay, BlobHash(os.urandom(_CHALLENGE_BYTES)))
-        # Not `_send`: before Python 3.12 its `wait_for` can swallow that this is given up.
+        # Not `_send`: before Python 3.12 its `wait_for` can swallow a cancellation.
         sending = asyncio.get_running_loop().sock_sendall
         await sending(connection, encode_frame(encode(hello)))
         data = await receive_frame(connection, MAX_TICKET_BYTES)
         try:
             return check_ticket(data, hello, self._is_member)
         except TicketRefused as refusal:
-            if refusal.code is not RelayCode.NOT_A_MEMBER or self._look_again is None:
+            if refusal.code is not RelayCode.NOT_A_MEMBER or self._refresh_members is None:
                 raise
-        await self._look_again(read_ticket(data)[0].run_id)
+        await self._refresh_members(read_ticket(data)[0].run_id)
         return check_ticket(data, hello, self._is_member)
 
     async def _grant(
@@ -164,26 +164,26 @@ class RelayServer:
     ) -> None:
         match ticket.purpose:
             case RelayPurpose.LISTEN:
-                with self._place(host, ticket.purpose, self.limits.listeners_per_host):
+                with self._slot(host, ticket.purpose, self.limits.listeners_per_host):
                     await self._listen(connection, ticket)
             case RelayPurpose.DIAL:
-                with self._place(host, ticket.purpose, self.limits.circuits_per_host):
+                with self._slot(host, ticket.purpose, self.limits.circuits_per_host):
                     await self._dial(connection, host, ticket)
             case RelayPurpose.ACCEPT:
                 self._registry.take_call(ticket).set_result(connection)
                 stack.pop_all()  # the caller's task closes it now
 
     @contextmanager
-    def _place(self, host: str, purpose: RelayPurpose, most: int) -> Iterator[None]:
-        """Hold one of the places that a host may have."""
-        if self._places[host, purpose] >= most:
+    def _slot(self, host: str, purpose: RelayPurpose, limit: int) -> Iterator[None]:
+        """Hold one of a host's slots for this purpose."""
+        if self._slots[host, purpose] >= limit:
             raise TicketRefused(RelayCode.BUSY)
-        self._places[host, purpose] += 1
+        self._slots[host, purpose] += 1
         try:
             yield
         finally:
-            self._places[host, purpose] -= 1
-            self._places += Counter()  # drops the zeros
+            self._slots[host, purpose] -= 1
+            self._slots += Counter()  # drops the zeros
 
     async def _listen(self, connection: socket.socket, ticket: RelayTicket) -> None:
         listener = _Listener(asyncio.Queue(self.limits.circuits_per_peer))
@@ -192,17 +192,17 @@ class RelayServer:
             former.displaced.set()
         try:
             await self._send(connection, RelayAnswer(RelayCode.OK))
-            await self._pass_calls_on(connection, listener, ticket.life_s)
+            await self._forward_calls(connection, listener, ticket.life_s)
         finally:
             self._registry.remove_listener(ticket, listener)
 
-    async def _pass_calls_on(
+    async def _forward_calls(
         self, connection: socket.socket, listener: _Listener, life_s: float
     ) -> None:
-        """Until the listener leaves, is displaced, or its ticket's life is over."""
+        """Forward calls until the listener disconnects, is displaced, or its ticket expires."""
         loop = asyncio.get_running_loop()
         tasks = [
-            asyncio.ensure_future(loop.sock_recv(connection, 1)),  # its end, or what is not allowed
+            asyncio.ensure_future(loop.sock_recv(connection, 1)),  # EOF, or unexpected data
             asyncio.ensure_future(listener.displaced.wait()),
             asyncio.ensure_future(self._send_calls(connection, listener.calls)),
         ]
@@ -216,7 +216,7 @@ class RelayServer:
             await self._send(connection, await calls.get())
 
     async def _dial(self, near: socket.socket, host: str, ticket: RelayTicket) -> None:
-        # Identities cost a newcomer nothing, addresses do.
+        # Guests are limited by address, because identities are free.
         caller = host if is_guest(ticket) else ticket.peer
         if not self._dials.of(caller).try_take(1, asyncio.get_running_loop().time()):
             raise TicketRefused(RelayCode.BUSY)
@@ -233,12 +233,12 @@ class RelayServer:
             await self._carry(near, far, ticket)
 
     async def _call(self, listener: _Listener, ticket: RelayTicket) -> socket.socket:
-        """The connection with which the target answers."""
+        """Notify the target, and return the connection with which it accepts the call."""
         call = BlobHash(os.urandom(_CHALLENGE_BYTES))
         promise: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
         with self._registry.call(ticket, call, promise):
             try:
-                assert ticket.service is not None, "a checked dial says what for"
+                assert ticket.service is not None, "a checked dial names its service"
                 listener.calls.put_nowait(RelayCall(call, ticket.peer, ticket.service))
             except asyncio.QueueFull:
                 raise TicketRefused(RelayCode.BUSY) from None
@@ -253,7 +253,7 @@ class RelayServer:
             return promise.result()
 
     async def _carry(self, near: socket.socket, far: socket.socket, ticket: RelayTicket) -> None:
-        """Splice until the ends, the idle limit, the ticket's life or a lost membership."""
+        """Splice until EOF, the idle timeout, ticket expiry or loss of membership."""
         loop, limits = asyncio.get_running_loop(), self.limits
         own_bytes = TokenBucket(limits.bytes_per_s, limits.bytes_per_s * _BURST_S)
         moved_s = loop.time()

@@ -1,6 +1,6 @@
-"""Plain non-blocking sockets in asyncio, and bytes from one to another, unread and both ways.
+"""Non-blocking TCP sockets for asyncio, and bidirectional splicing between two of them.
 
-One buffer a direction and no stream object in between, and so a bound on memory that can be stated.
+There is one buffer per direction and no stream object in between, so memory use has a fixed bound.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _KEEPALIVE_PROBES = 3
 _BACKLOG = 512
 _ACCEPT_RETRY_S = 0.1
 _NAME_LOOKUPS = ThreadPoolExecutor(4, "name-lookup")
-"""Strangers choose the names, a lookup cannot be ended, and asyncio's threads have other work."""
+"""Separate pool: untrusted peers choose the host names, and a lookup cannot be cancelled."""
 _log = get_logger(__name__)
 Throttle = Callable[[int], float]
-"""Told how many bytes came, it says how many seconds to wait before they may go on."""
+"""Maps a number of received bytes to the delay in seconds before they are forwarded."""
 
 
 def listen_tcp(host: str, port: int) -> socket.socket:
-    """A listening socket; a ResourceError that names the port if there can be none."""
+    """Open a listening socket; raise a ResourceError that names the port on failure."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
@@ -45,11 +45,11 @@ def listen_tcp(host: str, port: int) -> socket.socket:
 
 
 async def accept_tcp(listener: socket.socket) -> tuple[socket.socket, str]:
-    """The next connection, and the host that it comes from."""
+    """Accept the next connection, and return it with the remote host."""
     while True:
         try:
             connection, address = await asyncio.get_running_loop().sock_accept(listener)
-        except OSError as error:  # too many open files, say: the open ones will end
+        except OSError as error:  # e.g. too many open files, which is transient
             _log.warning("a connection cannot be accepted", cause=str(error))
             await asyncio.sleep(_ACCEPT_RETRY_S)
             continue
@@ -57,7 +57,7 @@ async def accept_tcp(listener: socket.socket) -> tuple[socket.socket, str]:
 
 
 async def connect_tcp(host: str, port: int, timeout_s: float) -> socket.socket:
-    """A connection; Unavailable if there is none in time."""
+    """Open a connection; raise Unavailable on failure or timeout."""
     try:
         return await asyncio.wait_for(_connect_any(host, port), timeout_s)
     except asyncio.TimeoutError as error:
@@ -69,7 +69,7 @@ async def connect_tcp(host: str, port: int, timeout_s: float) -> socket.socket:
 
 
 def prepare(connection: socket.socket) -> None:
-    """Non-blocking, without delay, and noticed within two minutes when the other side vanishes."""
+    """Make a socket non-blocking, with TCP_NODELAY and a two-minute keepalive timeout."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -78,23 +78,23 @@ def prepare(connection: socket.socket) -> None:
         ("TCP_KEEPINTVL", _KEEPALIVE_IDLE_S),
         ("TCP_KEEPCNT", _KEEPALIVE_PROBES),
     ):
-        if hasattr(socket, name):  # not everywhere
+        if hasattr(socket, name):  # platform-dependent
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 async def receive_frame(connection: socket.socket, max_bytes: int) -> bytes:
-    """One frame and not a byte more; WireError for one above the limit, and for an early end."""
+    """Read exactly one frame; raise WireError if it is oversized or truncated."""
     return await read_frame(partial(_receive_exactly, connection), max_bytes)
 
 
-async def splice(one: socket.socket, other: socket.socket, throttle: Throttle) -> None:
-    """Carry both directions until both have ended; OSError when either connection breaks.
+async def splice(first: socket.socket, second: socket.socket, throttle: Throttle) -> None:
+    """Forward both directions until both reach EOF; raise OSError if a connection breaks.
 
-    A side that does not read stops its writer: nothing is ever queued but the two buffers.
+    A side that does not read exerts backpressure: only the two buffers are ever queued.
     """
     ways = [
-        asyncio.ensure_future(_carry(one, other, throttle)),
-        asyncio.ensure_future(_carry(other, one, throttle)),
+        asyncio.ensure_future(_carry(first, second, throttle)),
+        asyncio.ensure_future(_carry(second, first, throttle)),
     ]
     try:
         await asyncio.gather(*ways)
@@ -126,7 +126,7 @@ async def _receive_exactly(connection: socket.socket, size_bytes: int) -> bytes:
 
 
 async def _connect_any(host: str, port: int) -> socket.socket:
-    """The first of the host's addresses that answers."""
+    """Connect to the first of the host's addresses that accepts."""
     loop = asyncio.get_running_loop()
     look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
     try:

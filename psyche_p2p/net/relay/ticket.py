@@ -1,7 +1,7 @@
-"""Tickets: how a peer proves to a relay, once, that it may have what it asks for (pure).
+"""Relay tickets: signed, single-use proofs that a peer may listen, dial or accept (pure).
 
-A ticket answers the challenge of one connection, so a copy of it is worth nothing on another, no
-two clocks need to agree, and the relay remembers nothing. What it opened ends after its life.
+A ticket answers one connection's challenge, so it cannot be replayed, needs no synchronized clocks,
+and leaves no state at the relay. The registration or circuit that it opens ends after `life_s`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ IsMember = Callable[[RunId, PeerId], bool]
 
 
 class TicketRefused(Exception):
-    """Why a ticket opens nothing."""
+    """A ticket was refused; `code` gives the reason."""
 
     def __init__(self, code: RelayCode) -> None:
         super().__init__(code.name)
@@ -35,13 +35,13 @@ class TicketRefused(Exception):
 
 
 def sign_ticket(ticket: RelayTicket, identity: Identity) -> bytes:
-    """A ticket of ours, ready to send."""
+    """Sign and encode a ticket."""
     encoded = encode(ticket)
     return encode(SignedRelayTicket(encoded, identity.sign(TICKET_CONTEXT, encoded)))
 
 
 def read_ticket(data: bytes) -> tuple[RelayTicket, SignedRelayTicket]:
-    """The ticket in bytes from outside, not checked yet; TicketRefused if there is none."""
+    """Decode an untrusted ticket without verifying it; raise TicketRefused if malformed."""
     try:
         signed = decode(SignedRelayTicket, data)
         return decode(RelayTicket, signed.ticket), signed
@@ -50,12 +50,12 @@ def read_ticket(data: bytes) -> tuple[RelayTicket, SignedRelayTicket]:
 
 
 def is_guest(ticket: RelayTicket) -> bool:
-    """Whether it asks for no more than anyone may have: a newcomer's way to a member."""
+    """Return whether a ticket dials the joiner service, which needs no membership."""
     return ticket.service is RelayService.JOINERS
 
 
 def check_ticket(data: bytes, hello: RelayHello, is_member: IsMember) -> RelayTicket:
-    """The ticket in bytes from outside; TicketRefused unless it answers this very hello."""
+    """Decode a ticket and verify it against this connection's hello, or raise TicketRefused."""
     ticket, signed = read_ticket(data)
     is_for_us = ticket.relay == hello.relay and ticket.challenge == hello.challenge
     if not is_for_us or not 0 < ticket.life_s <= MAX_LIFE_S or not _is_complete(ticket):
@@ -68,11 +68,13 @@ def check_ticket(data: bytes, hello: RelayHello, is_member: IsMember) -> RelayTi
 
 
 def _is_complete(ticket: RelayTicket) -> bool:
-    """A dial names whom and what for, an answer names the call, and neither names anything else.
+    """Return whether a ticket has exactly the fields that its purpose needs.
 
-    Only an echo is asked of oneself, and of nobody else.
+    A dial names a target and a service, an accept the call. Echoes, and only they, dial oneself.
     """
-    is_dial, is_answer = (ticket.purpose is one for one in (RelayPurpose.DIAL, RelayPurpose.ACCEPT))
+    is_dial, is_answer = (
+        ticket.purpose is kind for kind in (RelayPurpose.DIAL, RelayPurpose.ACCEPT)
+    )
     named = (ticket.target is not None, ticket.service is not None, ticket.call is not None)
     is_own = ticket.target == ticket.peer
     return named == (is_dial, is_dial, is_answer) and is_own == (

@@ -1,1 +1,1 @@
-"""What a peer fetches from others to be one of them: blobs, the log, parameters."""
+"""State sync: downloading run descriptions, the block log, blobs and parameters from peers."""

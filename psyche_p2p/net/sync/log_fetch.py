@@ -1,4 +1,4 @@
-"""The run's log from several peers at once, each block checked before anyone sees it."""
+"""Parallel download of the block log from several peers, verified block by block."""
 
 from __future__ import annotations
 
@@ -16,33 +16,34 @@ from psyche_p2p.wire import DecidedBlock
 
 RANGE_BLOCKS = 32
 WINDOW_BLOCKS = 256
-"""So far ahead of the checked part may blocks be kept: 24 MiB of the largest."""
+"""Blocks buffered ahead of the verified prefix: 24 MiB at the maximum block size."""
 MAX_FAILURES = 3
 ORDER_S = 60.0
-"""Who gives a block now and then, and what is none in the end, would otherwise hold up the end."""
+"""Deadline of one request, so that a source that trickles blocks cannot stall the download."""
 HEDGE_S = 2.0
-"""After so long the block that everything waits for is asked for of another source too."""
+"""Delay after which the next needed block is also requested from another source."""
 END_GRACE_S = 5.0
-"""Once somebody said that the log ends, who never answered is not waited for any longer."""
+"""Time given to a source that never responded, once another has reported the end of the log."""
 _FIRST_RETRY_S = 0.25
 _log = get_logger(__name__)
 Check = Callable[[DecidedBlock], None]
-"""Takes in the next block (`verify_chain` of it alone), or raises a RemoteError: it is not it."""
+"""Verifies and applies the next block (`verify_chain` on it alone), or raises RemoteError."""
 
 
 async def fetch_log(
     client: BulkClient, contacts: Sequence[Contact], first_height: Height, check: Check
 ) -> AsyncGenerator[DecidedBlock, None]:
-    """Decided blocks in order from a height on, each after `check` took it.
+    """Yield decided blocks in order from `first_height`, each after `check` accepted it.
 
-    Ends when no contact that answers has more; Unavailable, with everyone's reason, if none is
-    left to say so.
-    Close it (`aclosing`) when leaving early.
+    Ends when no responsive contact has more. Close the generator (`aclosing`) when leaving early.
+
+    Raises:
+        Unavailable: All contacts were dropped; the message gives the reason for each.
     """
     fetch = _LogFetch(client, contacts, first_height)
     try:
-        while (found := await fetch.next_block()) is not None:
-            source, decided = found
+        while (arrived := await fetch.next_block()) is not None:
+            source, decided = arrived
             try:
                 check(decided)
             except RemoteError as error:
@@ -50,13 +51,13 @@ async def fetch_log(
                 continue
             fetch.plan.advance()
             yield decided
-            await asyncio.sleep(0)  # checking is work: others must come to theirs
+            await asyncio.sleep(0)  # verification is CPU-bound: let other tasks run
     finally:
         await fetch.close()
 
 
 class _LogFetch:
-    """The asking: one task for each order of the plan."""
+    """IO driver of a `LogPlan`, with one task per request."""
 
     def __init__(
         self, client: BulkClient, contacts: Sequence[Contact], first_height: Height
@@ -64,60 +65,60 @@ class _LogFetch:
         self._client = client
         self._contacts = {contact.peer: contact for contact in contacts}
         self.plan = LogPlan.begin(first_height, self._contacts)
-        self._asking: dict[PeerId, asyncio.Task[None]] = {}
-        self._news = asyncio.Event()
+        self._requests: dict[PeerId, asyncio.Task[None]] = {}
+        self._wake = asyncio.Event()
 
     async def next_block(self) -> tuple[PeerId, DecidedBlock] | None:
-        """The next block, not yet checked, and who gave it; None where the log ends."""
+        """Return the next unverified block with its source, or None at the end of the log."""
         plan = self.plan
         while True:
             self._start_orders()
-            found = plan.peek()
-            if found is not None:
-                return found
+            arrived = plan.peek()
+            if arrived is not None:
+                return arrived
             now = asyncio.get_running_loop().time()
             if plan.is_over(now):
                 break
             await self._wait(plan.next_deadline(now))
         if not plan.sources:
-            cause = plan.explain() or "nobody is known to have it"
+            cause = plan.explain() or "no peer is known to have it"
             raise Unavailable(
                 f"the log from height {plan.next_height} on: {cause}", "try again with other peers"
             )
-        for peer, problem in plan.never_heard().items():
+        for peer, problem in plan.unresponsive().items():
             self.drop(peer, problem)
         return None
 
     def drop(self, peer: PeerId, reason: str) -> None:
-        """Ask this peer no more: it lied, or failed too often."""
+        """Stop using a peer that sent an invalid block or failed too often."""
         self.plan.drop(peer, reason)
         self._note_dropped(peer)
 
     async def close(self) -> None:
-        """Stop asking."""
-        await cancel_all(self._asking.values())
+        """Cancel all requests."""
+        await cancel_all(self._requests.values())
 
     def _start_orders(self) -> None:
         for order in self.plan.next_orders(asyncio.get_running_loop().time()):
-            self._asking[order.source] = asyncio.create_task(self._carry_out(order))
+            self._requests[order.source] = asyncio.create_task(self._execute(order))
 
     async def _wait(self, until: float | None) -> None:
-        """Until an answer is there, or a source may be asked again."""
+        """Wait for a response, or until the given loop time."""
         alarm = None
         if until is not None:
-            alarm = asyncio.get_running_loop().call_at(until, self._news.set)
+            alarm = asyncio.get_running_loop().call_at(until, self._wake.set)
         try:
-            await self._news.wait()
+            await self._wake.wait()
         finally:
             if alarm is not None:
                 alarm.cancel()
-        self._news.clear()
+        self._wake.clear()
 
-    async def _carry_out(self, order: LogOrder) -> None:
+    async def _execute(self, order: LogOrder) -> None:
         peer = order.source
         try:
-            asked = self._client.log(self._contacts[peer], order.first, order.count)
-            self.plan.on_blocks(order, await asyncio.wait_for(asked, ORDER_S))
+            request = self._client.log(self._contacts[peer], order.first, order.count)
+            self.plan.on_blocks(order, await asyncio.wait_for(request, ORDER_S))
         except asyncio.TimeoutError:
             self.plan.drop(peer, f"it did not give {order.count} blocks within {ORDER_S:g} s")
         except RemoteError as error:
@@ -126,14 +127,14 @@ class _LogFetch:
             self.plan.on_failure(peer, str(error), asyncio.get_running_loop().time())
         finally:
             self._note_dropped(peer)
-            self._news.set()
+            self._wake.set()
 
     def _note_dropped(self, peer: PeerId) -> None:
-        """If the plan has dropped this peer, end what it was asked."""
+        """Cancel a peer's request if the plan has dropped the peer."""
         reason = self.plan.dropped.get(peer)
         if reason is None or self._contacts.pop(peer, None) is None:
             return
-        task = self._asking.get(peer)
+        task = self._requests.get(peer)
         if task is not None and task is not asyncio.current_task():
             task.cancel()
         _log.warning("source of the log dropped", peer=short_id(peer), cause=reason)
@@ -141,7 +142,7 @@ class _LogFetch:
 
 @dataclass(frozen=True, slots=True)
 class LogOrder:
-    """Ask this source for these blocks."""
+    """A request for a range of blocks from one source."""
 
     source: PeerId
     first: Height
@@ -155,20 +156,20 @@ class _Source:
     first_asked_at: float = math.inf
     has_answered: bool = False
     ends_at: Height | None = None
-    """The first height that it said it does not have."""
+    """The first height that the source reported as missing."""
     failures: int = 0
     problem: str = "it did not answer"
-    """What the last failure was."""
+    """The cause of the last failure."""
     retry_at: float = 0.0
 
 
 @dataclass(slots=True)
 class LogPlan:
-    """Which source is asked for which part of the log, and what to do with what comes (pure).
+    """Sans-IO scheduler of a log download: assigns ranges to sources and reorders the blocks.
 
-    Blocks arrive in any order and leave in order of height, each checked as it leaves: only then is
-    the committee known that decided it. A source is not known to have lied before that, so what it
-    gave is thrown away with it. `now` is any monotonic time in seconds.
+    Blocks arrive in any order but are verified in order of height, because only then is the
+    committee that decided each one known. A Byzantine source is detected only at that point, so
+    dropping a source also discards its buffered blocks. `now` is any monotonic time in seconds.
     """
 
     next_height: Height
@@ -178,14 +179,14 @@ class LogPlan:
 
     @staticmethod
     def begin(first: Height, peers: Iterable[PeerId]) -> LogPlan:
-        """To fetch everything from a height on."""
+        """Plan the download of all blocks from height `first` on."""
         return LogPlan(first, {peer: _Source() for peer in peers})
 
     def next_orders(self, now: float) -> list[LogOrder]:
-        """What to ask for now: each source for one thing at a time, nothing of two at once.
+        """Return the requests to send now: one per source at a time, with disjoint ranges.
 
-        But where the block that everything waits for is long in coming, another source is asked for
-        it too, so that a slow one holds up nobody.
+        If the next needed block is overdue, it is also requested from another source (hedging), so
+        that a slow source does not stall the download.
         """
         orders = []
         for peer, source in self.sources.items():
@@ -198,7 +199,7 @@ class LogPlan:
         return orders
 
     def next_deadline(self, now: float) -> float | None:
-        """When there is something to do even if no answer comes; None if there never is."""
+        """Return when to act even without a response, or None if there is no such time."""
         waited_for = self._waited_for(now)
         idle = [
             max(source.retry_at, self._hedge_at()) for source in waited_for if source.order is None
@@ -211,16 +212,16 @@ class LogPlan:
         return min([*idle, *given_up], default=None)
 
     def is_over(self, now: float) -> bool:
-        """Whether no source is left that may have the next block."""
+        """Return whether no source is left that may have the next block."""
         return not self._waited_for(now)
 
-    def never_heard(self) -> dict[PeerId, str]:
-        """Who has not answered once, and the problem with each."""
-        silent = {peer: one for peer, one in self.sources.items() if not one.has_answered}
+    def unresponsive(self) -> dict[PeerId, str]:
+        """Return the sources that never responded, with the last failure of each."""
+        silent = {peer: source for peer, source in self.sources.items() if not source.has_answered}
         return {peer: source.problem for peer, source in silent.items()}
 
     def on_blocks(self, order: LogOrder, blocks: Sequence[DecidedBlock]) -> None:
-        """An answer. It has fewer blocks than were asked for only where the source's log ends."""
+        """Record a response. Fewer blocks than requested mean that the source's log ends."""
         source = self.sources.get(order.source)
         if source is None:
             return
@@ -228,8 +229,8 @@ class LogPlan:
         for offset, decided in enumerate(blocks):
             height = Height(order.first + offset)
             if decided.block.height != height:
-                found = decided.block.height
-                self.drop(order.source, f"sent block {found} in the place of block {height}")
+                sent_height = decided.block.height
+                self.drop(order.source, f"sent block {sent_height} in the place of block {height}")
                 return
             if height >= self.next_height:
                 self._arrived.setdefault(height, (order.source, decided))
@@ -237,7 +238,7 @@ class LogPlan:
             source.ends_at = Height(order.first + len(blocks))
 
     def on_failure(self, peer: PeerId, problem: str, now: float) -> None:
-        """It broke off, stalled or was busy: ask it later, and not too often."""
+        """Record a transient failure: back off, and drop the source after `MAX_FAILURES`."""
         source = self.sources.get(peer)
         if source is None:
             return
@@ -249,7 +250,7 @@ class LogPlan:
             self.drop(peer, problem)
 
     def drop(self, peer: PeerId, reason: str) -> None:
-        """Ask a source for nothing more, and keep nothing of what it gave."""
+        """Remove a source and discard its buffered blocks."""
         if self.sources.pop(peer, None) is not None:
             self.dropped[peer] = reason
         self._arrived = {
@@ -259,16 +260,16 @@ class LogPlan:
         }
 
     def peek(self) -> tuple[PeerId, DecidedBlock] | None:
-        """The next block in order, with who gave it, if it is here."""
+        """Return the next block with its source, if it has arrived."""
         return self._arrived.get(self.next_height)
 
     def advance(self) -> None:
-        """The next block was good."""
+        """Move past the next block, which has been verified."""
         del self._arrived[self.next_height]
         self.next_height = Height(self.next_height + 1)
 
     def explain(self) -> str:
-        """Why the sources that were dropped were."""
+        """List the dropped sources with their reasons."""
         return "; ".join(f"peer {short_id(peer)}: {why}" for peer, why in self.dropped.items())
 
     def _choose(self, peer: PeerId, source: _Source, now: float) -> LogOrder | None:
@@ -279,7 +280,7 @@ class LogPlan:
         return self._first_run(peer, source, window) if order is None and is_late else order
 
     def _first_run(self, peer: PeerId, source: _Source, heights: Sequence[int]) -> LogOrder | None:
-        """The first heights in a row, of these, that are not here and that it may have."""
+        """Request the first contiguous range of missing `heights` that the source may have."""
         missing = [height for height in heights if height not in self._arrived]
         if not missing or (source.ends_at is not None and missing[0] >= source.ends_at):
             return None
@@ -289,18 +290,18 @@ class LogPlan:
         return LogOrder(peer, Height(first), count)
 
     def _asked_heights(self) -> set[int]:
-        orders = [one.order for one in self.sources.values() if one.order is not None]
+        orders = [source.order for source in self.sources.values() if source.order is not None]
         return {order.first + offset for order in orders for offset in range(order.count)}
 
     def _hedge_at(self) -> float:
-        """When to ask one more source for the next block: at once if nobody was asked."""
-        asked = [
+        """Return when to request the next block from another source; 0 if none was asked."""
+        hedge_times = [
             source.asked_at + HEDGE_S
             for source in self.sources.values()
             if source.order is not None
             and source.order.first <= self.next_height < source.order.first + source.order.count
         ]
-        return max(asked, default=0.0)
+        return max(hedge_times, default=0.0)
 
     def _waited_for(self, now: float) -> list[_Source]:
         return [
@@ -316,7 +317,7 @@ class LogPlan:
 
     @property
     def _is_end_known(self) -> bool:
-        """Whether somebody said that there is no next block."""
+        """True if a source has reported that there is no next block."""
         return not all(map(self._may_have, self.sources.values()))
 
     def _may_have(self, source: _Source) -> bool:

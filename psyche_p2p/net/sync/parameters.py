@@ -1,9 +1,9 @@
-"""How a newcomer gets its parameters: what members offer, and the newest that most of them do.
+"""Parameter sync for joining peers: members offer snapshots, and the joiner picks one.
 
-An offer is a claim. That the blob is what its hash says is checked chunk by chunk on the way; that
-it holds the parameters of that round only whoever has verified the log can say, and says it before
-the blob is accepted. Otherwise the next offer is tried. One that liars alone may have made is left
-as soon as there is another, because they could give its blob so slowly that it takes hours.
+An offer is only a claim. The blob is verified against its hash chunk by chunk, and then against the
+parameter root in the verified log; if that fails, the next offer is tried. An offer backed by at
+most f peers is abandoned as soon as another has more than f, because Byzantine peers could serve it
+so slowly that the download takes hours.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ KEPT_PER_TIER = 2
 WANTED_FOR_S = 60.0
 ASK_AGAIN_S = 10.0
 _REMEMBERED = 64
-_LOOKS = 3  # for donors, at the least, in the time after which nothing more is expected of them
+_MIN_POLLS = 3  # least number of source polls before a download counts as stalled
 _log = get_logger(__name__)
 Ask = Callable[[], Awaitable[Sequence[Description]]]
-"""Has everyone describe the run, and make parameters for us if there are none."""
+"""Fetches all peers' run descriptions, which also asks them for a snapshot if they have none."""
 FindWanted = Callable[[], "Wanted"]
-"""The log goes on while something is fetched, and says of more and more rounds what is right."""
+"""Returns the acceptable snapshots, which grow as the log advances during a download."""
 FindFault = Callable[[ParameterOffer], str | None]
-"""Why the blob of an offer, now in the store, does not hold what the log says; None if it does.
+"""Returns why an offer's downloaded blob does not match the log, or None if it matches.
 
 Called in a thread, because it reads and hashes the whole model.
 """
 
 
 class ParameterOffers:
-    """Which parameters this peer offers to newcomers, and which they asked for (pure).
+    """The snapshots that this peer offers to joining peers, and the tiers in demand (pure).
 
-    Every member that has the same parameters makes the same blob of them. A snapshot costs a copy
-    of the model, so it is made only when somebody wants it, and stays offered until two newer ones
-    of its tier are there: a download that takes longer than one snapshot's life can still end.
+    Members with the same parameters produce identical blobs. A snapshot costs a copy of the model,
+    so it is made only on demand. It stays on offer until two newer ones of its tier exist, so that
+    a download that outlasts one snapshot interval can still finish.
     """
 
     def __init__(self, clock: Clock, wanted_for_s: float = WANTED_FOR_S) -> None:
@@ -60,91 +60,91 @@ class ParameterOffers:
         self._made: deque[BlobHash] = deque(maxlen=_REMEMBERED)
 
     def offer(self, new: ParameterOffer) -> tuple[ParameterOffer, ...]:
-        """Offer a blob that is in the store; the offers it replaces, whose blobs may go."""
+        """Offer a stored blob, and return the displaced offers whose blobs may be evicted."""
         self._made.append(new.blob_hash)
-        others = [one for one in self._offers.get(new.tier, ()) if one != new]
-        newest_first = sorted([new, *others], key=lambda one: one.param_round, reverse=True)
+        others = [offer for offer in self._offers.get(new.tier, ()) if offer != new]
+        newest_first = sorted([new, *others], key=lambda offer: offer.param_round, reverse=True)
         self._offers[new.tier] = tuple(newest_first[:KEPT_PER_TIER])
         return tuple(
-            one for one in newest_first[KEPT_PER_TIER:] if not self.is_public(one.blob_hash)
+            offer for offer in newest_first[KEPT_PER_TIER:] if not self.is_public(offer.blob_hash)
         )
 
     def withdraw(self, blob_hash: BlobHash) -> None:
-        """Offer a blob no longer: it was damaged, or belongs to a branch that was left."""
+        """Stop offering a blob that is corrupted or belongs to an abandoned branch."""
         for tier, offers in self._offers.items():
-            self._offers[tier] = tuple(one for one in offers if one.blob_hash != blob_hash)
+            self._offers[tier] = tuple(offer for offer in offers if offer.blob_hash != blob_hash)
 
     def current(self) -> tuple[ParameterOffer, ...]:
-        """Every offer, by tier, the newest of each first."""
-        return tuple(one for tier in sorted(self._offers) for one in self._offers[tier])
+        """Return all offers by tier, newest first within each tier."""
+        return tuple(offer for tier in sorted(self._offers) for offer in self._offers[tier])
 
     def is_public(self, blob_hash: BlobHash) -> bool:
-        """Whether strangers may fetch this blob."""
-        return any(one.blob_hash == blob_hash for one in self.current())
+        """Return whether a blob is on offer, so that non-members may fetch it."""
+        return any(offer.blob_hash == blob_hash for offer in self.current())
 
     def was_made(self, blob_hash: BlobHash) -> bool:
-        """Whether this blob is or was on offer: who began to fetch it may still be at it."""
+        """Return whether a blob is or recently was on offer; downloads of it may be running."""
         return blob_hash in self._made
 
     def note_wanted(self, tier: Tier) -> None:
-        """Somebody asked for parameters of this tier."""
+        """Record a request for parameters of a tier."""
         self._asked_at[tier] = self._clock.monotonic_s()
 
     def wanted_tiers(self) -> frozenset[Tier]:
-        """The tiers that somebody asked for lately."""
+        """Return the recently requested tiers."""
         since = self._clock.monotonic_s() - self._wanted_for_s
         return frozenset(tier for tier, asked_at in self._asked_at.items() if asked_at >= since)
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Parameters of a tier, after a number of rounds for which the log names their root.
+    """The acceptable snapshots: one tier, at the rounds for which the log has a parameter root.
 
-    What nobody could check yet is left alone: to refuse it would be to accuse an honest peer.
+    Offers that cannot be verified yet are skipped: rejecting them would blame an honest peer.
     """
 
     tier: Tier
     rounds: Container[int]
-    most_bytes: int
-    """What a blob of them can need at the most."""
+    max_bytes: int
+    """Upper bound on the size of a snapshot blob."""
 
     def fits(self, offer: ParameterOffer) -> bool:
-        """Whether an offer may be of use."""
-        is_possible = offer.tier == self.tier and offer.size_bytes <= self.most_bytes
+        """Return whether an offer has the right tier, a verifiable round and a possible size."""
+        is_possible = offer.tier == self.tier and offer.size_bytes <= self.max_bytes
         return is_possible and offer.param_round in self.rounds
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedParameters:
-    """What was fetched and found good; the blob is in the swarm's store."""
+    """A downloaded and verified snapshot, whose blob is in the swarm's store."""
 
     offer: ParameterOffer
     sources: tuple[PeerId, ...]
-    """Who gave at least one chunk; empty if the blob was here already."""
+    """The peers that served at least one chunk; empty if the blob was already stored."""
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class RefusedOffer:
-    """An offer whose blob holds something else than it says."""
+    """An offer whose blob failed verification, and the peers that made it."""
 
     fault: str
-    makers: frozenset[PeerId]
+    backers: frozenset[PeerId]
 
 
 class Outnumbered(Unavailable):
-    """Somebody honest makes other parameters than those that are being fetched."""
+    """A different offer than the one being downloaded now has more than f backers."""
 
 
 class ParameterFetcher:
-    """Remembers which offers were no good, and who made them, from one attempt to the next."""
+    """Snapshot downloader that remembers invalid offers and their backers across attempts."""
 
     def __init__(self, swarm: Swarm, find_fault: FindFault, stall_s: float = 30.0) -> None:
         self._swarm = swarm
         self._find_fault = find_fault
         self._stall_s = stall_s
-        self._left: set[BlobHash] = set()
-        """Begun, and not to be completed before anything else."""
+        self._abandoned: set[BlobHash] = set()
+        """Abandoned partial downloads, which get no priority for being partly stored."""
         self.refused: dict[ParameterOffer, RefusedOffer] = {}
 
     async def fetch(
@@ -153,23 +153,27 @@ class ParameterFetcher:
         find_wanted: FindWanted,
         on_progress: OnProgress | None = None,
     ) -> FetchedParameters:
-        """Parameters that `find_fault` accepts.
+        """Download a snapshot that `find_fault` accepts.
 
-        A StorageError if the disk refuses; Unavailable, with what became of every offer and who
-        made it, if none of them can be had; Outnumbered if there is something better meanwhile.
+        Raises:
+            StorageError: The blob cannot be written.
+            Unavailable: No offer succeeded; the message lists each offer's backers and failure.
+            Outnumbered: A better-backed offer appeared during the download.
         """
         problems, descriptions = [], await ask()
-        makers = self._count_makers(find_wanted, descriptions)
+        backers = self._count_backers(find_wanted, descriptions)
         begun = await asyncio.to_thread(self._swarm.store.incomplete)
-        for offer in _choose(makers, frozenset(begun) - self._left):
-            donors = [one.contact for one in descriptions if offer in one.offers]
-            is_sound = makers[offer] > _most_liars(descriptions)
-            count_makers = partial(self._count_makers, find_wanted)
-            doubt = None if is_sound else _Doubt(offer, ask, count_makers)
+        for offer in _choose(backers, frozenset(begun) - self._abandoned):
+            donors = [
+                description.contact for description in descriptions if offer in description.offers
+            ]
+            has_honest_backer = backers[offer] > _fault_bound(descriptions)
+            count_backers = partial(self._count_backers, find_wanted)
+            watcher = None if has_honest_backer else _OfferWatcher(offer, ask, count_backers)
             try:
-                return await self._fetch(offer, donors, doubt, on_progress)
+                return await self._fetch(offer, donors, watcher, on_progress)
             except Outnumbered:
-                self._left.add(offer.blob_hash)
+                self._abandoned.add(offer.blob_hash)
                 raise
             except (Unavailable, BlobError) as error:
                 names = ", ".join(short_id(contact.peer) for contact in donors)
@@ -181,45 +185,49 @@ class ParameterFetcher:
             "ask again: peers make newer ones when asked",
         )
 
-    def _count_makers(
+    def _count_backers(
         self, find_wanted: FindWanted, descriptions: Sequence[Description]
     ) -> dict[ParameterOffer, int]:
-        """The offers of use, and how many make each who never misled us."""
-        misleading = frozenset[PeerId]().union(*(one.makers for one in self.refused.values()))
-        wanted, makers = find_wanted(), dict[ParameterOffer, set[PeerId]]()
+        """Count each usable offer's backers, excluding peers that made an invalid offer."""
+        misleading = frozenset[PeerId]().union(
+            *(refusal.backers for refusal in self.refused.values())
+        )
+        wanted, backers = find_wanted(), dict[ParameterOffer, set[PeerId]]()
         for description in descriptions:
             for offer in filter(wanted.fits, description.offers):
-                makers.setdefault(offer, set()).add(description.contact.peer)
-        return {offer: len(peers - misleading) for offer, peers in makers.items()}
+                backers.setdefault(offer, set()).add(description.contact.peer)
+        return {offer: len(peers - misleading) for offer, peers in backers.items()}
 
     async def _fetch(
         self,
         offer: ParameterOffer,
         donors: Sequence[Contact],
-        doubt: _Doubt | None,
+        watcher: _OfferWatcher | None,
         on_progress: OnProgress | None,
     ) -> FetchedParameters:
         if offer in self.refused:
             raise Unavailable(self.refused[offer].fault)
-        donated = _Donation(donors, self._swarm.book, self._stall_s, doubt, on_progress)
+        snapshot_sources = _SnapshotSources(
+            donors, self._swarm.book, self._stall_s, watcher, on_progress
+        )
         begun_at = asyncio.get_running_loop().time()
-        # However long it takes, as long as chunks come: a slow line is not a reason to give up.
+        # No deadline while chunks arrive: a slow link is no reason to give up.
         await self._swarm.fetch(
             offer.blob_hash,
-            donated.find_sources,
-            donated.on_progress,
+            snapshot_sources.find_sources,
+            snapshot_sources.on_progress,
             deadline_s=math.inf,
             size_bytes=offer.size_bytes,
         )
-        fault = await self._judge(offer)
+        fault = await self._verify(offer)
         if fault is not None:
-            makers = frozenset(donor.peer for donor in donors)
-            self.refused[offer] = RefusedOffer(fault, makers)
+            backers = frozenset(donor.peer for donor in donors)
+            self.refused[offer] = RefusedOffer(fault, backers)
             raise Unavailable(fault)
         seconds = asyncio.get_running_loop().time() - begun_at
-        return FetchedParameters(offer, tuple(sorted(donated.sources)), seconds)
+        return FetchedParameters(offer, tuple(sorted(snapshot_sources.sources)), seconds)
 
-    async def _judge(self, offer: ParameterOffer) -> str | None:
+    async def _verify(self, offer: ParameterOffer) -> str | None:
         manifest = await asyncio.to_thread(self._swarm.store.manifest, offer.blob_hash)
         if manifest.size_bytes != offer.size_bytes:
             return f"the blob has {manifest.size_bytes} bytes, not the {offer.size_bytes} offered"
@@ -227,98 +235,99 @@ class ParameterFetcher:
 
 
 def _choose(
-    makers: Mapping[ParameterOffer, int], begun: Container[BlobHash]
+    backers: Mapping[ParameterOffer, int], begun: Container[BlobHash]
 ) -> Sequence[ParameterOffer]:
-    """The offers, best first.
+    """Rank offers: partly downloaded ones first, then by backers, then by round.
 
-    One that is partly here and still offered by somebody who never misled us: whoever is slower
-    than the others make snapshots would otherwise begin again and again. Then what most such peers
-    made, then the newest.
+    A partial download takes priority only while it has a backer that made no invalid offer. Without
+    this priority, a peer that downloads more slowly than snapshots are made would never finish.
     """
 
     def rank(offer: ParameterOffer) -> tuple[bool, int, int]:
-        count = makers[offer]
+        count = backers[offer]
         return count > 0 and offer.blob_hash in begun, count, offer.param_round
 
-    return sorted(makers, key=rank, reverse=True)
+    return sorted(backers, key=rank, reverse=True)
 
 
-def _most_liars(descriptions: Sequence[Description]) -> int:
-    """How many of those who gave them may lie, in a run that has us as well."""
+def _fault_bound(descriptions: Sequence[Description]) -> int:
+    """Return f, the fault bound of a run of the describing peers and this one."""
     return max_faulty(len(descriptions) + 1)
 
 
-class _Doubt:
-    """Looks for something better while an offer is fetched that as few make as may lie.
+class _OfferWatcher:
+    """Watcher that polls for a better offer while one with at most f backers is downloaded.
 
-    What more of them make is never left: else a liar could always join those who make the next.
+    An offer with more than f backers is never abandoned; otherwise a Byzantine peer could force
+    restarts by always backing the next one.
     """
 
     def __init__(
         self,
         offer: ParameterOffer,
         ask: Ask,
-        count_makers: Callable[[Sequence[Description]], Mapping[ParameterOffer, int]],
+        count_backers: Callable[[Sequence[Description]], Mapping[ParameterOffer, int]],
     ) -> None:
         self._offer = offer
         self._ask = ask
-        self._count_makers = count_makers
+        self._count_backers = count_backers
         self._ask_at = asyncio.get_running_loop().time() + ASK_AGAIN_S
 
-    async def look_again(self) -> None:
-        """Outnumbered if there is an offer that somebody honest makes."""
+    async def poll(self) -> None:
+        """Poll the offers if due; raise Outnumbered if only another has more than f backers."""
         clock = asyncio.get_running_loop().time
         if clock() < self._ask_at:
             return
         descriptions = await self._ask()
-        makers, most_liars = self._count_makers(descriptions), _most_liars(descriptions)
-        if makers.get(self._offer, 0) > most_liars:
+        backers, fault_bound = self._count_backers(descriptions), _fault_bound(descriptions)
+        if backers.get(self._offer, 0) > fault_bound:
             self._ask_at = math.inf
-        elif max(makers.values(), default=0) > most_liars:
+        elif max(backers.values(), default=0) > fault_bound:
             raise Outnumbered("more peers make other parameters by now", "begin with those")
         else:
             self._ask_at = clock() + ASK_AGAIN_S
 
 
-class _Donation:
-    """One blob and those who offer it, until nobody of them can be expected to give more."""
+class _SnapshotSources:
+    """The sources of one snapshot download, with stall detection."""
 
     def __init__(
         self,
         donors: Sequence[Contact],
         book: SourceBook,
         stall_s: float,
-        doubt: _Doubt | None,
+        watcher: _OfferWatcher | None,
         on_progress: OnProgress | None,
     ) -> None:
         self._donors = donors
         self._book = book
         self._stall_s = stall_s
-        self._doubt = doubt
+        self._watcher = watcher
         self._on_progress = on_progress
         self.sources: set[PeerId] = set()
-        self._looked_at = asyncio.get_running_loop().time()
-        self._still_s = 0.0
+        self._polled_at = asyncio.get_running_loop().time()
+        self._stalled_s = 0.0
 
     async def find_sources(self) -> Sequence[Contact]:
-        """Those who have not lied; Unavailable if there are none, or nothing came for long."""
-        if self._doubt is not None:
-            await self._doubt.look_again()
-        honest = [one for one in self._donors if one.peer not in self._book.liars]
+        """Return the unbanned sources; raise Unavailable if there are none, or on a stall."""
+        if self._watcher is not None:
+            await self._watcher.poll()
+        honest = [donor for donor in self._donors if donor.peer not in self._book.banned]
         now = asyncio.get_running_loop().time()
-        # longer without a look means that this disk is at work: what is here of a blob is checked
-        self._still_s += min(now - self._looked_at, self._stall_s / _LOOKS)
-        self._looked_at = now
-        if not honest or self._still_s > self._stall_s:
+        # a longer gap between polls is local work: verifying the stored part of the blob
+        self._stalled_s += min(now - self._polled_at, self._stall_s / _MIN_POLLS)
+        self._polled_at = now
+        if not honest or self._stalled_s > self._stall_s:
             reasons = [
-                f"peer {short_id(one.peer)}: {self._book.explain(one.peer)}" for one in self._donors
+                f"peer {short_id(donor.peer)}: {self._book.explain(donor.peer)}"
+                for donor in self._donors
             ]
             raise Unavailable("; ".join(reasons))
         return honest
 
     def on_progress(self, progress: FetchProgress) -> None:
-        """A chunk came."""
-        self._still_s = 0.0
+        """Record a received chunk and reset the stall timer."""
+        self._stalled_s = 0.0
         self.sources.add(progress.source)
         if self._on_progress is not None:
             self._on_progress(progress)

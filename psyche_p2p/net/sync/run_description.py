@@ -1,8 +1,7 @@
-"""What a run is, from a peer that is in it: the first thing that a newcomer asks for, and checks.
+"""Fetching and verifying a run's description: the first step of a joining peer.
 
-Nothing here has to be believed: the configuration must hash to the run's id, and the genesis must
-carry its founders' signatures. Height, offers and losses are claims; whoever follows the first two
-finds out, and the losses are only shown.
+The config must hash to the run id, and the genesis must carry its founders' signatures. Height and
+offers are claims that are verified when they are used; losses are only displayed.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from dataclasses import dataclass
 from statistics import median, median_low
 
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.consensus import SignatureChecker, find_unfounded
+from psyche_p2p.consensus import SignatureChecker, find_genesis_fault
 from psyche_p2p.coordinator import genesis_hash
 from psyche_p2p.coordinator.log_format import BrokenLog, LogHead, begin_log
 from psyche_p2p.coordinator.state.rules import MAX_FOUNDER_BYTES
@@ -34,7 +33,7 @@ class Description:
     contact: Contact
     config: RunConfig
     head: LogHead | None
-    """What the log begins with; None while the run has not begun."""
+    """The start of the log; None until the run has a genesis."""
     height: Height
     offers: tuple[ParameterOffer, ...]
     losses: tuple[LossReport, ...]
@@ -43,85 +42,96 @@ class Description:
 async def fetch_description(
     client: BulkClient, contact: Contact, run_id: RunId, wanted: Tier | None = None
 ) -> Description:
-    """The run of this id as the peer describes it; says that parameters of a tier are `wanted`.
+    """Fetch and verify a peer's description of a run; `wanted` requests a snapshot of that tier.
 
-    UnknownRun if the peer is not in it, Misbehaviour (naming the peer) if the description is not
-    of this run, a ConfigError if it is and this software cannot read it.
+    Raises:
+        UnknownRun: The peer is not in the run.
+        Misbehaviour: The description is invalid or of another run; the message names the peer.
+        ConfigError: The config is authentic, but this version cannot read it.
     """
-    told = await client.describe(contact, run_id, wanted)
-    _require_config(contact, told.config, run_id)
-    config = decode_run_config(told.config, f"the configuration from {short_id(contact.peer)}")
-    _require_possible_size(contact, told, config)
-    # in a thread: hundreds of founders' signatures take longer than anybody here should wait
-    head = await asyncio.to_thread(_read_head, contact, told, config, run_id)
-    if len(told.offers) > MAX_OFFERS or any(one.tier > MAX_TIER for one in told.offers):
+    described = await client.describe(contact, run_id, wanted)
+    _require_config(contact, described.config, run_id)
+    config = decode_run_config(described.config, f"the configuration from {short_id(contact.peer)}")
+    _require_possible_size(contact, described, config)
+    # in a thread: verifying hundreds of founders' signatures would block the event loop
+    head = await asyncio.to_thread(_read_head, contact, described, config, run_id)
+    if len(described.offers) > MAX_OFFERS or any(
+        offer.tier > MAX_TIER for offer in described.offers
+    ):
         raise _misbehaviour(contact, "offers of parameters that no run has")
-    if len(told.losses) > MAX_TIER + 2:
+    if len(described.losses) > MAX_TIER + 2:
         raise _misbehaviour(contact, "more losses than a run has")
-    return Description(contact, config, head, told.height, told.offers, told.losses)
+    return Description(contact, config, head, described.height, described.offers, described.losses)
 
 
-def typical_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]:
-    """What most of them say of the loss, the training's first: one that lies does not count."""
-    said: dict[Tier | None, list[LossReport]] = {}
-    for report in (report for one in descriptions for report in one.losses):
-        said.setdefault(report.tier, []).append(report)
+def median_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]:
+    """Return the median reported losses, training loss first; the median resists false reports."""
+    by_tier: dict[Tier | None, list[LossReport]] = {}
+    for report in (report for description in descriptions for report in description.losses):
+        by_tier.setdefault(report.tier, []).append(report)
     return tuple(
         LossReport(
             tier,
-            median_low(one.rounds for one in said[tier]),
-            median(one.loss for one in said[tier]),
+            median_low(report.rounds for report in by_tier[tier]),
+            median(report.loss for report in by_tier[tier]),
         )
-        for tier in sorted(said, key=lambda tier: -1 if tier is None else tier)
+        for tier in sorted(by_tier, key=lambda tier: -1 if tier is None else tier)
     )
 
 
-def most_described(descriptions: Sequence[Description]) -> LogHead | None:
-    """The beginning that most of these peers describe, of equals the one of the longest log.
+def most_common_head(descriptions: Sequence[Description]) -> LogHead | None:
+    """Return the log head that most peers describe; ties go to the longest log.
 
-    Who has a founding of its own can sign it, and claim any height: one such peer among many must
-    not decide which run a newcomer joins.
+    A single peer can sign its own genesis and claim any height, so it must not be able to decide
+    which chain a joining peer follows.
     """
-    begun: dict[BlockHash, list[Description]] = {}
-    for one in descriptions:
-        if one.head is not None:
-            begun.setdefault(genesis_hash(one.head.genesis), []).append(one)
-    if not begun:
+    by_genesis: dict[BlockHash, list[Description]] = {}
+    for description in descriptions:
+        if description.head is not None:
+            by_genesis.setdefault(genesis_hash(description.head.genesis), []).append(description)
+    if not by_genesis:
         return None
-    most = max(begun, key=lambda of: (len(begun[of]), max(one.height for one in begun[of]), of))
-    return begun[most][0].head
+    winner = max(
+        by_genesis,
+        key=lambda key: (len(by_genesis[key]), max(other.height for other in by_genesis[key]), key),
+    )
+    return by_genesis[winner][0].head
 
 
 def _require_config(contact: Contact, config: bytes, run_id: RunId) -> None:
-    found = hash_bytes(config)
-    if found != run_id:
+    config_hash = hash_bytes(config)
+    if config_hash != run_id:
         raise _misbehaviour(
-            contact, f"a config whose hash differs: {found.hex()}, the run's id is {run_id.hex()}"
+            contact,
+            f"a config whose hash differs: {config_hash.hex()}, the run's id is {run_id.hex()}",
         )
 
 
-def _require_possible_size(contact: Contact, told: RunDescription, config: RunConfig) -> None:
-    """Reading a genesis takes a thousand times as long as sending it: look at its size first."""
-    size_bytes, most = len(told.genesis or b""), config.members.max_members * MAX_FOUNDER_BYTES
-    if size_bytes > most:
-        cause = f"a genesis that cannot be read: {size_bytes} bytes, at most {most} are possible"
+def _require_possible_size(contact: Contact, described: RunDescription, config: RunConfig) -> None:
+    """Check the size of a genesis first: decoding it costs 1,000 times as much as sending it."""
+    size_bytes, limit = (
+        len(described.genesis or b""),
+        config.members.max_members * MAX_FOUNDER_BYTES,
+    )
+    if size_bytes > limit:
+        cause = f"a genesis that cannot be read: {size_bytes} bytes, at most {limit} are possible"
         raise _misbehaviour(contact, cause)
 
 
 def _read_head(
-    contact: Contact, told: RunDescription, config: RunConfig, run_id: RunId
+    contact: Contact, described: RunDescription, config: RunConfig, run_id: RunId
 ) -> LogHead | None:
-    if told.genesis is None:
+    if described.genesis is None:
         return None
     try:
-        genesis = decode(Genesis, told.genesis)
-        founding = None if told.founding is None else decode(Certificate, told.founding)
+        genesis = decode(Genesis, described.genesis)
+        founding = None if described.founding is None else decode(Certificate, described.founding)
     except WireError as error:
         raise _misbehaviour(contact, f"a genesis that cannot be read: {error.cause}") from error
     if genesis.run_id != run_id:
         raise _misbehaviour(contact, f"the genesis of run {short_id(genesis.run_id)}")
     head = LogHead(config, genesis, founding)
-    unfounded = find_unfounded(head, SignatureChecker(run_id))
+    unfounded = find_genesis_fault(head, SignatureChecker(run_id))
     if unfounded is not None:
         raise _misbehaviour(contact, f"a genesis that founds nothing: {unfounded}")
     try:

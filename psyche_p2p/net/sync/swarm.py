@@ -1,7 +1,7 @@
-"""Fetching blobs from everyone who has them, until they are here, whole and checked.
+"""BitTorrent-style download of blobs from all peers that hold them.
 
-`SwarmPlan` decides whom to ask for what; this asks, checks and writes. What has been written
-survives a restart of this peer, and no chunk is kept that is not what the blob's hash says.
+`SwarmPlan` schedules the requests; this module sends them, verifies each chunk against the blob's
+hash and writes it. Written chunks survive a restart.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ MAX_SOURCES = 16
 _WRITERS = 2
 _RETRY_S = 0.25
 _LONGEST_RETRY_S = 2.0
-_SILENT_S = 1.0  # for a manifest of a few kilobytes; then the next source is asked as well
+_MANIFEST_HEDGE_S = 1.0  # for a manifest of a few kilobytes; then the next source is asked as well
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class FetchProgress:
-    """How far a download is."""
+    """The progress of one download."""
 
     blob_hash: BlobHash
     chunks_here: int
     chunks_total: int
     sources: int
     source: PeerId
-    """Who gave the last chunk."""
+    """The peer that served the latest chunk."""
 
 
 FindSources = Callable[[], Awaitable[Sequence[Contact]]]
@@ -53,16 +53,16 @@ OnProgress = Callable[[FetchProgress], None]
 
 @dataclass(frozen=True, slots=True)
 class SwarmLimits:
-    """What a download may cost."""
+    """Size and time limits of a download."""
 
     max_blob_bytes: int
-    """If no more was promised: whoever passes a promise on has found it possible."""
+    """Size limit, unless the caller expects a larger size, which it must have validated."""
     deadline_s: float = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Wanted:
-    """A blob to fetch, and on whose behalf."""
+    """A blob to download, with the first caller's callbacks and deadline."""
 
     blob_hash: BlobHash
     find_sources: FindSources
@@ -71,7 +71,7 @@ class _Wanted:
 
 
 class Swarm:
-    """Downloads of one peer; two requests for the same blob are one download."""
+    """A peer's blob downloader; concurrent requests for one blob share a download."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Swarm:
         self._rules = rules or PlanRules()
         self._running: dict[BlobHash, asyncio.Task[None]] = {}
         self._waiting: dict[BlobHash, list[int | None]] = {}
-        """Of everyone who waits for a blob, the size that it was promised to have."""
+        """The size that each waiting caller expects, per blob."""
         self._abandoned: set[asyncio.Task[None]] = set()
         self.book = SourceBook()
 
@@ -102,13 +102,15 @@ class Swarm:
         deadline_s: float | None = None,
         size_bytes: int | None = None,
     ) -> None:
-        """Have the blob in the store; nothing is fetched of one that has not the size promised.
+        """Download a blob into the store, within `deadline_s` from now (None: the default).
 
-        A StorageError if the disk refuses, a BlobError if no blob of that hash is acceptable;
-        Unavailable, with everyone's reason, at the deadline (from now; None: the usual one), or
-        whatever `find_sources` raises when it gives up.
-        A caller that is cancelled leaves the download to others that wait for it; without any it
-        ends, or whoever announces blobs that cannot be had would keep us asking for all of them.
+        Exceptions of `find_sources` propagate. The download is cancelled with its last waiting
+        caller; otherwise a peer that announces unobtainable blobs could keep us requesting them.
+
+        Raises:
+            StorageError: The blob cannot be written.
+            BlobError: The blob is unacceptable, or its size is not `size_bytes`.
+            Unavailable: The deadline passed; the message gives each source's failure.
         """
         task = self._running.get(blob_hash)
         if task is None:
@@ -130,7 +132,7 @@ class Swarm:
                 self._abandon(blob_hash, task)
 
     def _abandon(self, blob_hash: BlobHash, task: asyncio.Task[None]) -> None:
-        """Nobody waits any more: stop, and let whoever asks next begin with what has arrived."""
+        """Cancel a download that has no waiters; a later fetch resumes from the stored chunks."""
         if not task.done():
             self._forget(blob_hash, task)
             self._abandoned.add(task)
@@ -142,7 +144,7 @@ class Swarm:
             del self._running[blob_hash]
 
     async def close(self) -> None:
-        """Stop every download; what has arrived stays."""
+        """Cancel all downloads, keeping the stored chunks."""
         await cancel_all([*self._running.values(), *self._abandoned])
 
     async def _fetch(self, wanted: _Wanted) -> None:
@@ -152,7 +154,9 @@ class Swarm:
         deadline = begun_at + wanted.deadline_s
         manifest, source = await self._find_manifest(wanted, deadline)
         self._require_promised(manifest, blob_hash)
-        if len(manifest.chunks) == 1 and await self._take_at_once(manifest, blob_hash, source):
+        if len(manifest.chunks) == 1 and await self._fetch_single_chunk(
+            manifest, blob_hash, source
+        ):
             if wanted.on_progress is not None:
                 wanted.on_progress(FetchProgress(blob_hash, 1, 1, 1, source.peer))
             return
@@ -170,7 +174,7 @@ class Swarm:
                 await download.run(deadline)
                 await asyncio.wrap_future(writers.submit(self.store.publish, partial))
         finally:
-            # Waits, for two chunks at most: nobody may write to a file that has been closed.
+            # Blocks for at most two chunk writes, which must finish before the file is closed.
             writers.shutdown(cancel_futures=True)
             self._reader.unshare(blob_hash)
             _close(opening)
@@ -178,18 +182,18 @@ class Swarm:
         _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
 
     def _require_promised(self, manifest: ChunkManifest, blob_hash: BlobHash) -> None:
-        """A BlobError if everyone who waits was promised a blob of another size."""
+        """Raise BlobError if every waiting caller expects a different size."""
         promised = self._waiting.get(blob_hash, [])
         if promised and not {None, manifest.size_bytes}.intersection(promised):
             sizes = ", ".join(map(str, promised))
             raise BlobError(f"size: a blob of {manifest.size_bytes} bytes, promised were {sizes}")
 
-    async def _take_at_once(
+    async def _fetch_single_chunk(
         self, manifest: ChunkManifest, blob_hash: BlobHash, source: Contact
     ) -> bool:
-        """A blob of one chunk, from whoever gave its manifest; False if that did not do.
+        """Fetch a single-chunk blob from the manifest's source; return whether that worked.
 
-        Asking for holdings and planning would double the round trips of most updates.
+        Querying holdings and planning would double the round trips for most updates.
         """
         began_s = self._clock.monotonic_s()
         try:
@@ -197,7 +201,7 @@ class Swarm:
                 (data,) = [piece async for piece in self._client.fetch(source, blob_hash, [0])]
             await asyncio.to_thread(self._keep, manifest, data)
         except (BlobError, Misbehaviour) as error:
-            self.book.note_lie(source.peer, str(error))
+            self.book.ban(source.peer, str(error))
             return False
         except (RemoteError, Unavailable, asyncio.TimeoutError) as error:
             self.book.note_failure(source.peer, str(error), self._clock.monotonic_s())
@@ -215,28 +219,28 @@ class Swarm:
     async def _find_manifest(
         self, wanted: _Wanted, deadline: float
     ) -> tuple[ChunkManifest, Contact]:
-        """The blob's manifest, from the first source that gives it."""
-        asked: dict[str, str] = {}
+        """Poll the sources until one serves the blob's manifest."""
+        failures: dict[str, str] = {}
         pause_s = _RETRY_S
         while True:
             contacts, now = await wanted.find_sources(), self._clock.monotonic_s()
-            usable = [one for one in contacts if self.book.is_usable(one.peer, now)]
-            found = await self._ask_in_turn(usable, wanted.blob_hash)
-            if found is not None:
-                return found
+            usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
+            result = await self._request_manifest_hedged(usable, wanted.blob_hash)
+            if result is not None:
+                return result
             for contact in contacts:
-                asked[short_id(contact.peer)] = self.book.explain(contact.peer)
+                failures[short_id(contact.peer)] = self.book.explain(contact.peer)
             if self._clock.monotonic_s() >= deadline:
-                reasons = "; ".join(f"peer {peer}: {why}" for peer, why in asked.items())
-                reasons = reasons or "nobody is known to have it"
+                reasons = "; ".join(f"peer {peer}: {why}" for peer, why in failures.items())
+                reasons = reasons or "no peer is known to have it"
                 raise Unavailable(f"blob {short_id(wanted.blob_hash)}: {reasons}", "try again")
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_RETRY_S)
 
-    async def _ask_in_turn(
+    async def _request_manifest_hedged(
         self, contacts: Sequence[Contact], blob_hash: BlobHash
     ) -> tuple[ChunkManifest, Contact] | None:
-        """The manifest from the first that gives it; who is silent holds up nobody for long."""
+        """Request the manifest from one source after another, hedging when one is slow."""
         waiting = list(reversed(contacts))
         asking: dict[asyncio.Task[ChunkManifest | None], Contact] = {}
         try:
@@ -244,9 +248,9 @@ class Swarm:
                 if waiting:
                     contact = waiting.pop()
                     asking[asyncio.create_task(self._ask_manifest(contact, blob_hash))] = contact
-                patience_s = _SILENT_S if waiting else None
+                timeout_s = _MANIFEST_HEDGE_S if waiting else None
                 done, _ = await asyncio.wait(
-                    asking, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
+                    asking, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 for task in done:
                     contact, manifest = asking.pop(task), task.result()
@@ -260,23 +264,23 @@ class Swarm:
         try:
             raw = await self._client.manifest(contact, blob_hash)
         except Misbehaviour as error:
-            self.book.note_lie(contact.peer, str(error))
+            self.book.ban(contact.peer, str(error))
             return None
         except NotHeld:
-            return None  # no fault of its own: for other blobs it is as good as before
+            return None  # not a failure: the source stays usable for other blobs
         except PsycheError as error:
             self.book.note_failure(contact.peer, str(error), self._clock.monotonic_s())
             return None
         if hash_bytes(raw) != blob_hash:
-            self.book.note_lie(contact.peer, "it gave a manifest that is not the blob's")
+            self.book.ban(contact.peer, "it gave a manifest that is not the blob's")
             return None
-        # From here on it is the blob that is at fault, and every source would say the same.
+        # Any further error is the blob's own: every source would serve the same manifest.
         promised = (size or 0 for size in self._waiting.get(blob_hash, []))
         return decode_manifest(raw, blob_hash, max([self._limits.max_blob_bytes, *promised]))
 
 
 def _close(opening: Future[PartialBlob | None]) -> None:
-    """Let go of a partial blob, even if nobody waited for it to be opened."""
+    """Close a partial blob, even if the wait for its opening was cancelled."""
     if opening.cancelled() or opening.exception() is not None:
         return
     partial = opening.result()
@@ -285,7 +289,7 @@ def _close(opening: Future[PartialBlob | None]) -> None:
 
 
 class _Download:
-    """Fills one partial blob: asks whom the plan says, checks and writes what comes."""
+    """IO driver of a `SwarmPlan`: requests, verifies and writes the chunks of one blob."""
 
     def __init__(
         self,
@@ -311,7 +315,7 @@ class _Download:
         self._wake = asyncio.Event()
 
     async def run(self, deadline: float) -> None:
-        """Fetch what is missing; StorageError if the disk refuses, Unavailable at the deadline."""
+        """Fetch the missing chunks; raise StorageError, or Unavailable at the deadline."""
         refreshing = asyncio.create_task(self._refresh())
         try:
             while not self._plan.is_complete:
@@ -322,24 +326,24 @@ class _Download:
             await cancel_all([refreshing, *self._fetching.values(), *self._asking.values()])
 
     def _explain(self) -> str:
-        """What is missing and why nobody gives it."""
+        """Describe how many chunks are missing and why each source fails."""
         reasons = [f"peer {short_id(peer)}: {self._book.explain(peer)}" for peer in self._contacts]
         missing = f"{len(self._plan.missing)} of {len(self._partial.manifest.chunks)} chunks"
-        return f"{missing} are missing: {'; '.join(reasons) or 'nobody is known to have them'}"
+        return f"{missing} are missing: {'; '.join(reasons) or 'no peer is known to have them'}"
 
     def _start_orders(self) -> None:
         for order in self._plan.next_orders(self._clock.monotonic_s()):
-            self._fetching[order.number] = asyncio.create_task(self._carry_out(order))
+            self._fetching[order.number] = asyncio.create_task(self._execute(order))
 
     async def _wait(self, deadline: float, refreshing: asyncio.Task[None]) -> None:
-        """Until there is news, a source stalls, or the deadline has come."""
+        """Wait for a state change, a stall timeout or the deadline."""
         now = self._clock.monotonic_s()
         if now >= deadline:
             blob = short_id(self._wanted.blob_hash)
             raise Unavailable(f"blob {blob}: {self._explain()}", "try again")
         stalls_at = self._plan.next_deadline()
         until = deadline if stalls_at is None else min(stalls_at, deadline)
-        # Not `wait_for`: before Python 3.12 it can swallow a cancellation that comes with the news.
+        # Not `wait_for`: before Python 3.12 it can swallow a cancellation during the wake-up.
         alarm = asyncio.get_running_loop().call_later(max(0.0, until - now), self._wake.set)
         try:
             await self._wake.wait()
@@ -352,7 +356,7 @@ class _Download:
             refreshing.result()  # it only ends by failing
 
     async def _refresh(self) -> None:
-        """Look for holders now and then: new ones come, and those on their way get more."""
+        """Poll for sources periodically: new ones appear, and partial holders gain chunks."""
         try:
             while True:
                 now = self._clock.monotonic_s()
@@ -369,10 +373,10 @@ class _Download:
             return
         self._contacts[peer] = contact
         if peer not in self._asking and not self._plan.has_all(peer):
-            self._asking[peer] = asyncio.create_task(self._ask(contact))
+            self._asking[peer] = asyncio.create_task(self._query_holding(contact))
 
-    async def _ask(self, contact: Contact) -> None:
-        """Learn which chunks a source has."""
+    async def _query_holding(self, contact: Contact) -> None:
+        """Query which chunks a source holds."""
         try:
             (holding,) = await self._client.have(contact, [self._wanted.blob_hash])
             if holding.chunk_count:
@@ -384,26 +388,26 @@ class _Download:
             self._wake.set()
 
     def _held_chunks(self, holding: Holding) -> set[int] | None:
-        """The chunks of a holding; None for all of them."""
+        """Decode a holding into chunk indices; None means all chunks."""
         count = len(self._partial.manifest.chunks)
         bits = int.from_bytes(holding.chunks[: -(-count // 8)], "little") & ((1 << count) - 1)
         if bits == (1 << count) - 1:
             return None
         return {index for index in range(count) if bits >> index & 1}
 
-    async def _carry_out(self, order: Order) -> None:
-        """Fetch an order's chunks, writing each while the next one comes."""
+    async def _execute(self, order: Order) -> None:
+        """Fetch an order's chunks, overlapping each write with the next receive."""
         contact, peer = self._contacts[order.source], order.source
         try:
             await self._receive(order, contact)
         except (BlobError, Misbehaviour) as error:
-            _log.warning("source lied", peer=short_id(peer), cause=str(error))
-            self._book.note_lie(peer, f"it sent what is {error}")
+            _log.warning("source sent invalid data", peer=short_id(peer), cause=str(error))
+            self._book.ban(peer, f"it sent what is {error}")
             self._drop(peer)
         except StorageError as error:
             self._failure = error
         except NotHeld:
-            self._drop(peer)  # asked again at the next look, and for other blobs at once
+            self._drop(peer)  # queried again at the next refresh; no backoff for other blobs
         except (RemoteError, Unavailable) as error:
             self._fail(peer, str(error))
         finally:
@@ -423,7 +427,7 @@ class _Download:
                         self._note_written(order, order.chunks[position - 1])
                     writing = self._start_writing(order.chunks[position], data)
                     position += 1
-        finally:  # what came before the source failed is as good as the rest
+        finally:  # keep the chunk that arrived before a failure
             if writing is not None:
                 await writing
                 self._note_written(order, order.chunks[position - 1])
@@ -433,7 +437,7 @@ class _Download:
         return loop.run_in_executor(self._writers, self._partial.write_chunk, chunk, data)
 
     def _note_written(self, order: Order, chunk: int) -> None:
-        is_new = chunk in self._plan.missing  # the last ones are asked of two sources
+        is_new = chunk in self._plan.missing  # the endgame requests chunks twice
         useless = self._plan.on_chunk(order.number, chunk, self._clock.monotonic_s())
         for number in useless:
             if number != order.number and number in self._fetching:

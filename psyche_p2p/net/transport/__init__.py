@@ -1,1 +1,1 @@
-"""What the bulk plane and the relay share: TLS authentication, limits and addresses."""
+"""Code shared by the bulk plane and the relay: TLS authentication, limits and addresses."""

@@ -1,12 +1,12 @@
-"""Who may speak on the bulk plane: certificates pinned to identities, TLS made of them, and gates.
+"""Authentication on the bulk plane: pinned certificates, mutual TLS and per-call gates.
 
-A member trusts the certificates of the current members and no authority. A channel that is open
-outlives that list and a trusted certificate could sign another, so every call is checked once more,
-by the fingerprint its channel was opened with.
+A member trusts the certificates of the current members and no CA. An open channel outlives that
+list, and a trusted certificate could sign another, so each call is also checked against the
+fingerprint that its channel was opened with.
 
-gRPC could read the list anew at every handshake (`dynamic_ssl_server_credentials`), but frees what
-another handshake is still using (github.com/grpc/grpc/issues/36693): a thousand connections opened
-at once killed the process. So when the list changes, the server changes: `BulkServer.renew`.
+gRPC can reload the list per handshake (`dynamic_ssl_server_credentials`), but that has a
+use-after-free (github.com/grpc/grpc/issues/36693): a thousand simultaneous connections crashed the
+process. So `BulkServer.renew` replaces the server when the list changes.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import JoinerPass
 
 MAX_CERTIFICATE_BYTES = 4096
-_IPV6_NETWORK_BITS = 64  # one customer's share: its addresses are one caller
+_IPV6_NETWORK_BITS = 64  # one subscriber's prefix counts as one caller
 
 
 @dataclass(frozen=True, slots=True)
 class PinnedCertificate:
-    """A certificate whose owner vouched for it."""
+    """A TLS certificate signed with its owner's identity key."""
 
     peer: PeerId
     pem: bytes
@@ -55,33 +55,33 @@ class PinnedCertificate:
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    """One state of the trust, swapped whole: gRPC's threads read while the node writes."""
+    """An immutable trust state, swapped atomically: gRPC's threads read while the node writes."""
 
     members: dict[bytes, PinnedCertificate]
     roots_pem: bytes
 
 
 class MemberTrust:
-    """The members whose certificates are trusted now."""
+    """The trust store of the current members' certificates."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._snapshot = _Snapshot({}, b"")
         self.guests: frozenset[PeerId] = frozenset()
-        """Those of them that anybody can be: they have no vote, and never did accepted work."""
+        """Members that any identity can become: they have no voting rights and no accepted work."""
 
     def replace(self, members: Iterable[PinnedCertificate]) -> None:
-        """Trust these and nobody else, from the next handshake and the next call on."""
+        """Replace the trusted certificates, effective from the next handshake and call."""
         by_fingerprint = {member.fingerprint: member for member in members}
         roots = b"".join(member.pem for member in by_fingerprint.values())
         self._snapshot = _Snapshot(by_fingerprint, roots)
 
     def roots_pem(self) -> bytes:
-        """What the next handshake accepts."""
+        """Return the trusted certificates as a PEM bundle."""
         return self._snapshot.roots_pem
 
     def find_member(self, fingerprint: bytes) -> PeerId | None:
-        """The member with this certificate; None if it is nobody's, or not valid now."""
+        """Return the member with this certificate; None if it is unknown or not valid now."""
         member = self._snapshot.members.get(fingerprint)
         if member is None or not member.is_valid_at(self._clock.time_ms()):
             return None
@@ -89,7 +89,7 @@ class MemberTrust:
 
 
 def pin_certificate(peer: PeerId, certificate_der: bytes, signature: bytes) -> PinnedCertificate:
-    """The certificate a peer published; a RemoteError if the peer did not vouch for it."""
+    """Verify a peer's published certificate; raise RemoteError if the peer did not sign it."""
     if len(certificate_der) > MAX_CERTIFICATE_BYTES or not is_certificate_of(
         peer, certificate_der, signature
     ):
@@ -105,22 +105,22 @@ def pin_certificate(peer: PeerId, certificate_der: bytes, signature: bytes) -> P
 
 
 def member_server_credentials(own: TlsCertificate, trust: MemberTrust) -> grpc.ServerCredentials:
-    """TLS that asks for the certificate of one who is a member at this moment."""
-    # With no members yet: our own, because an empty list is refused by the library.
+    """Build mutual TLS credentials that require a current member's certificate."""
+    # gRPC rejects an empty root list, so use our own certificate until there are members.
     roots = trust.roots_pem() or own.certificate_pem
     pair = (own.private_key_pem, own.certificate_pem)
     return grpc.ssl_server_credentials([pair], roots, require_client_auth=True)
 
 
 def joiner_server_credentials(own: TlsCertificate) -> grpc.ServerCredentials:
-    """TLS that proves who the server is and asks nothing of the caller."""
+    """Build TLS credentials that authenticate only the server."""
     return grpc.ssl_server_credentials([(own.private_key_pem, own.certificate_pem)])
 
 
 def open_channel(
     address: str, server: PinnedCertificate, own: TlsCertificate | None
 ) -> grpc.aio.Channel:
-    """A connection to exactly this server, showing our certificate if we have one to show."""
+    """Open a channel pinned to the server's certificate, presenting `own` if given."""
     pair = () if own is None else (own.private_key_pem, own.certificate_pem)
     credentials = grpc.ssl_channel_credentials(server.pem, *pair)
     options = [*channel_options(), ("grpc.ssl_target_name_override", TLS_SERVER_NAME)]
@@ -129,7 +129,7 @@ def open_channel(
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """What limits are counted by, and for a member its name and its certificate."""
+    """A caller's rate-limit key and, for a member, its peer id and certificate fingerprint."""
 
     key: str
     peer: PeerId | None
@@ -138,17 +138,17 @@ class Caller:
 
 
 class Gate(Protocol):
-    """Decides who may call."""
+    """Per-call authorization."""
 
     def admit(self, context: Any) -> Caller:
-        """The caller of a gRPC call; NotTrusted if it may not call."""
+        """Identify the caller of a gRPC call; raise NotTrusted if it is unauthorized."""
 
-    def require_still(self, caller: Caller) -> None:
-        """NotTrusted if the caller may no longer call: asked before every answer of a stream."""
+    def reauthorize(self, caller: Caller) -> None:
+        """Raise NotTrusted if a caller has lost its authorization; checked per stream message."""
 
 
 class MemberGate:
-    """Lets members in, for as long as they are members."""
+    """A gate that admits current members only."""
 
     def __init__(self, trust: MemberTrust) -> None:
         self._trust = trust
@@ -164,23 +164,23 @@ class MemberGate:
             raise NotTrusted("this certificate is not a member's")
         return Caller(peer, peer, fingerprint, peer in self._trust.guests)
 
-    def require_still(self, caller: Caller) -> None:
+    def reauthorize(self, caller: Caller) -> None:
         if self._trust.find_member(caller.fingerprint) is None:
             raise NotTrusted("no longer a member")
 
 
 class AddressGate:
-    """Lets anyone in, and tells callers apart by where they call from."""
+    """A gate that admits all callers and identifies them by source address."""
 
     def admit(self, context: Any) -> Caller:
         return Caller(address_key(context.peer()), None, b"")
 
-    def require_still(self, caller: Caller) -> None:
-        """Anyone may go on."""
+    def reauthorize(self, caller: Caller) -> None:
+        """Do nothing: admission by address is never revoked."""
 
 
 class PassGate(AddressGate):
-    """Lets in callers whose joiner pass, or lack of one, satisfies a check."""
+    """A gate that admits callers whose joiner pass, or lack of one, satisfies a check."""
 
     def __init__(self, require_invited: Callable[[JoinerPass | None], None]) -> None:
         self._require_invited = require_invited
@@ -192,7 +192,7 @@ class PassGate(AddressGate):
 
 
 def caller_address(peer: str) -> IPv4Address | IPv6Address | None:
-    """The IP address in gRPC's name for a caller; None for one that has none."""
+    """Return the IP address in a gRPC peer string, or None if it has none."""
     _, _, rest = unquote(peer).partition(":")
     try:
         address = ip_address(rest.rpartition(":")[0].strip("[]"))
@@ -202,13 +202,13 @@ def caller_address(peer: str) -> IPv4Address | IPv6Address | None:
 
 
 def address_key(peer: str) -> str:
-    """What a caller without a name is counted by."""
+    """Return the rate-limit key of an unauthenticated caller."""
     address = caller_address(peer)
     return peer.partition(":")[0] if address is None else network_key(address)
 
 
 def network_key(address: IPv4Address | IPv6Address) -> str:
-    """An address, and of IPv6 its network."""
+    """Return an IPv4 address, or the /64 network of an IPv6 address."""
     if isinstance(address, IPv4Address):
         return str(address)
     return str(IPv6Network((int(address), _IPV6_NETWORK_BITS), strict=False))
@@ -216,7 +216,7 @@ def network_key(address: IPv4Address | IPv6Address) -> str:
 
 @lru_cache(maxsize=1024)
 def _pem_fingerprint(pem: bytes) -> bytes:
-    """The fingerprint of a certificate as gRPC shows it."""
+    """Return the fingerprint of a PEM certificate from gRPC's auth context."""
     try:
         return certificate_fingerprint(ssl.PEM_cert_to_DER_cert(pem.decode("ascii")))
     except (ValueError, UnicodeDecodeError) as error:

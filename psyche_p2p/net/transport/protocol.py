@@ -1,7 +1,7 @@
-"""What both ends of the bulk plane agree on: names, sizes, and what a failed call means.
+"""Constants and errors of the bulk plane, shared by client and server.
 
-The names are those of proto/psyche/v1/bulk.proto. This is the one place where gRPC's errors become
-ours, and ours become gRPC's.
+The names match proto/psyche/v1/bulk.proto. All translation between gRPC status codes and this
+package's errors happens here.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ PASS_METADATA = "psyche-pass-bin"
 MIB = 1 << 20
 MAX_REQUEST_BYTES = 512 << 10
 MAX_REPLY_BYTES = max_encoded_bytes(ChunkManifest)
-"""More than a chunk. A message larger than this is refused before it is read."""
+"""Larger than a chunk. Longer messages are rejected before they are read."""
 MAX_CHUNKS_PER_CALL = 64
 MAX_BLOCKS_PER_CALL = 256
 MAX_HASHES_PER_CALL = 1024
 MAX_DESCRIPTION_PIECES = 3
-"""Of a MiB each: a configuration, and a genesis of 256 founders, may take one each."""
+"""Pieces of 1 MiB; a config and a genesis of 256 founders may take one each."""
 MAX_DOCUMENT_PIECES = 10
-"""Of a data manifest or a schema."""
+"""Pieces of a data manifest or a schema."""
 MAX_DATA_PIECES = 64
-"""Of a data manifest, or of the hashes of a file of 128 GB."""
+"""Pieces of a data manifest, or of the hashes of a 128 GB file."""
 MAX_OFFERS = 64
 MAX_PULLED_BYTES = 8 * MIB
-"""What one anti-entropy pull may carry; the next one goes on where it ended."""
+"""Size limit of one anti-entropy pull; the next pull fetches the rest."""
 MAX_PULLED_STATEMENTS = 4096
 
 _METADATA_BYTES = 8 << 10
@@ -44,19 +44,19 @@ _SECOND_MS = 1000
 
 
 class Unreachable(Unavailable):
-    """No connection, a broken one, or one on which nothing moves."""
+    """The connection failed, broke or stalled."""
 
 
 class Renewing(Unreachable):
-    """The server was being renewed as the call came: ask again, on a new connection."""
+    """The call raced with a server renewal; retry it on a new connection."""
 
 
 class Busy(Unavailable):
-    """The peer has no place for this call now."""
+    """The peer has no capacity for this call now."""
 
 
 class NotHeld(Unavailable):
-    """The peer does not have what was asked for."""
+    """The peer does not have the requested data."""
 
 
 class NotAdmitted(RemoteError):
@@ -64,22 +64,22 @@ class NotAdmitted(RemoteError):
 
 
 class UnknownRun(RemoteError):
-    """The peer is up, and not in the run that it was asked about."""
+    """The peer is up, but not in the requested run."""
 
 
 class Misbehaviour(RemoteError):
-    """The peer sent what no honest peer sends."""
+    """The peer sent a response that no honest peer would send."""
 
 
 class NotTrusted(Unavailable):
-    """The caller is nobody that this peer answers to."""
+    """The caller is not authorized."""
 
 
 def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
-    """What a failed call to a peer means for us."""
+    """Translate a failed gRPC call into one of this package's errors."""
     code, details = error.code(), (error.details() or "")[:200]
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        # gRPC reports with this code both a refusal and a message we would not take.
+        # gRPC uses this code both for a refusal and for an oversized response.
         reason = f"peer {peer}: {details}"
         return Misbehaviour(reason) if "larger than max" in details else Busy(reason)
     if code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
@@ -98,7 +98,7 @@ def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
 
 
 def status_code(error: PsycheError | asyncio.TimeoutError) -> grpc.StatusCode:
-    """Which gRPC code says the same as one of our errors, to the peer that called."""
+    """Translate an error into the gRPC status code to send to the caller."""
     match error:
         case NotTrusted():
             return grpc.StatusCode.PERMISSION_DENIED
@@ -117,7 +117,7 @@ def status_code(error: PsycheError | asyncio.TimeoutError) -> grpc.StatusCode:
 
 
 def server_options(max_connections: int, idle_s: float, handshake_s: float) -> list[Any]:
-    """How a server bounds what a stranger may cost it."""
+    """Return gRPC server options that bound the cost of an unauthenticated peer."""
     return [
         ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
         ("grpc.max_send_message_length", MAX_REPLY_BYTES),
@@ -136,7 +136,7 @@ def server_options(max_connections: int, idle_s: float, handshake_s: float) -> l
 
 
 def channel_options() -> list[Any]:
-    """How a client reconnects, and what it accepts."""
+    """Return gRPC channel options for message sizes, keepalive and reconnects."""
     return [
         ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
         ("grpc.max_send_message_length", MAX_REQUEST_BYTES),
@@ -144,7 +144,7 @@ def channel_options() -> list[Any]:
         ("grpc.keepalive_time_ms", _PING_MS),
         ("grpc.keepalive_timeout_ms", _PING_TIMEOUT_MS),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        # in gRPC's C core this is how long one attempt may take, TLS and long ways included
+        # in gRPC's C core this is the timeout of one attempt, including the TLS handshake
         ("grpc.min_reconnect_backoff_ms", _CONNECT_MS),
         ("grpc.max_reconnect_backoff_ms", 5000),
         ("grpc.use_local_subchannel_pool", 1),

@@ -1,6 +1,6 @@
-"""How a relay, and a peer behind one, is written down: `relay/HOST:PORT/RELAY_PEER_ID`.
+"""The address of a relay, and of a peer behind one: `relay/HOST:PORT/RELAY_PEER_ID`.
 
-A peer that can be reached only through a relay lists such addresses where others list `HOST:PORT`.
+A peer that is reachable only through a relay lists such addresses instead of `HOST:PORT`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_HOST_CHARACTERS = 253
 
 @dataclass(frozen=True, slots=True)
 class RelayAddress:
-    """Where a relay listens, and who it is."""
+    """A relay's host, port and peer id."""
 
     host: str
     port: int
@@ -28,19 +28,19 @@ class RelayAddress:
 
 
 def join_host_port(host: str, port: int) -> str:
-    """A host and a port as one text, with brackets around an IPv6 address."""
+    """Format `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_relay_address(text: str) -> bool:
-    """Whether an address leads through a relay."""
+    """Return whether an address leads through a relay."""
     return text.startswith(PREFIX)
 
 
 def parse_relay_address(text: str) -> RelayAddress:
-    """The relay in a text; ConfigError says what is wrong with it."""
-    place, _, peer = text.removeprefix(PREFIX).rpartition("/")
-    host, _, port = place.rpartition(":")
+    """Parse a relay address; raise ConfigError with the reason if it is invalid."""
+    host_port, _, peer = text.removeprefix(PREFIX).rpartition("/")
+    host, _, port = host_port.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     try:
         _require(is_relay_address(text), f"it does not begin with {PREFIX}")

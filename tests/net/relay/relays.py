@@ -1,4 +1,4 @@
-"""What the relay's tests share: a run with members, a relay for it, and a server behind it."""
+"""Fixtures of the relay tests: a run with members, its relay, and a server behind NAT."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
-from psyche_p2p.net.relay.client import LocalDoors, RelayListener, RelayUser
+from psyche_p2p.net.relay.client import LocalPorts, RelayListener, RelayUser
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.transport.relay_address import RelayAddress
@@ -21,7 +21,7 @@ RELAY, HIDDEN, CALLER, STRANGER = (Identity.from_seed(bytes([n]) * 32) for n in 
 
 
 @dataclass(slots=True)
-class Scene:
+class RelaySetup:
     """A running relay, and a peer that can be reached only through it."""
 
     server: RelayServer
@@ -35,8 +35,8 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(limits: RelayLimits | None = None) -> AsyncIterator[Scene]:
-    """A relay, and a hidden peer that echoes what it is sent."""
+async def relay_setup(limits: RelayLimits | None = None) -> AsyncIterator[RelaySetup]:
+    """Run a relay, and an echo server that is reachable only through it."""
     members = {HIDDEN.peer_id, CALLER.peer_id}
 
     def is_member(run_id: RunId, peer: PeerId) -> bool:
@@ -47,15 +47,15 @@ async def scene(limits: RelayLimits | None = None) -> AsyncIterator[Scene]:
     async with RelayServer(RELAY.peer_id, is_member, limits, host="127.0.0.1") as server:
         address = RelayAddress("127.0.0.1", server.port, RELAY.peer_id)
         async with RelayListener(
-            RelayUser(HIDDEN, RUN), address, LocalDoors(local_port)
+            RelayUser(HIDDEN, RUN), address, LocalPorts(local_port)
         ) as listener:
             await listener.is_listening.wait()
-            yield Scene(server, address, members, listener)
+            yield RelaySetup(server, address, members, listener)
     hidden.close()
 
 
 async def receive(connection: Any, size_bytes: int) -> bytes:
-    """So many bytes from a plain socket, or fewer if it ends before."""
+    """Read `size_bytes` from a plain socket, or fewer at EOF."""
     loop, received = asyncio.get_running_loop(), bytearray()
     while len(received) < size_bytes:
         data = await loop.sock_recv(connection, size_bytes - len(received))
@@ -65,9 +65,9 @@ async def receive(connection: Any, size_bytes: int) -> bytes:
     return bytes(received)
 
 
-async def round_trip(scene: Scene, data: bytes) -> bytes:
-    """What comes back from the hidden peer's echo through a new circuit."""
-    with await scene.caller.open_circuit(scene.address, HIDDEN.peer_id) as circuit:
+async def round_trip(relay_setup: RelaySetup, data: bytes) -> bytes:
+    """Send data to the echo server through a new circuit and return the echo."""
+    with await relay_setup.caller.open_circuit(relay_setup.address, HIDDEN.peer_id) as circuit:
         loop = asyncio.get_running_loop()
         sending = asyncio.ensure_future(loop.sock_sendall(circuit, data))
         received = await receive(circuit, len(data))

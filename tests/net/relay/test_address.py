@@ -20,7 +20,7 @@ hosts = st.sampled_from(["203.0.113.7", "relay.example.org", "2001:db8::7", "::1
 
 
 @given(st.builds(RelayAddress, hosts, st.integers(1, 65535), our.peers))
-def test_what_is_written_can_be_read(address: RelayAddress) -> None:
+def test_relay_address_round_trips(address: RelayAddress) -> None:
     assert is_relay_address(str(address))
     assert parse_relay_address(str(address)) == address
 
@@ -41,7 +41,7 @@ def test_what_is_written_can_be_read(address: RelayAddress) -> None:
         f"relay/{'a' * 300}:5/{PEER}",
     ],
 )
-def test_what_leads_nowhere_is_refused_with_an_example(text: str) -> None:
+def test_invalid_relay_address_is_rejected_with_an_example(text: str) -> None:
     with pytest.raises(
         ConfigError, match=r"is not the address of a relay: .*; write it like relay/"
     ):

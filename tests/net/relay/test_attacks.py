@@ -31,22 +31,22 @@ from tests.net.relay.relays import (
     RELAY,
     RUN,
     STRANGER,
-    Scene,
+    RelaySetup,
     receive,
+    relay_setup,
     round_trip,
-    scene,
 )
 
 MIB = 1 << 20
 PAYLOAD = bytes(range(256)) * 1000
 
 
-async def connect(here: Scene, source: str = "127.0.0.1") -> socket.socket:
-    """A bare connection to the relay, from one of this machine's many loopback addresses."""
+async def connect(setup: RelaySetup, source: str = "127.0.0.1") -> socket.socket:
+    """Open a raw connection to the relay from the given loopback address."""
     connection = socket.socket()
     connection.setblocking(False)
     connection.bind((source, 0))
-    target = (here.address.host, here.address.port)
+    target = (setup.address.host, setup.address.port)
     await asyncio.get_running_loop().sock_connect(connection, target)
     return connection
 
@@ -56,7 +56,7 @@ async def read_hello(connection: socket.socket) -> RelayHello:
 
 
 async def is_ended(connection: socket.socket) -> bool:
-    """Whether the relay ends the connection, whatever it says before."""
+    """Return whether the relay closes the connection, ignoring what it sends first."""
     try:
         return len(await receive(connection, 10_000)) < 10_000
     except ConnectionError:
@@ -81,44 +81,44 @@ def ticket(hello: RelayHello, purpose: RelayPurpose = RelayPurpose.LISTEN) -> Re
         b"\x80\x00",
     ],
 )
-async def test_a_giant_or_broken_length_ends_the_connection_at_once(junk: bytes) -> None:
-    async with scene() as here:
-        with await connect(here) as attacker:
+async def test_oversized_or_malformed_length_closes_connection(junk: bytes) -> None:
+    async with relay_setup() as setup:
+        with await connect(setup) as attacker:
             await read_hello(attacker)
             await asyncio.get_running_loop().sock_sendall(attacker, junk)
             assert await is_ended(attacker)
-        assert await round_trip(here, PAYLOAD) == PAYLOAD
+        assert await round_trip(setup, PAYLOAD) == PAYLOAD
 
 
-async def test_unknown_tickets_are_refused_with_a_code() -> None:
-    async with scene() as here:
-        with await connect(here) as attacker:
+async def test_forged_ticket_is_refused_with_a_code() -> None:
+    async with relay_setup() as setup:
+        with await connect(setup) as attacker:
             hello = await read_hello(attacker)
             forged = sign_ticket(ticket(hello), STRANGER)
             await asyncio.get_running_loop().sock_sendall(attacker, encode_frame(forged))
             answer = decode(RelayAnswer, await receive_frame(attacker, 1024))
             assert answer.code is RelayCode.BAD_TICKET
             assert await is_ended(attacker)
-        assert here.server.counters.refused == 1
+        assert setup.server.counters.refused == 1
 
 
-async def test_a_replayed_ticket_opens_nothing() -> None:
-    async with scene() as here:
+async def test_replayed_ticket_is_refused() -> None:
+    async with relay_setup() as setup:
         loop = asyncio.get_running_loop()
-        with await connect(here) as honest, await connect(here) as attacker:
-            overheard = sign_ticket(ticket(await read_hello(honest)), CALLER)
-            await loop.sock_sendall(honest, encode_frame(overheard))
+        with await connect(setup) as honest, await connect(setup) as attacker:
+            captured = sign_ticket(ticket(await read_hello(honest)), CALLER)
+            await loop.sock_sendall(honest, encode_frame(captured))
             first = decode(RelayAnswer, await receive_frame(honest, 1024))
             assert first.code is RelayCode.OK
             await read_hello(attacker)
-            await loop.sock_sendall(attacker, encode_frame(overheard))
+            await loop.sock_sendall(attacker, encode_frame(captured))
             again = decode(RelayAnswer, await receive_frame(attacker, 1024))
             assert again.code is RelayCode.BAD_TICKET
 
 
-async def test_only_the_one_called_can_answer_a_call() -> None:
-    async with scene() as here:
-        with await connect(here) as attacker:
+async def test_accepting_unknown_call_is_refused() -> None:
+    async with relay_setup() as setup:
+        with await connect(setup) as attacker:
             hello = await read_hello(attacker)
             guess = RelayTicket(
                 RUN,
@@ -136,9 +136,9 @@ async def test_only_the_one_called_can_answer_a_call() -> None:
             assert answer.code is RelayCode.BAD_TICKET
 
 
-async def test_a_slow_writer_loses_its_place() -> None:
-    async with scene(RelayLimits(handshake_s=0.2)) as here:
-        with await connect(here) as attacker:
+async def test_slow_handshake_is_disconnected() -> None:
+    async with relay_setup(RelayLimits(handshake_s=0.2)) as setup:
+        with await connect(setup) as attacker:
             await read_hello(attacker)
             frame = encode_frame(bytes(300))
 
@@ -151,52 +151,52 @@ async def test_a_slow_writer_loses_its_place() -> None:
             assert await is_ended(attacker)
             dripping.cancel()
             await asyncio.gather(dripping, return_exceptions=True)
-        assert len(here.server.connections) == 1  # the listener's
+        assert len(setup.server.connections) == 1  # the listener's
 
 
 @pytest.fixture
 def many_files() -> Iterator[int]:
-    """As many open files as this machine allows."""
-    before, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    yield most
-    resource.setrlimit(resource.RLIMIT_NOFILE, (before, most))
+    """Raise the open-file limit to its maximum."""
+    before, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    yield hard_limit
+    resource.setrlimit(resource.RLIMIT_NOFILE, (before, hard_limit))
 
 
-async def test_thousands_of_half_open_connections_cost_little_and_keep_nobody_out(
+async def test_half_open_flood_is_bounded_and_honest_peers_are_served(
     many_files: int,
 ) -> None:
     connections = min(2000, many_files // 3)
 
     limits = RelayLimits(half_open=128, half_open_per_host=16)
-    async with scene(limits) as here:
+    async with relay_setup(limits) as setup:
         with ExitStack() as stack:
             tracemalloc.start()
             for number in range(connections):
                 source = f"127.0.0.{2 + number % 200}"
-                stack.enter_context(await connect(here, source))
+                stack.enter_context(await connect(setup, source))
                 if number % 400 == 0:
-                    assert await round_trip(here, PAYLOAD) == PAYLOAD
-                assert len(here.server.connections) <= 128 + 1 + 2 + 16
-            assert await round_trip(here, PAYLOAD) == PAYLOAD
+                    assert await round_trip(setup, PAYLOAD) == PAYLOAD
+                assert len(setup.server.connections) <= 128 + 1 + 2 + 16
+            assert await round_trip(setup, PAYLOAD) == PAYLOAD
             grown_bytes, _ = tracemalloc.get_traced_memory()
             tracemalloc.stop()
             assert grown_bytes < 16 * MIB  # the attacker's own sockets included
-        assert here.server.counters.evicted > connections - 300
+        assert setup.server.counters.evicted > connections - 300
 
 
-async def test_one_machine_with_many_names_leaves_places_to_others() -> None:
-    """Each registers again within the hour, and would find its place taken."""
-    async with scene(RelayLimits(listeners_per_host=1)) as here:
+async def test_listeners_are_limited_per_host() -> None:
+    """Honest listeners re-register hourly and would otherwise find their slots taken."""
+    async with relay_setup(RelayLimits(listeners_per_host=1)) as setup:
         for source, expected in (("127.0.0.1", RelayCode.BUSY), ("127.0.0.2", RelayCode.OK)):
-            with await connect(here, source) as listener:
-                asked = sign_ticket(ticket(await read_hello(listener)), CALLER)
-                await asyncio.get_running_loop().sock_sendall(listener, encode_frame(asked))
+            with await connect(setup, source) as listener:
+                signed = sign_ticket(ticket(await read_hello(listener)), CALLER)
+                await asyncio.get_running_loop().sock_sendall(listener, encode_frame(signed))
                 answer = decode(RelayAnswer, await receive_frame(listener, 1024))
                 assert answer.code is expected
 
 
-async def test_who_has_a_whole_network_of_ipv6_is_one_host(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ipv6_prefix_counts_as_one_host(monkeypatch: pytest.MonkeyPatch) -> None:
     addresses: list[str] = []
 
     async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
@@ -204,32 +204,32 @@ async def test_who_has_a_whole_network_of_ipv6_is_one_host(monkeypatch: pytest.M
         return connection, addresses.pop(0) if addresses else address
 
     monkeypatch.setattr("psyche_p2p.net.relay.server.accept_tcp", accept)
-    async with scene(RelayLimits(half_open_per_host=1)) as here:
+    async with relay_setup(RelayLimits(half_open_per_host=1)) as setup:
         addresses += ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"]
         with (
-            await connect(here) as first,
-            await connect(here) as second,
-            await connect(here) as far,
+            await connect(setup) as first,
+            await connect(setup) as second,
+            await connect(setup) as far,
         ):
             assert await is_ended(first)
-            for one in (second, far):
-                await read_hello(one)
-        assert here.server.counters.evicted == 1
+            for client in (second, far):
+                await read_hello(client)
+        assert setup.server.counters.evicted == 1
 
 
-async def test_a_reader_that_does_not_read_fills_two_buffers_and_no_more() -> None:
-    async with scene() as here:
-        with await here.caller.open_circuit(here.address, HIDDEN.peer_id) as circuit:
+async def test_stalled_reader_causes_bounded_buffering() -> None:
+    async with relay_setup() as setup:
+        with await setup.caller.open_circuit(setup.address, HIDDEN.peer_id) as circuit:
             flood = asyncio.ensure_future(
                 asyncio.get_running_loop().sock_sendall(circuit, bytes(256 * MIB))
             )
             stuck_at = -1
-            while here.server.counters.carried_bytes != stuck_at:
-                stuck_at = here.server.counters.carried_bytes
+            while setup.server.counters.carried_bytes != stuck_at:
+                stuck_at = setup.server.counters.carried_bytes
                 await asyncio.sleep(0.3)
             assert not flood.done()
             tracemalloc.start()
-            assert await round_trip(here, PAYLOAD) == PAYLOAD
+            assert await round_trip(setup, PAYLOAD) == PAYLOAD
             _, peak_bytes = tracemalloc.get_traced_memory()
             tracemalloc.stop()
             assert peak_bytes < 8 * MIB

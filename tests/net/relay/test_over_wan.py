@@ -1,4 +1,4 @@
-"""The relay between three machines that are far apart and lose packets. Needs root."""
+"""The relay over an emulated WAN with latency and packet loss. Needs root."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def actor(wan: Wan, peer: int, role: str, *more: str) -> list[str]:
 
 
 @contextmanager
-def on_stage(wan: Wan, peer: int, role: str) -> Iterator[None]:
-    """A part that plays until the others are done."""
+def running_role(wan: Wan, peer: int, role: str) -> Iterator[None]:
+    """Run a role's process in the background inside `with`."""
     command = actor(wan, peer, role)
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -39,16 +39,16 @@ def on_stage(wan: Wan, peer: int, role: str) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(REASON), reason=REASON)
-def test_bytes_arrive_whole_over_a_lossy_network() -> None:
+def test_relayed_bytes_arrive_intact_over_lossy_network() -> None:
     path = PathProfile(delay_ms=20, loss=0.01, up_mbit=50, down_mbit=50)
     with ExitStack() as stack:
         wan = stack.enter_context(Wan([path] * 3, seed=3))
-        stack.enter_context(on_stage(wan, 0, "relay"))
-        stack.enter_context(on_stage(wan, 1, "hidden"))
+        stack.enter_context(running_role(wan, 0, "relay"))
+        stack.enter_context(running_role(wan, 1, "hidden"))
         command = actor(wan, 2, "caller", str(MEBIBYTES))
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-    least_s = 2 * MEBIBYTES * 8.388608 / 50  # the relay's uplink carries them there and back
-    assert float(result.stdout) > least_s
+    min_s = 2 * MEBIBYTES * 8.388608 / 50  # the relay's uplink carries them there and back
+    assert float(result.stdout) > min_s
     assert wan.counters is not None
     assert wan.counters.lost > 100

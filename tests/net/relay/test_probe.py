@@ -1,4 +1,4 @@
-"""The probe of a relay: one that carries it all is trusted, a limited one is not, nothing hangs."""
+"""The relay probe: a complete echo is trusted, a truncated one is not, and nothing hangs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]
 
 
 async def verdict_on(handler: Handler, timeout_s: float = 10.0) -> ProbeVerdict:
-    """The verdict on a circuit whose other end is this handler."""
+    """Probe a circuit whose other end is `handler`."""
     near, far = socket.socketpair()
     near.setblocking(False)
 
@@ -52,27 +52,27 @@ async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 @pytest.mark.parametrize(
     ("limit", "is_trusted"), [(PROBE_BYTES, True), (128 << 10, False), (96 << 10, False)]
 )
-async def test_only_a_circuit_that_carries_it_all_is_trusted(limit: int, is_trusted: bool) -> None:
+async def test_only_complete_echo_is_trusted(limit: int, is_trusted: bool) -> None:
     verdict = await verdict_on(echo_at_most(limit))
     assert verdict.is_trusted is is_trusted
     assert verdict.returned_bytes == limit or not is_trusted
     assert ("use another relay" in str(verdict)) is not is_trusted
 
 
-async def test_a_circuit_that_changes_a_bit_is_not_trusted() -> None:
+async def test_corrupted_echo_is_not_trusted() -> None:
     verdict = await verdict_on(echo_at_most(PROBE_BYTES, flip=True))
     assert not verdict.is_trusted
     assert "other bytes came back" in str(verdict)
 
 
-async def test_a_circuit_on_which_nothing_moves_is_given_up() -> None:
+async def test_stalled_circuit_times_out() -> None:
     verdict = await verdict_on(never_answer, timeout_s=0.2)
     assert not verdict.is_trusted
     assert "nothing more within 0.2 s" in str(verdict)
 
 
-async def test_a_circuit_that_cannot_be_opened_is_a_verdict_too() -> None:
+async def test_failure_to_open_circuit_yields_a_verdict() -> None:
     async def refuse() -> socket.socket:
-        raise Unavailable("the relay has no place for us")
+        raise Unavailable("the relay is at capacity")
 
-    assert "no place for us" in str(await probe_circuit(refuse))
+    assert "at capacity" in str(await probe_circuit(refuse))

@@ -1,4 +1,4 @@
-"""The relay's lists: places are given back whatever happens, the oldest stranger gives way."""
+"""The relay's registry: slots are always released, and the oldest half-open one is evicted."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ dials = st.permutations(PEERS).map(lambda order: (order[0], order[1]))
 
 
 @given(st.lists(dials, max_size=12))
-def test_circuits_stay_within_every_limit_and_all_places_come_back(
+def test_circuits_respect_all_limits_and_release_their_slots(
     wanted: list[tuple[PeerId, PeerId]],
 ) -> None:
     registry: Registry[str, str] = Registry(LIMITS)
@@ -62,7 +62,7 @@ def test_circuits_stay_within_every_limit_and_all_places_come_back(
             assert registry.circuits == 1
 
 
-def test_newcomers_get_few_places_and_take_none_from_members() -> None:
+def test_guest_circuits_are_limited_separately_from_members() -> None:
     registry: Registry[str, str] = Registry(
         RelayLimits(guest_circuits=2, guest_circuits_per_peer=1)
     )
@@ -83,10 +83,10 @@ def test_newcomers_get_few_places_and_take_none_from_members() -> None:
         assert registry.circuits == 1
 
 
-def test_a_newcomer_of_many_names_leaves_a_place_to_others() -> None:
+def test_guest_circuits_are_limited_per_address() -> None:
     registry: Registry[str, str] = Registry(RelayLimits())
     target = PEERS[3]
-    guests = [replace(ticket(one, target), service=RelayService.JOINERS) for one in PEERS[:3]]
+    guests = [replace(ticket(peer, target), service=RelayService.JOINERS) for peer in PEERS[:3]]
     with ExitStack() as stack:
         for guest in guests:
             stack.enter_context(registry.circuit(guest, "192.0.2.1"))
@@ -95,7 +95,7 @@ def test_a_newcomer_of_many_names_leaves_a_place_to_others() -> None:
         stack.enter_context(registry.circuit(guests[0], "192.0.2.2"))
 
 
-def test_a_call_is_answered_once_and_only_by_the_one_called() -> None:
+def test_call_is_accepted_once_and_only_by_its_target() -> None:
     registry: Registry[str, str] = Registry(LIMITS)
     with registry.call(ticket(PEERS[0], PEERS[1]), CALL, "promise"):
         with pytest.raises(TicketRefused) as caught:
@@ -106,7 +106,7 @@ def test_a_call_is_answered_once_and_only_by_the_one_called() -> None:
             registry.take_call(ticket(PEERS[1], call=CALL))
 
 
-def test_a_call_that_was_given_up_cannot_be_answered() -> None:
+def test_abandoned_call_cannot_be_accepted() -> None:
     registry: Registry[str, str] = Registry(LIMITS)
     with registry.call(ticket(PEERS[0], PEERS[1]), CALL, "promise"):
         pass
@@ -114,7 +114,7 @@ def test_a_call_that_was_given_up_cannot_be_answered() -> None:
         registry.take_call(ticket(PEERS[1], call=CALL))
 
 
-def test_listeners_are_limited_and_a_newer_one_takes_over() -> None:
+def test_listeners_are_limited_and_newer_replaces_older() -> None:
     registry: Registry[str, str] = Registry(LIMITS)
     assert registry.add_listener(ticket(PEERS[0]), "old") is None
     assert registry.add_listener(ticket(PEERS[1]), "other") is None
@@ -130,31 +130,31 @@ def test_listeners_are_limited_and_a_newer_one_takes_over() -> None:
     assert refusal(caught) is RelayCode.NOT_LISTENING
 
 
-def test_the_oldest_of_the_same_address_gives_way() -> None:
-    places: HalfOpen[int] = HalfOpen(most=10, most_per_host=2)
-    assert [places.enter(n, "a") for n in range(3)] == [None, None, 0]
-    assert places.enter(9, "b") is None
+def test_oldest_half_open_of_same_host_is_evicted() -> None:
+    slots: HalfOpen[int] = HalfOpen(limit=10, limit_per_host=2)
+    assert [slots.enter(n, "a") for n in range(3)] == [None, None, 0]
+    assert slots.enter(9, "b") is None
 
 
-def test_the_oldest_of_all_gives_way_when_all_are_taken() -> None:
-    places: HalfOpen[int] = HalfOpen(most=3, most_per_host=3)
-    assert [places.enter(n, str(n)) for n in range(4)] == [None, None, None, 0]
-    places.leave(2)
-    assert places.enter(5, "5") is None
+def test_oldest_half_open_is_evicted_when_full() -> None:
+    slots: HalfOpen[int] = HalfOpen(limit=3, limit_per_host=3)
+    assert [slots.enter(n, str(n)) for n in range(4)] == [None, None, None, 0]
+    slots.leave(2)
+    assert slots.enter(5, "5") is None
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=60))
-def test_it_never_holds_more_than_it_may(steps: list[tuple[str, bool]]) -> None:
-    places: HalfOpen[int] = HalfOpen(most=5, most_per_host=2)
+def test_half_open_never_exceeds_its_limits(steps: list[tuple[str, bool]]) -> None:
+    slots: HalfOpen[int] = HalfOpen(limit=5, limit_per_host=2)
     inside: dict[int, str] = {}
     for number, (host, leaves) in enumerate(steps):
-        evicted = places.enter(number, host)
+        evicted = slots.enter(number, host)
         if evicted is not None:
             assert evicted in inside
             del inside[evicted]
         inside[number] = host
         if leaves:
-            places.leave(number)
+            slots.leave(number)
             del inside[number]
-        assert len(places._hosts) == len(inside) <= 5
-        assert all(list(inside.values()).count(each) <= 2 for each in "abc")
+        assert len(slots._hosts) == len(inside) <= 5
+        assert all(list(inside.values()).count(name) <= 2 for name in "abc")

@@ -1,4 +1,4 @@
-"""The relay on real sockets: circuits, their ends, their limits, and TLS through them."""
+"""The relay on real sockets: circuits, their termination, their limits, and end-to-end TLS."""
 
 from __future__ import annotations
 
@@ -16,42 +16,51 @@ import pytest
 from psyche_p2p.certificate import make_certificate
 from psyche_p2p.errors import RemoteError, ResourceError, Unavailable
 from psyche_p2p.ids import PeerId
-from psyche_p2p.net.relay.client import LocalDoors, RelayDialer, RelayListener, RelayUser
+from psyche_p2p.net.relay.client import LocalPorts, RelayDialer, RelayListener, RelayUser
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.relay.sockets import connect_tcp
 from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.wire.requests import RelayPurpose, RelayService
 from tests.echo import echo
-from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN, STRANGER, receive, round_trip, scene
+from tests.net.relay.relays import (
+    CALLER,
+    HIDDEN,
+    RELAY,
+    RUN,
+    STRANGER,
+    receive,
+    relay_setup,
+    round_trip,
+)
 from tests.test_certificate import make_contexts
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Let other tasks go on until something holds that has no event of its own."""
+    """Poll until a condition holds that has no event of its own."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.005)
 
 
-async def test_bytes_go_through_whole_and_both_ways() -> None:
-    async with scene() as here:
+async def test_bytes_pass_intact_in_both_directions() -> None:
+    async with relay_setup() as setup:
         data = random.Random(1).randbytes(5_000_000)
-        assert await round_trip(here, data) == data
-        assert here.server.counters.carried_bytes == 2 * len(data)
+        assert await round_trip(setup, data) == data
+        assert setup.server.counters.carried_bytes == 2 * len(data)
 
 
-async def test_an_orderly_end_passes_through_and_frees_the_place() -> None:
-    async with scene(RelayLimits(circuits=1)) as here:
+async def test_half_close_propagates_and_frees_the_slot() -> None:
+    async with relay_setup(RelayLimits(circuits=1)) as setup:
         for _ in range(3):
-            circuit = await here.caller.open_circuit(here.address, HIDDEN.peer_id)
+            circuit = await setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
             await asyncio.get_running_loop().sock_sendall(circuit, b"bye")
             circuit.shutdown(1)
             assert await receive(circuit, 100) == b"bye"
             circuit.close()
-            await until(lambda: len(here.server.connections) == 1)
+            await until(lambda: len(setup.server.connections) == 1)
 
 
-async def test_tls_goes_through_end_to_end(tmp_path: Path) -> None:
+async def test_tls_is_end_to_end(tmp_path: Path) -> None:
     certificate = make_certificate(HIDDEN, 1_700_000_000, 4_000_000_000)
     ours, theirs = make_contexts(certificate, certificate, tmp_path)
 
@@ -59,12 +68,12 @@ async def test_tls_goes_through_end_to_end(tmp_path: Path) -> None:
         writer.write(b"secret greeting")
         writer.close()
 
-    async with scene() as here:
+    async with relay_setup() as setup:
         server = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=ours)
         port = server.sockets[0].getsockname()[1]
         async with (
-            RelayListener(RelayUser(HIDDEN, RUN), here.address, LocalDoors(port)) as listener,
-            RelayDialer(here.caller, here.address, HIDDEN.peer_id) as dialer,
+            RelayListener(RelayUser(HIDDEN, RUN), setup.address, LocalPorts(port)) as listener,
+            RelayDialer(setup.caller, setup.address, HIDDEN.peer_id) as dialer,
         ):
             await listener.is_listening.wait()
             reader, writer = await asyncio.open_connection(
@@ -75,16 +84,18 @@ async def test_tls_goes_through_end_to_end(tmp_path: Path) -> None:
         server.close()
 
 
-async def test_a_newer_registration_takes_over() -> None:
-    async with scene() as here:
+async def test_newer_registration_replaces_older() -> None:
+    async with relay_setup() as setup:
         hidden = RelayUser(HIDDEN, RUN)
-        with await hidden.ask(here.address, RelayPurpose.LISTEN, 60) as newer:
-            calling = asyncio.ensure_future(here.caller.open_circuit(here.address, HIDDEN.peer_id))
+        with await hidden.ask(setup.address, RelayPurpose.LISTEN, 60) as newer:
+            calling = asyncio.ensure_future(
+                setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
+            )
             assert await receive(newer, 1) != b""
             calling.cancel()
 
 
-async def test_the_listener_registers_again_when_the_relay_comes_back(
+async def test_listener_reregisters_after_relay_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("psyche_p2p.net.relay.client.FIRST_BACKOFF_S", 0.01)
@@ -95,7 +106,7 @@ async def test_the_listener_registers_again_when_the_relay_comes_back(
     async with RelayServer(RELAY.peer_id, anyone, host="127.0.0.1") as first:
         port = first.port
         address = RelayAddress("127.0.0.1", port, RELAY.peer_id)
-        listener = RelayListener(RelayUser(HIDDEN, RUN), address, LocalDoors(1))
+        listener = RelayListener(RelayUser(HIDDEN, RUN), address, LocalPorts(1))
         await listener.__aenter__()
         await listener.is_listening.wait()
     await until(lambda: not listener.is_listening.is_set())
@@ -104,41 +115,41 @@ async def test_the_listener_registers_again_when_the_relay_comes_back(
         await listener.__aexit__()
 
 
-async def test_refusals_say_why() -> None:
-    async with scene() as here:
+async def test_refusals_state_their_reason() -> None:
+    async with relay_setup() as setup:
         with pytest.raises(Unavailable, match="does not know us as a member"):
-            await RelayUser(STRANGER, RUN).open_circuit(here.address, HIDDEN.peer_id)
+            await RelayUser(STRANGER, RUN).open_circuit(setup.address, HIDDEN.peer_id)
         with pytest.raises(Unavailable, match="does not know the peer we want"):
-            await RelayUser(HIDDEN, RUN).open_circuit(here.address, CALLER.peer_id)
-        elsewhere = RelayAddress("127.0.0.1", here.address.port, STRANGER.peer_id)
+            await RelayUser(HIDDEN, RUN).open_circuit(setup.address, CALLER.peer_id)
+        elsewhere = RelayAddress("127.0.0.1", setup.address.port, STRANGER.peer_id)
         with pytest.raises(RemoteError, match="correct the relay's address"):
-            await here.caller.open_circuit(elsewhere, HIDDEN.peer_id)
-        here.members.discard(HIDDEN.peer_id)
+            await setup.caller.open_circuit(elsewhere, HIDDEN.peer_id)
+        setup.members.discard(HIDDEN.peer_id)
         with pytest.raises(Unavailable, match="does not know the peer we want"):
-            await here.caller.open_circuit(here.address, HIDDEN.peer_id)
+            await setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1"):
-        await here.caller.open_circuit(here.address, HIDDEN.peer_id)
+        await setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
 
 
-async def test_a_taken_port_is_one_line() -> None:
-    async with scene() as here:
+async def test_port_in_use_gives_clear_error() -> None:
+    async with relay_setup() as setup:
         second = RelayServer(
-            RELAY.peer_id, lambda *_: True, host="127.0.0.1", port=here.address.port
+            RELAY.peer_id, lambda *_: True, host="127.0.0.1", port=setup.address.port
         )
         with pytest.raises(ResourceError, match=r"Address already in use; choose another port"):
             await second.__aenter__()
 
 
-async def test_a_peer_that_does_not_answer_is_given_up() -> None:
+async def test_unresponsive_target_times_out() -> None:
     limits = RelayLimits(answer_s=0.05)
-    async with scene(limits) as here:
+    async with relay_setup(limits) as setup:
         hidden = RelayUser(HIDDEN, RUN)
-        silent = await hidden.ask(here.address, RelayPurpose.LISTEN, 60)
+        silent = await hidden.ask(setup.address, RelayPurpose.LISTEN, 60)
         with silent, pytest.raises(Unavailable, match="got no answer"):
-            await here.caller.open_circuit(here.address, HIDDEN.peer_id)
+            await setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
 
 
-async def test_names_that_are_never_found_hold_up_no_other_work(
+async def test_hanging_dns_lookup_does_not_block_default_executor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     is_over = threading.Event()
@@ -166,22 +177,22 @@ async def test_names_that_are_never_found_hold_up_no_other_work(
         (RelayLimits(recheck_s=0.02), True),
     ],
 )
-async def test_an_idle_circuit_and_a_former_members_are_cut(
+async def test_circuit_is_closed_when_idle_or_membership_ends(
     limits: RelayLimits, loses_membership: bool
 ) -> None:
-    async with scene(limits) as here:
-        with await here.caller.open_circuit(here.address, HIDDEN.peer_id) as circuit:
+    async with relay_setup(limits) as setup:
+        with await setup.caller.open_circuit(setup.address, HIDDEN.peer_id) as circuit:
             await asyncio.get_running_loop().sock_sendall(circuit, b"x")
             assert await receive(circuit, 1) == b"x"
             if loses_membership:
-                here.members.discard(CALLER.peer_id)
+                setup.members.discard(CALLER.peer_id)
             assert await receive(circuit, 1) == b""
 
 
-async def test_a_circuit_ends_with_its_ticket() -> None:
-    async with scene(RelayLimits(recheck_s=0.02)) as here:
-        circuit = await here.caller.ask(
-            here.address,
+async def test_circuit_is_closed_when_ticket_expires() -> None:
+    async with relay_setup(RelayLimits(recheck_s=0.02)) as setup:
+        circuit = await setup.caller.ask(
+            setup.address,
             RelayPurpose.DIAL,
             1,
             target=HIDDEN.peer_id,
@@ -193,10 +204,10 @@ async def test_a_circuit_ends_with_its_ticket() -> None:
         assert asyncio.get_running_loop().time() - began_s > 0.9
 
 
-async def test_the_rate_is_a_ceiling() -> None:
-    async with scene(RelayLimits(bytes_per_s=10e6)) as here:
+async def test_circuit_bandwidth_is_limited() -> None:
+    async with relay_setup(RelayLimits(bytes_per_s=10e6)) as setup:
         began_s = asyncio.get_running_loop().time()
-        await round_trip(here, bytes(2_500_000))  # 5 MB both ways, 1 MB of it at once
+        await round_trip(setup, bytes(2_500_000))  # 5 MB both ways, 1 MB of it at once
         took_s = asyncio.get_running_loop().time() - began_s
         assert took_s > 0.35
 
@@ -210,30 +221,34 @@ async def test_the_rate_is_a_ceiling() -> None:
         RelayLimits(dials_per_s=0.001, dials_burst=2),
     ],
 )
-async def test_places_are_limited_in_all_by_peer_by_pair_and_by_time(limits: RelayLimits) -> None:
-    async with scene(limits) as here:
-        open_ones = [await here.caller.open_circuit(here.address, HIDDEN.peer_id) for _ in range(2)]
-        with pytest.raises(Unavailable, match="has no place for us; try another relay"):
-            await here.caller.open_circuit(here.address, HIDDEN.peer_id)
-        for each in open_ones:
-            each.close()
+async def test_circuits_are_limited_overall_per_peer_per_pair_and_by_rate(
+    limits: RelayLimits,
+) -> None:
+    async with relay_setup(limits) as setup:
+        circuits = [
+            await setup.caller.open_circuit(setup.address, HIDDEN.peer_id) for _ in range(2)
+        ]
+        with pytest.raises(Unavailable, match="is at capacity; try another relay"):
+            await setup.caller.open_circuit(setup.address, HIDDEN.peer_id)
+        for circuit in circuits:
+            circuit.close()
 
 
-async def test_a_caller_that_takes_its_places_leaves_others_theirs() -> None:
-    async with scene(RelayLimits(circuits_per_pair=1)) as here:
-        here.members.add(STRANGER.peer_id)
-        with await here.caller.open_circuit(here.address, HIDDEN.peer_id):
+async def test_caller_at_its_limit_does_not_block_others() -> None:
+    async with relay_setup(RelayLimits(circuits_per_pair=1)) as setup:
+        setup.members.add(STRANGER.peer_id)
+        with await setup.caller.open_circuit(setup.address, HIDDEN.peer_id):
             other = RelayUser(STRANGER, RUN)
-            (await other.open_circuit(here.address, HIDDEN.peer_id)).close()
+            (await other.open_circuit(setup.address, HIDDEN.peer_id)).close()
 
 
-async def test_a_moment_without_free_files_does_not_close_the_way_to_a_hidden_peer(
+async def test_dialer_survives_file_descriptor_exhaustion(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with (
-        scene() as here,
-        RelayDialer(here.caller, here.address, HIDDEN.peer_id) as dialer,
+        relay_setup() as setup,
+        RelayDialer(setup.caller, setup.address, HIDDEN.peer_id) as dialer,
     ):
         with socket.socket() as connection:
             with socket.socket() as another:
@@ -258,12 +273,12 @@ def has_ipv6() -> bool:
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
-async def test_it_works_over_ipv6_alone() -> None:
+async def test_relay_works_over_ipv6_only() -> None:
     async with RelayServer(RELAY.peer_id, lambda *_: True, host="::1") as relay:
         address = RelayAddress("::1", relay.port, RELAY.peer_id)
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        async with RelayListener(RelayUser(HIDDEN, RUN), address, LocalDoors(port)) as listener:
+        async with RelayListener(RelayUser(HIDDEN, RUN), address, LocalPorts(port)) as listener:
             await listener.is_listening.wait()
             caller = RelayUser(CALLER, RUN)
             with await caller.open_circuit(address, HIDDEN.peer_id) as circuit:

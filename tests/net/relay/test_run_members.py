@@ -1,4 +1,4 @@
-"""A relay that belongs to no run: whom it serves, until their records expire, and where it is."""
+"""A standalone relay: membership from DHT records until they expire, and its advertised address."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psyche_p2p.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.relay import host
-from psyche_p2p.net.relay.host import MAX_RUNS, RelayPlace, RunMembers, best_host, relaying
+from psyche_p2p.net.relay.host import MAX_RUNS, RelayBinding, RunMembers, best_host, relaying
 from psyche_p2p.wire import PeerRecord
 from tests.manual_clock import ManualClock
 from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN
@@ -23,32 +23,32 @@ LIFE_S = 300.0
 
 
 class Records:
-    """A DHT's answers, counted."""
+    """A fake DHT that counts its lookups."""
 
     def __init__(self) -> None:
         self.clock = ManualClock(NOW_MS)
         self.present: dict[RunId, set[PeerId]] = {RUN: {HIDDEN.peer_id}}
-        self.looks = 0
+        self.lookups = 0
         self.is_silent = False
         self.members = RunMembers(self.lookup, self.clock)
 
     async def lookup(self, run_id: RunId) -> Mapping[PeerId, FoundPeer]:
-        self.looks += 1
+        self.lookups += 1
         if self.is_silent:
-            raise Unavailable("the DHT is silent")
+            raise Unavailable("the DHT call timed out")
         record = PeerRecord(1, (), Tier(0), (), (), b"", Signature(bytes(64)))
         expires_at_s = self.clock.time_ms() / 1000 + LIFE_S
         present = self.present.get(run_id, set())
         return {peer: FoundPeer(peer, record, (), expires_at_s) for peer in present}
 
-    def look(self, run_id: RunId = RUN) -> None:
-        asyncio.run(self.members.look_again(run_id))
+    def refresh(self, run_id: RunId = RUN) -> None:
+        asyncio.run(self.members.refresh(run_id))
 
 
-def test_who_has_a_record_is_served_until_it_expires() -> None:
+def test_peer_is_member_until_its_record_expires() -> None:
     records = Records()
     assert not records.members.is_member(RUN, HIDDEN.peer_id)
-    records.look()
+    records.refresh()
     assert records.members.is_member(RUN, HIDDEN.peer_id)
     assert not records.members.is_member(RUN, CALLER.peer_id)
     assert not records.members.is_member(RunId(b"o" * 32), HIDDEN.peer_id)
@@ -56,82 +56,82 @@ def test_who_has_a_record_is_served_until_it_expires() -> None:
     assert not records.members.is_member(RUN, HIDDEN.peer_id)
 
 
-def test_a_search_that_fails_or_misses_someone_takes_nobody_away() -> None:
+def test_failed_or_incomplete_lookup_removes_no_member() -> None:
     records = Records()
-    records.look()
+    records.refresh()
     records.clock.advance_ms(10_000)
     records.present[RUN] = {CALLER.peer_id}
-    records.look()
+    records.refresh()
     records.is_silent = True
     records.clock.advance_ms(10_000)
-    records.look()
-    assert all(records.members.is_member(RUN, one.peer_id) for one in (HIDDEN, CALLER))
+    records.refresh()
+    assert all(records.members.is_member(RUN, identity.peer_id) for identity in (HIDDEN, CALLER))
 
 
-def test_a_crowd_of_invented_runs_costs_few_searches_and_hinders_no_other() -> None:
+def test_forged_runs_cause_few_lookups_and_do_not_block_others() -> None:
     records = Records()
-    records.look()
+    records.refresh()
     for index in range(1000):
-        records.look(RunId(index.to_bytes(32, "big")))
-    assert records.looks < 30
+        records.refresh(RunId(index.to_bytes(32, "big")))
+    assert records.lookups < 30
     records.clock.advance_ms(int(1000 * LIFE_S) + 1)
-    records.look()
+    records.refresh()
     assert records.members.is_member(RUN, HIDDEN.peer_id)
     for _ in range(1000):
-        records.look()
-    assert records.looks < 40
+        records.refresh()
+    assert records.lookups < 40
 
 
-def test_only_so_many_runs_are_remembered() -> None:
+def test_number_of_tracked_runs_is_bounded() -> None:
     records = Records()
     runs = [RunId(index.to_bytes(32, "big")) for index in range(MAX_RUNS + 5)]
     for run_id in runs:
         records.present[run_id] = {HIDDEN.peer_id}
-        records.look(run_id)
+        records.refresh(run_id)
         records.clock.advance_ms(10_000)
     served = [run_id for run_id in runs if records.members.is_member(run_id, HIDDEN.peer_id)]
     assert len(served) <= MAX_RUNS
     assert runs[-1] in served
 
 
-def test_a_run_whose_circuits_are_open_is_not_forgotten_for_invented_ones() -> None:
+def test_active_run_is_not_evicted_by_forged_runs() -> None:
     records = Records()
-    records.look()
+    records.refresh()
     for index in range(3 * MAX_RUNS):
-        invented = RunId(index.to_bytes(32, "big"))
-        records.present[invented] = {CALLER.peer_id}
+        forged = RunId(index.to_bytes(32, "big"))
+        records.present[forged] = {CALLER.peer_id}
         records.clock.advance_ms(500)
-        records.look(invented)
+        records.refresh(forged)
         assert records.members.is_member(RUN, HIDDEN.peer_id), "asked each second"
 
 
 class Announced:
-    """Discovery as a relay needs it; what it is told can be waited for."""
+    """A fake Discovery that queues the announced relay addresses."""
 
     def __init__(self) -> None:
-        self.told = asyncio.Queue[str | None]()
+        self.announced = asyncio.Queue[str | None]()
 
     async def announce_relay(self, address: str | None) -> None:
-        self.told.put_nowait(address)
+        self.announced.put_nowait(address)
 
     async def lookup(self, _: RunId) -> Mapping[PeerId, FoundPeer]:
         return {}
 
 
-async def test_a_relay_that_gets_another_address_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relay_announces_its_changed_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "REFRESH_S", 0.01)
     discovery: Any = Announced()
-    places = ["198.51.100.1", "127.0.0.1", "198.51.100.2"]  # offline in between
+    hosts = ["198.51.100.1", "127.0.0.1", "198.51.100.2"]  # offline in between
 
     async def find_host() -> str:
-        return places.pop(0) if len(places) > 1 else places[0]
+        return hosts.pop(0) if len(hosts) > 1 else hosts[0]
 
-    place = RelayPlace("127.0.0.1", 0, find_host)
-    async with relaying(RELAY.peer_id, discovery, place) as (server, _):
+    binding = RelayBinding("127.0.0.1", 0, find_host)
+    async with relaying(RELAY.peer_id, discovery, binding) as (server, _):
         for present in ("198.51.100.1", "198.51.100.2"):
             expected = f"relay/{present}:{server.port}/{RELAY.peer_id}"
-            assert await discovery.told.get() == expected
-    assert await discovery.told.get() is None
+            assert await discovery.announced.get() == expected
+    assert await discovery.announced.get() is None
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,5 @@ async def test_a_relay_that_gets_another_address_says_so(monkeypatch: pytest.Mon
         (["/ip4/127.0.0.1/tcp/1"], "127.0.0.1"),
     ],
 )
-def test_others_are_not_told_an_address_that_only_this_machine_can_use(
-    known: list[str], best: str
-) -> None:
-    assert best_host([parse_multiaddr(one) for one in known]) == best
+def test_best_host_prefers_non_loopback(known: list[str], best: str) -> None:
+    assert best_host([parse_multiaddr(text) for text in known]) == best

@@ -1,4 +1,4 @@
-"""Tickets: good once, for one member, at one relay, on one connection."""
+"""Relay tickets: valid once, for one member, at one relay, on one connection."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def refusal(data: bytes, hello: RelayHello = HELLO) -> RelayCode:
     return caught.value.code
 
 
-def test_a_members_ticket_is_accepted() -> None:
+def test_member_ticket_is_accepted() -> None:
     assert check_ticket(sign_ticket(TICKET, ALICE), HELLO, is_member) == TICKET
 
 
-def test_a_ticket_is_worth_nothing_on_another_connection_or_relay() -> None:
+def test_ticket_is_bound_to_its_connection_and_relay() -> None:
     data = sign_ticket(TICKET, ALICE)
     other_connection = replace(HELLO, challenge=BlobHash(b"d" * 32))
     other_relay = replace(HELLO, relay=BOB.peer_id)
@@ -59,7 +59,7 @@ def test_a_ticket_is_worth_nothing_on_another_connection_or_relay() -> None:
     assert refusal(data, other_relay) is RelayCode.BAD_TICKET
 
 
-def test_nobody_else_can_sign_it() -> None:
+def test_ticket_with_wrong_signer_or_context_is_refused() -> None:
     assert refusal(sign_ticket(TICKET, BOB)) is RelayCode.BAD_TICKET
     encoded = encode(TICKET)
     elsewhere = SignedRelayTicket(encoded, ALICE.sign("envelope", encoded))
@@ -80,19 +80,17 @@ def test_nobody_else_can_sign_it() -> None:
         ({"life_s": MAX_LIFE_S + 1}, RelayCode.BAD_TICKET),
     ],
 )
-def test_a_ticket_that_asks_for_something_odd_is_refused(
-    change: dict[str, object], code: RelayCode
-) -> None:
+def test_inconsistent_ticket_is_refused(change: dict[str, object], code: RelayCode) -> None:
     ticket = replace(TICKET, **change)  # type: ignore[arg-type]
     assert refusal(sign_ticket(ticket, ALICE)) is code
 
 
-def test_a_stranger_is_not_a_member() -> None:
+def test_non_member_ticket_is_refused() -> None:
     ticket = replace(TICKET, peer=RELAY.peer_id)
     assert refusal(sign_ticket(ticket, RELAY)) is RelayCode.NOT_A_MEMBER
 
 
-def test_a_stranger_may_ask_for_a_newcomers_door_and_for_no_other() -> None:
+def test_non_member_may_dial_only_the_joiner_service() -> None:
     wanted = replace(TICKET, peer=RELAY.peer_id, service=RelayService.JOINERS)
     assert check_ticket(sign_ticket(wanted, RELAY), HELLO, is_member) == wanted
     forged = sign_ticket(wanted, BOB)
@@ -101,7 +99,7 @@ def test_a_stranger_may_ask_for_a_newcomers_door_and_for_no_other() -> None:
     assert refusal(sign_ticket(listen, RELAY)) is RelayCode.NOT_A_MEMBER
 
 
-def test_an_echo_is_asked_of_oneself_alone() -> None:
+def test_echo_must_target_the_dialer_itself() -> None:
     own = replace(TICKET, target=ALICE.peer_id, service=RelayService.ECHO)
     assert check_ticket(sign_ticket(own, ALICE), HELLO, is_member) == own
     others = replace(own, target=BOB.peer_id)
@@ -109,12 +107,12 @@ def test_an_echo_is_asked_of_oneself_alone() -> None:
 
 
 @given(st.data())
-def test_no_changed_byte_goes_unnoticed(data: st.DataObject) -> None:
+def test_any_changed_byte_is_detected(data: st.DataObject) -> None:
     signed = bytearray(sign_ticket(TICKET, ALICE))
     signed[data.draw(st.integers(0, len(signed) - 1))] ^= data.draw(st.integers(1, 255))
     assert refusal(bytes(signed)) in (RelayCode.BAD_TICKET, RelayCode.NOT_A_MEMBER)
 
 
 @given(st.binary(max_size=400))
-def test_random_bytes_are_no_ticket(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     assert refusal(data) is RelayCode.BAD_TICKET
