@@ -1,1 +1,1 @@
-"""The model: a transformer with nested FFN widths, its schema, its checkpoints and its root."""
+"""The model: a MatFormer transformer, its schema, its checkpoints and its parameter root."""

@@ -25,9 +25,9 @@ LLAMA_8B: dict[str, Any] = {
     "num_key_value_heads": 8,
     "tie_word_embeddings": False,
 }
-"""The shape of Llama 3.1 8B, for whoever only counts."""
+"""The shape of Llama 3.1 8B, for size estimates."""
 
 
 def tiny_config(**changes: Any) -> ModelConfig:
-    """Two layers, grouped heads, three tiers; anything can be changed."""
+    """Return a config with two layers, grouped-query attention and three tiers."""
     return ModelConfig(**{**_TINY, **changes})

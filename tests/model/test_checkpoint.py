@@ -1,4 +1,4 @@
-"""Checkpoints: what is written is read again, at every tier, by us and by transformers."""
+"""Checkpoint round trips at every tier, with our reader and with transformers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import merge_prefix, slice_state, tier_width
-from psyche_p2p.model.spec.tokenizer_files import read_companions
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.model.configs import tiny_config
 from tests.model.test_transformer import random_tokens, shaken_model
 
@@ -34,7 +34,7 @@ def assert_same(left: dict[str, Tensor], right: dict[str, Tensor]) -> None:
 
 @pytest.mark.parametrize("max_shard_bytes", [1 << 30, 10_000, 1])
 @pytest.mark.parametrize("tier", [0, 1, 2])
-def test_what_is_written_is_read_again(tmp_path: Path, max_shard_bytes: int, tier: int) -> None:
+def test_checkpoint_round_trip(tmp_path: Path, max_shard_bytes: int, tier: int) -> None:
     state = initial_state(CONFIG, 1, Tier(tier))
     options = WriteOptions(max_shard_bytes=max_shard_bytes)
     manifest = write_checkpoint(tmp_path / "c", CONFIG, state, Tier(tier), options)
@@ -49,7 +49,7 @@ def test_what_is_written_is_read_again(tmp_path: Path, max_shard_bytes: int, tie
 
 
 @pytest.mark.parametrize("tier", [1, 2])
-def test_a_universal_checkpoint_is_read_at_any_tier(tmp_path: Path, tier: int) -> None:
+def test_universal_checkpoint_is_read_at_any_tier(tmp_path: Path, tier: int) -> None:
     state = initial_state(CONFIG, 1)
     write_checkpoint(tmp_path / "c", CONFIG, state)
     read = open_checkpoint(tmp_path / "c").read_state(Tier(tier))
@@ -67,14 +67,14 @@ def test_merging_a_trained_slice_keeps_the_suffix(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
-def test_number_formats(tmp_path: Path, dtype: Any) -> None:
+def test_round_trip_in_every_stored_dtype(tmp_path: Path, dtype: Any) -> None:
     state = initial_state(CONFIG, 1)
     manifest = write_checkpoint(tmp_path / "c", CONFIG, state, options=WriteOptions(dtype=dtype))
     checkpoint = open_checkpoint(tmp_path / "c")
     assert checkpoint.dtype == dtype
     assert {checkpoint.read_tensor(name).dtype for name in state} == {getattr(torch, dtype)}
     read = checkpoint.read_state()
-    # the root is that of the parameters a reader has, not of what was given to the writer
+    # the root is that of the stored weights, not of the writer's input
     assert manifest.param_root == param_root(CONFIG, read)
     expected = {name: tensor.to(getattr(torch, dtype)).float() for name, tensor in state.items()}
     assert_same(read, expected)
@@ -82,7 +82,7 @@ def test_number_formats(tmp_path: Path, dtype: Any) -> None:
     assert is_training_form == (dtype == "float32")
 
 
-def test_the_schema_is_the_same_for_every_slice(tmp_path: Path) -> None:
+def test_schema_is_the_same_for_every_slice(tmp_path: Path) -> None:
     hashes = set()
     for tier in (0, 1, 2):
         folder = tmp_path / str(tier)
@@ -92,12 +92,12 @@ def test_the_schema_is_the_same_for_every_slice(tmp_path: Path) -> None:
     assert hashes == {schema_hash(model_schema(CONFIG))}
 
 
-def test_companions_are_taken_along(tmp_path: Path) -> None:
+def test_tokenizer_files_are_copied_and_hashed(tmp_path: Path) -> None:
     first = tmp_path / "first"
     write_checkpoint(first, CONFIG, initial_state(CONFIG, 1))
     (first / "tokenizer.json").write_text('{"model": {}}')
     (first / "notes.txt").write_text("mine")
-    options = WriteOptions(companions=read_companions(first))
+    options = WriteOptions(tokenizer_files=read_tokenizer_files(first))
     write_checkpoint(tmp_path / "second", CONFIG, initial_state(CONFIG, 1), options=options)
     names = {path.name for path in (tmp_path / "second").iterdir()}
     assert "tokenizer.json" in names
@@ -107,13 +107,13 @@ def test_companions_are_taken_along(tmp_path: Path) -> None:
         open_checkpoint(tmp_path / "second")
 
 
-def test_a_state_of_another_model_is_not_written(tmp_path: Path) -> None:
+def test_state_of_another_model_is_not_written(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="has shape"):
         write_checkpoint(tmp_path / "c", CONFIG, initial_state(CONFIG, 1), Tier(1))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_existing_folder_is_kept_unless_it_is_to_be_replaced(tmp_path: Path) -> None:
+def test_existing_directory_is_replaced_only_on_request(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1))
     with pytest.raises(StorageError, match="exists already"):
@@ -123,7 +123,7 @@ def test_an_existing_folder_is_kept_unless_it_is_to_be_replaced(tmp_path: Path) 
     assert [path.name for path in tmp_path.iterdir()] == ["c"]
 
 
-def test_a_folder_that_is_no_checkpoint_is_never_replaced(tmp_path: Path) -> None:
+def test_directory_without_a_checkpoint_is_never_replaced(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "thesis.txt").write_text("years of work")
     with pytest.raises(StorageError, match="is not a checkpoint"):
@@ -143,7 +143,7 @@ EXPORTS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("plain", [True, False])
 @pytest.mark.parametrize("shape", EXPORTS)
-def test_transformers_loads_it_without_a_warning(
+def test_transformers_loads_a_checkpoint_without_warnings(
     tmp_path: Path, shape: str, plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = shaken_model(tiny_config(**EXPORTS[shape]), 1)
@@ -172,7 +172,7 @@ def test_transformers_loads_a_slice_as_a_smaller_model(
         assert (reference(tokens_bt).logits - expected).abs().max() < 1e-5
 
 
-def test_we_load_what_transformers_writes(tmp_path: Path) -> None:
+def test_checkpoint_saved_by_transformers_is_loaded(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     config = transformers.LlamaConfig(
         vocab_size=61,

@@ -1,4 +1,4 @@
-"""Damaged and lying checkpoints: a clear error that names tensor and file, and bounded memory."""
+"""Damaged and hostile checkpoints: a one-line error that names the file, in bounded memory."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.errors import ModelError, PsycheError
+from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import MAX_HEADER_BYTES, read_header
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -32,7 +33,7 @@ NORM = "model.norm.weight"
 
 
 def make(tmp_path: Path, max_shard_bytes: int = 1 << 30) -> Path:
-    """A sound checkpoint without a manifest, so that only structure can give damage away."""
+    """Write a valid checkpoint without a manifest, so that only structural checks apply."""
     folder = tmp_path / "c"
     options = WriteOptions(max_shard_bytes=max_shard_bytes)
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1), options=options)
@@ -71,7 +72,7 @@ def load(folder: Path) -> None:
         ),
         (
             lambda t: t.update({GATE: torch.ones(48, 32)}),
-            rf"tensor '{GATE}' in '.*model.safetensors' has 48 FFN units, which is no tier of 64",
+            rf"tensor '{GATE}' in '.*model.safetensors' has 48 FFN neurons, which is no tier of 64",
         ),
         (
             lambda t: t[NORM].fill_(float("nan")),
@@ -87,7 +88,7 @@ def load(folder: Path) -> None:
         ),
     ],
 )
-def test_wrong_tensors(tmp_path: Path, change: Any, message: str) -> None:
+def test_wrong_tensors_are_refused(tmp_path: Path, change: Any, message: str) -> None:
     folder = make(tmp_path)
     change_tensors(folder, change)
     with pytest.raises(ModelError, match=message):
@@ -99,15 +100,15 @@ def test_wrong_tensors(tmp_path: Path, change: Any, message: str) -> None:
     [
         (
             lambda c: c.update(matformer_tier=1),
-            rf"claims tier 1 \(32 FFN units\), but tensor '{GATE}' in '.*' has 64: tier 0",
+            rf"claims tier 1 \(32 FFN neurons\), but tensor '{GATE}' in '.*' has 64: tier 0",
         ),
         (
             lambda c: c.update(intermediate_size=32),
-            rf"claims intermediate_size 32, but tensor '{GATE}' in '.*' has 64 FFN units",
+            rf"claims intermediate_size 32, but tensor '{GATE}' in '.*' has 64 FFN neurons",
         ),
         (
             lambda c: c.update(matformer_base_intermediate_size=96),
-            rf"tensor '{GATE}' in '.*' has 64 FFN units, which is no tier of 96",
+            rf"tensor '{GATE}' in '.*' has 64 FFN neurons, which is no tier of 96",
         ),
         (lambda c: c.update(matformer_tier=99), "matformer_tier must be a tier from 0 to 7"),
         (lambda c: c.update(matformer_tier="0"), "matformer_tier must be a tier"),
@@ -126,7 +127,7 @@ def test_wrong_tensors(tmp_path: Path, change: Any, message: str) -> None:
         (lambda c: c.update(attention_bias=True), "must be equal"),
     ],
 )
-def test_a_config_that_lies(tmp_path: Path, change: Any, message: str) -> None:
+def test_inconsistent_config_is_refused(tmp_path: Path, change: Any, message: str) -> None:
     folder = make(tmp_path)
     change_json(folder / "config.json", change)
     with pytest.raises(ModelError, match=message):
@@ -147,15 +148,15 @@ def test_a_config_that_lies(tmp_path: Path, change: Any, message: str) -> None:
         ),
         (
             lambda i: i["weight_map"].update(ghost="../../etc/x.safetensors"),
-            "names '../../etc/x.safetensors', which is no shard",
+            "names '../../etc/x.safetensors', which is not a shard",
         ),
-        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is no shard"),
+        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is not a shard"),
         (lambda i: i["weight_map"].update(ghost="no.safetensors"), "which does not exist"),
         (lambda i: i["metadata"].update(total_size=1), "claims 1 bytes of tensors"),
         (lambda i: i.pop("weight_map"), "has no weight_map"),
     ],
 )
-def test_an_index_that_lies(tmp_path: Path, change: Any, message: str) -> None:
+def test_inconsistent_index_is_refused(tmp_path: Path, change: Any, message: str) -> None:
     folder = make(tmp_path, max_shard_bytes=20_000)
     assert (folder / "model-00006-of-00006.safetensors").exists()
     change_json(folder / "model.safetensors.index.json", change)
@@ -178,24 +179,28 @@ def entry(**changes: Any) -> dict[str, Any]:
     [
         (entry(), b"12345678", 10 << 30, "claims 10737418240 bytes of a file of"),
         (entry(), b"12345678", (1 << 64) - 1, "claims 18446744073709551615 bytes"),
-        (entry(), b"1234567", None, "tensor 't' should end at byte"),
-        (entry(), b"123456789", None, "1 bytes after the last tensor belong to none"),
-        (entry(shape=[3]), b"12345678", None, r"of shape \[3\] cannot lie in bytes 0 to 8"),
-        (entry(shape=[-2]), b"12345678", None, "shape or place that is not one"),
-        (entry(shape=[True, 2]), b"12345678", None, "shape or place that is not one"),
-        (entry(shape=[1] * 9), b"12345678", None, "shape or place that is not one"),
-        (entry(shape=[1 << 47, 1 << 47]), b"", None, "cannot lie in bytes"),
-        (entry(data_offsets=[8, 0]), b"12345678", None, "cannot lie in bytes 8 to 0"),
-        (entry(data_offsets=[4, 12]), b"123456789012", None, "leaves a gap before it"),
-        (entry(dtype="I8"), b"12345678", None, "has type 'I8'"),
-        (entry(more=1), b"12345678", None, "is not one of safetensors"),
+        (entry(), b"1234567", None, "file not fully covered"),
+        (entry(), b"123456789", None, "file not fully covered"),
+        (entry(shape=[3]), b"12345678", None, "invalid shape, data type, or offset"),
+        (entry(shape=[-2]), b"12345678", None, "expected usize"),
+        (entry(shape=[True, 2]), b"12345678", None, "expected usize"),
+        (entry(shape=[1] * 8 + [2]), b"12345678", None, "implausible shape"),
+        (entry(shape=[0, 1 << 63], data_offsets=[0, 0]), b"", None, "implausible shape"),
+        (entry(shape=[1 << 47, 1 << 47]), b"", None, "overflow computing buffer size"),
+        (entry(data_offsets=[8, 0]), b"12345678", None, "invalid offset for tensor `t`"),
+        (entry(data_offsets=[4, 12]), b"123456789012", None, "invalid offset for tensor `t`"),
+        (entry(dtype="I32"), b"12345678", None, "has type 'I32'"),
+        (entry(dtype="\n\x1b" * 1000), b"12345678", None, "unknown variant"),
+        (entry(dtype={"F32": None}), b"12345678", None, "malformed entry"),
+        ({"t": ["F32", [2], [0, 8]]}, b"12345678", None, "malformed entry"),
+        (entry(more=1), b"12345678", None, "malformed entry"),
         (
             {**entry(), "u": {"dtype": "F32", "shape": [1], "data_offsets": [4, 8]}},
             b"12345678",
             None,
-            "tensor 'u' overlaps another",
+            "invalid offset for tensor `u`",
         ),
-        ({"t": 5}, b"", None, "is not one of safetensors"),
+        ({"t": 5}, b"", None, "malformed entry"),
         (b'{"t": 1, "t": 2}', b"", None, "the key 't' appears twice"),
         (b"[" * 100_000, b"", None, "is not JSON"),
         (b"\xff\xfe", b"", None, "is not JSON"),
@@ -203,16 +208,41 @@ def entry(**changes: Any) -> dict[str, Any]:
         (b'{"t": NaN}', b"", None, "NaN is not a number"),
     ],
 )
-def test_a_bad_header(
+def test_malformed_header_is_refused(
     tmp_path: Path, header: Any, data: bytes, length: int | None, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message) as caught:
         read_header(write_file(tmp_path / "m.safetensors", header, data, length))
     assert "m.safetensors" in str(caught.value)
+    assert str(caught.value).isprintable()
+    assert len(str(caught.value)) < 1000
 
 
-def test_a_key_that_comes_twice_among_a_million_is_found_at_once(tmp_path: Path) -> None:
-    """Looking for it took hours, and so did opening a stranger's checkpoint."""
+@pytest.mark.parametrize("make_file", [os.mkfifo, lambda path: path.symlink_to("/dev/zero")])
+def test_special_file_is_refused_without_blocking(tmp_path: Path, make_file: Any) -> None:
+    make_file(tmp_path / "m.safetensors")
+    with pytest.raises(ModelError, match="not a regular file"):
+        read_header(tmp_path / "m.safetensors")
+
+
+def test_file_truncated_after_opening_is_a_model_error(tmp_path: Path) -> None:
+    """With a memory-mapped file this would be a SIGBUS."""
+    checkpoint = open_checkpoint(make(tmp_path))
+    os.truncate(checkpoint.folder / "model.safetensors", 100)
+    with pytest.raises(ModelError, match=r"model.safetensors"):
+        checkpoint.read_state()
+
+
+def test_files_are_closed_with_their_checkpoint(tmp_path: Path) -> None:
+    folder = make(tmp_path, max_shard_bytes=20_000)
+    before = set(Path("/dev/fd").iterdir())
+    state = open_checkpoint(folder).read_state(Tier(1))
+    assert set(Path("/dev/fd").iterdir()) <= before
+    assert all(tensor.untyped_storage().nbytes() == tensor.nbytes for tensor in state.values())
+
+
+def test_duplicate_among_a_million_keys_is_found_in_linear_time(tmp_path: Path) -> None:
+    """A quadratic search would take hours on a hostile checkpoint."""
     pairs = ",".join(f'"{number}":0' for number in (*range(1_000_000), 999_999))
     began = time.process_time()
     with pytest.raises(ModelError, match="the key '999999' appears twice"):
@@ -220,13 +250,13 @@ def test_a_key_that_comes_twice_among_a_million_is_found_at_once(tmp_path: Path)
     assert time.process_time() - began < 30
 
 
-def test_an_empty_file(tmp_path: Path) -> None:
+def test_empty_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "m.safetensors").write_bytes(b"")
     with pytest.raises(ModelError, match="ends inside its header"):
         read_header(tmp_path / "m.safetensors")
 
 
-def test_a_huge_header_that_is_really_there_is_not_read(tmp_path: Path) -> None:
+def test_oversized_header_is_refused_without_being_read(tmp_path: Path) -> None:
     path = tmp_path / "m.safetensors"
     with path.open("wb") as file:
         file.write(struct.pack("<Q", 10 << 30))
@@ -251,7 +281,7 @@ def test_a_huge_header_that_is_really_there_is_not_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 7, 100, -1000, -1])
-def test_truncated_tensors(tmp_path: Path, size: int) -> None:
+def test_truncated_file_is_refused(tmp_path: Path, size: int) -> None:
     folder = make(tmp_path)
     path = folder / "model.safetensors"
     os.truncate(path, size if size >= 0 else path.stat().st_size + size)
@@ -266,14 +296,14 @@ def test_truncated_tensors(tmp_path: Path, size: int) -> None:
         ("model.safetensors", "holds neither model.safetensors nor"),
     ],
 )
-def test_missing_files(tmp_path: Path, name: str, message: str) -> None:
+def test_missing_file_is_named(tmp_path: Path, name: str, message: str) -> None:
     folder = make(tmp_path)
     (folder / name).unlink()
     with pytest.raises(ModelError, match=message):
         load(folder)
 
 
-def test_a_pickle_is_not_even_looked_at(tmp_path: Path) -> None:
+def test_pickle_checkpoint_is_never_loaded(tmp_path: Path) -> None:
     folder = make(tmp_path)
     (folder / "model.safetensors").unlink()
     torch.save(initial_state(CONFIG, 1), folder / "pytorch_model.bin")
@@ -308,7 +338,7 @@ def test_one_flipped_bit_is_noticed_by_hash(tmp_path: Path, name: str) -> None:
         (lambda m: m.update(suffix_roots=[3]), "is not a checkpoint's manifest"),
     ],
 )
-def test_a_damaged_manifest(tmp_path: Path, change: Any, message: str) -> None:
+def test_damaged_manifest_is_refused(tmp_path: Path, change: Any, message: str) -> None:
     folder = tmp_path / "c"
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1))
     change_json(folder / "psyche.json", change)
@@ -324,12 +354,12 @@ def test_any_damage_is_a_readable_error_or_harmless(tmp_path: Path, data: st.Dat
         write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1))
         (folder / "psyche.json").unlink()
     name = data.draw(st.sampled_from(["config.json", "model.safetensors"]))
-    sound = (folder / name).read_bytes()
-    damaged = bytearray(sound)
-    reach = min(len(sound), 4000)
+    original = (folder / name).read_bytes()
+    damaged = bytearray(original)
+    reach = min(len(original), 4000)
     for _ in range(data.draw(st.integers(1, 4))):
         damaged[data.draw(st.integers(0, reach - 1))] = data.draw(st.integers(0, 255))
     (folder / name).write_bytes(damaged)
     with suppress(PsycheError):  # any other exception is a bug
         load(folder)
-    (folder / name).write_bytes(sound)
+    (folder / name).write_bytes(original)

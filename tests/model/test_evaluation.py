@@ -32,16 +32,16 @@ def test_every_held_tier_is_measured_over_all_tokens() -> None:
     assert len({loss.loss for loss in losses}) == 3
 
 
-def test_a_slice_is_measured_from_its_tier_on() -> None:
+def test_slice_is_evaluated_at_its_own_and_smaller_tiers() -> None:
     sliced = initial_model(tiny_config(), 1, Tier(1))
     losses = evaluate(sliced, [random_tokens(sliced.config, 2, 9)])
     assert [loss.tier for loss in losses] == [1, 2]
 
 
-def test_nothing_to_evaluate_on_is_an_error() -> None:
+def test_empty_evaluation_set_is_an_error() -> None:
     with pytest.raises(ModelError, match="nothing to evaluate on"):
         evaluate(initial_model(tiny_config(), 1), [])
 
 
-def test_an_enormous_loss_has_an_infinite_perplexity() -> None:
+def test_enormous_loss_has_an_infinite_perplexity() -> None:
     assert TierLoss(Tier(0), 1e6, 1).perplexity == math.inf

@@ -1,4 +1,4 @@
-"""Sampling: what top-k and top-p leave, and that frequencies follow the distribution."""
+"""Sampling: top-k and top-p filtering, and the distribution of sampled tokens."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def kept(logits_v: torch.Tensor) -> list[int]:
     ("top_k", "tokens"),
     [(0, [0, 1, 2, 3]), (1, [1]), (2, [1, 3]), (4, [0, 1, 2, 3]), (9, [0, 1, 2, 3])],
 )
-def test_top_k_keeps_the_likeliest(top_k: int, tokens: list[int]) -> None:
+def test_top_k_keeps_the_k_largest_logits(top_k: int, tokens: list[int]) -> None:
     assert kept(keep_top_k(LOGITS, top_k)) == tokens
 
 
@@ -31,7 +31,7 @@ def test_top_k_keeps_the_likeliest(top_k: int, tokens: list[int]) -> None:
     ("top_p", "tokens"),
     [(0.01, [1]), (0.49, [1]), (0.6, [1, 3]), (0.9, [0, 1, 3]), (0.99, [0, 1, 2, 3])],
 )
-def test_top_p_keeps_the_fewest_that_reach_it(top_p: float, tokens: list[int]) -> None:
+def test_top_p_keeps_the_smallest_nucleus(top_p: float, tokens: list[int]) -> None:
     assert kept(keep_top_p(LOGITS, top_p)) == tokens
 
 
@@ -44,11 +44,11 @@ def test_frequencies_follow_the_distribution() -> None:
     assert (frequencies - expected).abs().max() < 0.03
 
 
-def test_the_likeliest_token_at_temperature_zero() -> None:
+def test_temperature_zero_is_greedy() -> None:
     assert choose_token(LOGITS, Sampling(temperature=0), torch.Generator()) == 1
 
 
-def test_a_prompt_longer_than_the_model_is_cut_at_its_start() -> None:
+def test_prompt_longer_than_the_model_is_cut_at_its_start() -> None:
     model = initial_model(tiny_config(), 1)
     tokens = [index % 61 for index in range(50)]
     greedy = Sampling(temperature=0)
@@ -56,7 +56,7 @@ def test_a_prompt_longer_than_the_model_is_cut_at_its_start() -> None:
     assert long == list(islice(generate(model, tokens[-32:], greedy), 3))
 
 
-def test_a_text_continues_as_the_logits_say() -> None:
+def test_greedy_generation_follows_the_logits() -> None:
     model = initial_model(tiny_config(), 1)
     with torch.no_grad():
         expected = int(model(torch.tensor([[4, 5, 6]]))[0, -1].argmax())
@@ -64,6 +64,6 @@ def test_a_text_continues_as_the_logits_say() -> None:
 
 
 @pytest.mark.parametrize("prompt", [[], [61], [-1]])
-def test_a_prompt_the_model_does_not_know_is_refused(prompt: list[int]) -> None:
+def test_empty_or_out_of_vocabulary_prompt_is_refused(prompt: list[int]) -> None:
     with pytest.raises(ModelError):
         next(generate(initial_model(tiny_config(), 1), prompt, Sampling()))

@@ -1,4 +1,4 @@
-"""How gradients are computed: in which precision, and without waiting for the device."""
+"""Gradient computation: the choice of precision, and no host syncs between micro-batches."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.model.configs import tiny_config
 
 
 def measure_s(dtype: torch.dtype) -> float:
-    """The shortest time of a few products that are larger than those the choice is made by."""
+    """Return the shortest time of a few matmuls, larger than those that the choice is based on."""
     matrix, times = torch.ones(512, 512, dtype=dtype), []
     for _ in range(5):
         began = time.perf_counter()
@@ -21,16 +21,16 @@ def measure_s(dtype: torch.dtype) -> float:
     return min(times)
 
 
-def test_a_processor_uses_bfloat16_only_if_it_has_instructions_for_it() -> None:
-    """Without them it takes twenty times as long, so the margin may be wide."""
+def test_cpu_uses_bf16_only_if_it_is_faster() -> None:
+    """Emulated bf16 is twenty times slower, so the margin can be wide."""
     chosen, other = torch.float32, torch.bfloat16
     if is_bfloat16_fast(torch.device("cpu")):
         chosen, other = other, chosen
     assert measure_s(chosen) < 3 * measure_s(other)
 
 
-def test_no_portion_of_a_batch_waits_for_the_one_before() -> None:
-    """A number that is fetched from the device would have to be there."""
+def test_micro_batches_cause_no_host_sync() -> None:
+    """Reading a scalar from the device would wait for it."""
     model, tokens_bt = initial_model(tiny_config(), 1), torch.zeros((6, 9), dtype=torch.int64)
     with torch.profiler.profile() as profiler:
         accumulate_gradients(model, tokens_bt, micro_batch=1)

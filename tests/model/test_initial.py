@@ -1,4 +1,4 @@
-"""First parameters: golden bits, the shape of a bell, and slices that are prefixes."""
+"""Weight initialization: its distribution, its seeds, and slices as prefixes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.model.configs import tiny_config
 EMBEDDING = "model.embed_tokens.weight"
 
 
-def test_weights_are_bell_shaped_with_the_deviation_of_the_config() -> None:
+def test_weights_are_approximately_normal_with_the_configured_std() -> None:
     config = tiny_config(vocab_size=20_000, init_std=0.03)
     state = initial_state(config, seed=1)
     weights = state[EMBEDDING].numpy().astype(np.float64)
@@ -29,7 +29,7 @@ def test_weights_are_bell_shaped_with_the_deviation_of_the_config() -> None:
     assert torch.equal(state["model.norm.weight"], torch.ones(32))
 
 
-def test_a_long_tensor_is_one_stream() -> None:
+def test_long_tensor_is_one_stream() -> None:
     long = initial_state(tiny_config(vocab_size=40_000), seed=1)[EMBEDDING]
     short = initial_state(tiny_config(vocab_size=100), seed=1)[EMBEDDING]
     assert long.numel() > 1 << 20
@@ -45,7 +45,7 @@ def test_seeds_and_tensors_differ() -> None:
 
 
 @pytest.mark.parametrize("tier", [1, 2])
-def test_a_sliced_model_starts_as_the_prefix_of_the_full_one(tier: int) -> None:
+def test_sliced_model_starts_as_the_prefix_of_the_full_one(tier: int) -> None:
     sliced = initial_state(tiny_config(), 3, Tier(tier))
     expected = slice_state(initial_state(tiny_config(), 3), 64 >> tier)
     assert sliced.keys() == expected.keys()

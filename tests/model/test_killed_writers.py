@@ -1,4 +1,4 @@
-"""Atomic folders: a writer killed at any moment leaves the old checkpoint or the new one."""
+"""Atomic directories: a writer killed at any moment leaves the old checkpoint or the new one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.model.configs import tiny_config
 
 CONFIG = tiny_config()
 
-# Writes a second folder over the first and kills itself at the n-th of the system calls that
+# Writes a new directory over the first and kills itself at the n-th of the system calls that
 # matter, so that every state a crash can leave behind is seen.
 _KILLED_WRITER = """
 import os, signal, sys
@@ -63,7 +63,7 @@ write_checkpoint(Path(sys.argv[1]), tiny_config(), state, options=WriteOptions(r
 
 
 def run_killed(script: str, folder: Path, argument: str) -> bool:
-    """Run a writer that kills itself; False if it lived to the end."""
+    """Run a writer that kills itself; return False if it ran to completion."""
     result = subprocess.run(
         [sys.executable, "-c", script, str(folder), argument],
         check=False,
@@ -74,7 +74,7 @@ def run_killed(script: str, folder: Path, argument: str) -> bool:
 
 
 def seed_in(folder: Path) -> int:
-    """Which of the two states a checkpoint holds, all of it; loading checks every hash."""
+    """Return the seed of the complete state in a checkpoint; loading verifies every hash."""
     state = open_checkpoint(folder).read_state()
     seeds = [
         seed
@@ -86,7 +86,7 @@ def seed_in(folder: Path) -> int:
 
 
 @pytest.mark.parametrize("existed", [True, False])
-def test_a_writer_killed_anywhere_leaves_the_old_folder_or_the_new(
+def test_writer_killed_anywhere_leaves_the_old_or_the_new_directory(
     tmp_path: Path, existed: bool
 ) -> None:
     seen, calls, killed = [], 0, True
@@ -109,7 +109,7 @@ def test_a_writer_killed_anywhere_leaves_the_old_folder_or_the_new(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "survivor"), [("exchange", 1), ("rmtree", 2)])
-def test_a_killed_checkpoint_writer_leaves_a_whole_checkpoint(
+def test_killed_checkpoint_writer_leaves_a_whole_checkpoint(
     tmp_path: Path, step: str, survivor: int
 ) -> None:
     folder = tmp_path / "c"
@@ -122,7 +122,7 @@ def test_a_killed_checkpoint_writer_leaves_a_whole_checkpoint(
 
 
 @pytest.mark.parametrize("failing", ["_sync_files", "_exchange"])
-def test_a_failing_disk_leaves_the_old_folder_and_no_other(tmp_path: Path, failing: str) -> None:
+def test_disk_failure_leaves_only_the_old_directory(tmp_path: Path, failing: str) -> None:
     folder = tmp_path / "c"
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1))
     full_disk = mock.patch.object(files, failing, side_effect=OSError(28, "full"))
@@ -134,13 +134,13 @@ def test_a_failing_disk_leaves_the_old_folder_and_no_other(tmp_path: Path, faili
     assert [path.name for path in tmp_path.iterdir()] == ["c"]
 
 
-def test_an_error_inside_the_block_writes_nothing(tmp_path: Path) -> None:
+def test_error_inside_the_block_writes_nothing(tmp_path: Path) -> None:
     with pytest.raises(StorageError), new_folder(tmp_path / "c") as partial:
         (partial / "file").rename(tmp_path / "elsewhere")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_a_killed_writer_left_is_cleared_away(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_writer_are_removed(tmp_path: Path) -> None:
     left_over = tmp_path / ".c.partial"
     (left_over / "deep").mkdir(parents=True)
     (left_over / "deep" / "file").write_text("half")
@@ -151,7 +151,7 @@ def test_what_a_killed_writer_left_is_cleared_away(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "c").iterdir()] == ["file"]
 
 
-def test_two_writers_do_not_meet(tmp_path: Path) -> None:
+def test_concurrent_writer_is_refused(tmp_path: Path) -> None:
     with new_folder(tmp_path / "c") as partial:
         (partial / "file").write_text("first")
         second = new_folder(tmp_path / "c")
@@ -160,7 +160,7 @@ def test_two_writers_do_not_meet(tmp_path: Path) -> None:
     assert (tmp_path / "c" / "file").read_text() == "first"
 
 
-def test_a_system_without_an_exchange_says_so(tmp_path: Path) -> None:
+def test_missing_atomic_exchange_is_reported(tmp_path: Path) -> None:
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     no_renameat2 = mock.patch("ctypes.CDLL", return_value=object())
@@ -168,7 +168,7 @@ def test_a_system_without_an_exchange_says_so(tmp_path: Path) -> None:
         files._exchange(tmp_path / "new", tmp_path / "old")
 
 
-def test_a_parent_that_does_not_exist(tmp_path: Path) -> None:
+def test_missing_parent_directory_is_reported(tmp_path: Path) -> None:
     folder = new_folder(tmp_path / "no" / "c")
-    with pytest.raises(StorageError, match="create the folder first"):
+    with pytest.raises(StorageError, match="create the directory first"):
         folder.__enter__()

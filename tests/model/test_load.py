@@ -1,4 +1,4 @@
-"""Loading: strategies, inference of tiers, double slicing, and the summary that tells of it."""
+"""Loading: strategies, tier inference, double slicing, and the load summary."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def plan(tmp_path: Path, held: int, tier: int | None, strategy: LoadStrategy = A
         (1, 2, AUTO, 2, 1),
     ],
 )
-def test_what_can_be_loaded(
+def test_valid_load_plan_gives_the_right_tier(
     tmp_path: Path,
     held: int,
     tier: int | None,
@@ -89,7 +89,7 @@ def test_double_slicing_is_a_hard_error(tmp_path: Path, tier: int) -> None:
         (0, 3, AUTO, "tier 3 is not one of this model's tiers"),
     ],
 )
-def test_what_cannot_be_loaded(
+def test_invalid_load_plan_is_refused(
     tmp_path: Path, held: int, tier: int, strategy: LoadStrategy, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
@@ -104,7 +104,7 @@ def test_what_cannot_be_loaded(
         (["matformer_tier", "matformer_base_intermediate_size"], 64),  # from the ratio of widths
     ],
 )
-def test_the_tier_is_inferred_where_metadata_is_missing(
+def test_tier_is_inferred_where_metadata_is_missing(
     tmp_path: Path, removed: list[str], intermediate_size: int
 ) -> None:
     folder = checkpoint_at(tmp_path, 1)
@@ -118,7 +118,7 @@ def test_the_tier_is_inferred_where_metadata_is_missing(
     assert (checkpoint.held_tier, checkpoint.config) == (1, CONFIG)
 
 
-def test_the_tier_is_inferred_from_the_runs_width(tmp_path: Path) -> None:
+def test_tier_is_inferred_from_the_runs_width(tmp_path: Path) -> None:
     folder = checkpoint_at(tmp_path, 2)
     (folder / "psyche.json").unlink()
     values = json.loads((folder / "config.json").read_text())
@@ -146,7 +146,7 @@ SLICED_BOX = """\
 warning: the checkpoint is already sliced to tier 1; it is used as it is"""
 
 
-def test_the_summary_of_a_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_summary_of_a_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     checkpoint_at(tmp_path, 1)
     monkeypatch.chdir(tmp_path)
     checkpoint = open_checkpoint(Path("nano-tier1"))
@@ -158,7 +158,7 @@ def test_the_summary_of_a_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert "FFN width:         32 / 32 (100%)" in plain
 
 
-def test_the_summary_of_a_cut(tmp_path: Path) -> None:
+def test_summary_of_slicing_on_load(tmp_path: Path) -> None:
     cut = summarize_load(plan(tmp_path, 0, 1), in_box=False)
     assert "FFN width:         32 / 64 (50%)" in cut
     assert "CLI tier:          1\nEffective tier:    1\n" in cut
@@ -169,7 +169,7 @@ def test_the_summary_of_a_cut(tmp_path: Path) -> None:
     assert "it is cut 1 tier(s) further" in further
 
 
-def test_a_long_path_widens_the_box(tmp_path: Path) -> None:
+def test_long_path_widens_the_box(tmp_path: Path) -> None:
     folder = tmp_path / ("x" * 100)
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1))
     box = summarize_load(plan_load(open_checkpoint(folder)), in_box=True)

@@ -1,4 +1,4 @@
-"""The param root: a slice's own root, its proof, and incremental updates."""
+"""The parameter root: a slice's own root, its proof, and incremental updates."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def full_tree() -> ParamTree:
 
 
 @pytest.mark.parametrize("tier", [1, 2])
-def test_a_slice_computes_exactly_its_part_of_the_full_root(tier: int) -> None:
+def test_slice_computes_exactly_its_part_of_the_full_root(tier: int) -> None:
     full = full_tree()
     sliced = slice_state(initial_state(CONFIG, 1), tier_width(CONFIG, Tier(tier)))
     part = param_root(CONFIG, sliced, Tier(tier))
@@ -67,7 +67,7 @@ def test_minus_zero_is_not_zero() -> None:
     assert len(roots) == 2
 
 
-def test_a_suffix_change_leaves_the_prefix_root_alone() -> None:
+def test_suffix_change_leaves_the_prefix_root_alone() -> None:
     state = initial_state(CONFIG, 1)
     before = full_tree()
     state[DOWN][:, 40] += 1
@@ -91,7 +91,7 @@ def test_only_changed_tensors_are_hashed_again() -> None:
         assert digest.call_count == 1
 
 
-def test_the_leaves_cover_every_weight_once() -> None:
+def test_leaves_cover_every_weight_once() -> None:
     for name, tensor in initial_state(CONFIG, 1).items():
         spans = [leaf_span(CONFIG, name, Tier(tier)) for tier in (2, 1, 0)]
         dimension = matformer_prefix_dim(name)
@@ -118,7 +118,7 @@ def test_without_tiers_there_is_one_group() -> None:
     assert tree.root() != param_root(CONFIG, state)
 
 
-def test_a_tree_that_is_not_complete_says_what_is_missing() -> None:
+def test_incomplete_tree_names_the_missing_tensor() -> None:
     state = initial_state(CONFIG, 1)
     del state[DOWN]
     tree = ParamTree(CONFIG)

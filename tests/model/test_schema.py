@@ -1,4 +1,4 @@
-"""The table of shapes against the modules; the schema hash: the same for every tier."""
+"""Parameter shapes against the modules, and the settings that the schema hash depends on."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ BASE = schema_hash(model_schema(tiny_config()))
         {"rms_norm_eps": 1e-6},
     ],
 )
-def test_every_real_difference_changes_it_and_is_named(change: dict[str, Any]) -> None:
+def test_architecture_change_alters_the_hash_and_is_named(change: dict[str, Any]) -> None:
     changed = model_schema(tiny_config(**change))
     assert schema_hash(changed) != BASE
     differences = [key for key, _, _ in schema_differences(model_schema(tiny_config()), changed)]
@@ -45,18 +45,18 @@ def test_every_real_difference_changes_it_and_is_named(change: dict[str, Any]) -
 
 
 @pytest.mark.parametrize("change", [{"max_tier": 0}, {"init_std": 0.01}])
-def test_what_does_not_change_the_model_does_not_change_it(change: dict[str, Any]) -> None:
+def test_init_std_and_max_tier_do_not_alter_the_hash(change: dict[str, Any]) -> None:
     assert schema_hash(model_schema(tiny_config(**change))) == BASE
 
 
-def test_the_type_of_a_tensor_is_a_difference() -> None:
+def test_type_of_a_tensor_is_a_difference() -> None:
     other = model_schema(tiny_config(), {"lm_head.weight": "bfloat16"})
     assert schema_differences(model_schema(tiny_config()), other) == [
         ("tensor.lm_head.weight", "float32[61, 32]", "bfloat16[61, 32]")
     ]
 
 
-def test_a_tensor_only_one_side_has_is_a_difference() -> None:
+def test_tensor_only_one_side_has_is_a_difference() -> None:
     tied = model_schema(tiny_config(tie_word_embeddings=True))
     differences = schema_differences(model_schema(tiny_config()), tied)
     assert ("tensor.lm_head.weight", "float32[61, 32]", "(none)") in differences
@@ -72,7 +72,7 @@ def test_a_tensor_only_one_side_has_is_a_difference() -> None:
         ({"num_layers": 11, "num_key_value_heads": 1}, 1),
     ],
 )
-def test_the_shapes_are_those_of_the_model(changes: dict[str, Any], tier: int) -> None:
+def test_shapes_are_those_of_the_model(changes: dict[str, Any], tier: int) -> None:
     config = tiny_config(**changes)
     parameters = empty_model(config, Tier(tier)).named_parameters()
     expected = [(name, tuple(value.shape)) for name, value in sorted(parameters)]

@@ -1,4 +1,4 @@
-"""The suffix gate: the prefix alone when closed, without any suffix work; everything when open."""
+"""The suffix gate: closed, only the prefix is computed; open, the whole FFN."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def model_with(openness: float | None, prefix_width: int = HALF) -> Transformer:
 
 def logits(model: Transformer, tier: int = 0) -> torch.Tensor:
     with torch.no_grad():
-        found: torch.Tensor = model(TOKENS, model.view_at(Tier(tier)))
-    return found
+        output: torch.Tensor = model(TOKENS, model.view_at(Tier(tier)))
+    return output
 
 
 def flops(model: Transformer, tier: int) -> int:
@@ -44,15 +44,15 @@ def flops(model: Transformer, tier: int) -> int:
     return int(counter.get_total_flops())
 
 
-def test_closed_it_is_the_smaller_tier_to_the_bit() -> None:
+def test_closed_gate_is_bit_identical_to_the_smaller_tier() -> None:
     assert torch.equal(logits(model_with(0.0)), logits(model_with(None), tier=1))
 
 
-def test_open_it_is_the_ungated_model_to_the_bit() -> None:
+def test_open_gate_is_bit_identical_to_no_gate() -> None:
     assert torch.equal(logits(model_with(1.0)), logits(model_with(None)))
 
 
-def test_nothing_of_the_suffix_is_computed_while_it_is_closed() -> None:
+def test_closed_gate_skips_the_suffix_flops() -> None:
     small, full = (flops(model_with(None), tier) for tier in (1, 0))
     assert small < full
     assert flops(model_with(0.0), 0) == small
@@ -60,7 +60,7 @@ def test_nothing_of_the_suffix_is_computed_while_it_is_closed() -> None:
     assert flops(model_with(0.5), 0) == full
 
 
-def test_a_closed_gate_leaves_exact_zeros_in_the_suffixs_gradients() -> None:
+def test_closed_gate_leaves_exact_zeros_in_the_suffixs_gradients() -> None:
     model = model_with(0.0)
     accumulate_gradients(model, TOKENS)
     for name, parameter in model.named_parameters():
@@ -73,7 +73,7 @@ def test_a_closed_gate_leaves_exact_zeros_in_the_suffixs_gradients() -> None:
 
 
 @pytest.mark.parametrize("openness", [0.25, 0.75])
-def test_half_open_it_adds_that_much_of_the_suffix(openness: float) -> None:
+def test_partly_open_gate_scales_the_suffix(openness: float) -> None:
     """One layer's output is linear in the gate; compared with a scaled down_proj."""
     scaled = model_with(None)
     with torch.no_grad():
@@ -99,13 +99,13 @@ def test_evaluation_goes_through_the_same_gate() -> None:
 
 
 @pytest.mark.parametrize("openness", [-0.1, 1.1, float("nan")])
-def test_a_gate_that_means_nothing_is_refused(openness: float) -> None:
+def test_invalid_gate_is_refused(openness: float) -> None:
     with pytest.raises(ModelError, match="suffix gate"):
         SuffixGate(HALF, openness)
 
 
 @pytest.mark.parametrize("openness", [0.0, 0.5])
-def test_a_checkpoint_keeps_the_gate_of_its_round(tmp_path: Path, openness: float) -> None:
+def test_checkpoint_keeps_the_gate_of_its_round(tmp_path: Path, openness: float) -> None:
     model = model_with(openness)
     options = WriteOptions(suffix_gate=model.suffix_gate)
     write_checkpoint(tmp_path / "c", CONFIG, model.state_dict(), options=options)
@@ -128,9 +128,7 @@ def test_a_checkpoint_keeps_the_gate_of_its_round(tmp_path: Path, openness: floa
     ],
     ids=str,
 )
-def test_a_checkpoint_with_a_gate_that_means_nothing_is_refused(
-    tmp_path: Path, gate: object
-) -> None:
+def test_checkpoint_with_an_invalid_gate_is_refused(tmp_path: Path, gate: object) -> None:
     write_checkpoint(tmp_path / "c", CONFIG, model_with(None).state_dict())
     (tmp_path / "c" / "psyche.json").unlink()
     path = tmp_path / "c" / "config.json"

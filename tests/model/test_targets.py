@@ -1,4 +1,4 @@
-"""Tokens that are read but not predicted: no loss, no gradient, and the mean is over the rest."""
+"""The loss mask: masked tokens add no loss or gradient, and the mean is over the others."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def tokens(rows: int = 6, length: int = 9) -> torch.Tensor:
 
 
 def gradients(model: Transformer) -> dict[str, torch.Tensor]:
-    found = {name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None}
+    grads = {name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None}
     model.zero_grad()
-    return found
+    return grads
 
 
-def test_a_marked_token_is_an_input_and_no_target() -> None:
+def test_masked_token_is_an_input_but_not_a_target() -> None:
     inputs, targets = split_tokens(torch.tensor([[5, ~7, 9, ~0]]))
     assert inputs.tolist() == [[5, 7, 9]]
     assert targets.tolist() == [[IGNORED, 9, IGNORED]]
@@ -37,7 +37,7 @@ def test_a_marked_token_is_an_input_and_no_target() -> None:
     assert count_predicted(torch.tensor([[~0, ~0]])) == 1
 
 
-def test_the_loss_is_that_of_the_predicted_tokens(model: Transformer) -> None:
+def test_loss_is_that_of_the_predicted_tokens(model: Transformer) -> None:
     plain = tokens(rows=1)
     masked = plain.clone()
     masked[:, :6] = ~masked[:, :6]
@@ -46,7 +46,7 @@ def test_the_loss_is_that_of_the_predicted_tokens(model: Transformer) -> None:
     torch.testing.assert_close(compute_loss(model, masked), expected)
 
 
-def test_the_size_of_a_portion_does_not_change_the_mean(model: Transformer) -> None:
+def test_micro_batch_size_does_not_change_the_mean(model: Transformer) -> None:
     batch = tokens()
     batch[0, 1:] = ~batch[0, 1:]  # nothing to predict at all
     batch[1, 3:] = ~batch[1, 3:]

@@ -1,4 +1,4 @@
-"""Tiers: exact zeros behind the prefix, and slices that compute the same."""
+"""Tiers: zero gradients beyond the prefix, and slices that match the full model at their tier."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def test_matformer_mlp_has_zero_tail_grads(tier: int) -> None:
         tiered += 1
         tail = grad.narrow(dimension, width, 64 - width)
         assert torch.equal(tail, torch.zeros_like(tail)), name
-        # every unit of the prefix learns something: nothing was cut too short
-        units = grad.narrow(dimension, 0, width).abs().sum(dim=1 - dimension)
-        assert bool((units > 0).all()), name
+        # every neuron of the prefix has a gradient: nothing was cut too short
+        neurons = grad.narrow(dimension, 0, width).abs().sum(dim=1 - dimension)
+        assert bool((neurons > 0).all()), name
     assert tiered == 3 * model.config.num_layers
 
 
 @pytest.mark.parametrize("tier", [1, 2])
-def test_the_suffix_does_not_leak_into_a_smaller_tier(tier: int) -> None:
+def test_suffix_does_not_leak_into_a_smaller_tier(tier: int) -> None:
     model = initial_model(tiny_config(), 5)
     tokens_bt = random_tokens(model.config, 2, 16)
     view = model.view_at(Tier(tier))
@@ -71,7 +71,7 @@ def test_prefix_dimensions() -> None:
 
 
 @pytest.mark.parametrize("tier", [0, 1, 2])
-def test_a_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -> None:
+def test_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -> None:
     full = shaken_model(tiny_config(intermediate_size=256), 7)
     sliced = sliced_from(full, Tier(tier))
     tokens_bt = random_tokens(full.config, 4, 32)
@@ -89,7 +89,7 @@ def test_a_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -
         torch.testing.assert_close(of_sliced[name], prefix, rtol=1e-6, atol=1e-6 * scale)
 
 
-def test_a_slice_runs_at_smaller_tiers_too_and_at_no_larger_one() -> None:
+def test_slice_runs_at_smaller_tiers_too_and_at_no_larger_one() -> None:
     full = initial_model(tiny_config(), 7)
     sliced = sliced_from(full, Tier(1))
     tokens_bt = random_tokens(full.config, 1, 8)
@@ -105,7 +105,7 @@ def test_a_slice_runs_at_smaller_tiers_too_and_at_no_larger_one() -> None:
 
 
 @pytest.mark.parametrize("tier", [-1, 3])
-def test_a_tier_the_model_does_not_have_is_refused(tier: int) -> None:
+def test_tier_the_model_does_not_have_is_refused(tier: int) -> None:
     with pytest.raises(ModelError, match="is not one of this model's tiers"):
         tier_width(tiny_config(), Tier(tier))
 
@@ -119,7 +119,7 @@ def test_biases_and_tiers_are_refused_together() -> None:
         model(random_tokens(config, 1, 4), PrefixView(32))
 
 
-def test_a_slice_keeps_none_of_the_full_models_memory() -> None:
+def test_slice_keeps_none_of_the_full_models_memory() -> None:
     state = initial_model(tiny_config(), 1).state_dict()
     for name, tensor in slice_state(state, 32).items():
         assert tensor.untyped_storage().nbytes() == tensor.numel() * 4

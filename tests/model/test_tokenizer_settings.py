@@ -47,7 +47,7 @@ HOSTILE: list[tuple[str, str, Any]] = [
 def test_hostile_setting_is_never_written(tmp_path: Path, name: str, key: str, value: Any) -> None:
     files = {name: json.dumps(HONEST[name] | {key: value}).encode()}
     model = tiny_config()
-    options = WriteOptions(companions=files)
+    options = WriteOptions(tokenizer_files=files)
     write_checkpoint(tmp_path / "full", model, initial_state(model, 0), options=options)
     lora = model.model_copy(update={"lora": LoRAConfig(rank=2), "max_tier": 0})
     write_adapter(tmp_path / "lora", lora, initial_state(lora, 0), "owner/base", files)

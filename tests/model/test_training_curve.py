@@ -1,9 +1,8 @@
 """Same seed, same losses: training nano alone against a stored curve.
 
-The tolerance is what another processor or number of threads may change: float sums in another order
-part ways slowly. On the machine that stored the curve it is met with room to spare
-(docs/experiments.md). On another Python the text differs, and so the curve: there the test asks
-only that the loss falls as far.
+The tolerance is for other CPUs and thread counts: reordered float sums diverge slowly. On another
+Python version the built-in corpus differs, and with it the curve; there the test only requires
+that the loss falls as far.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ OTHER_TEXT_TOLERANCE = 0.25
 
 
 def distance(losses: list[float], curve: Curve) -> float:
-    """The largest difference of means over ten steps, which is what a person compares."""
+    """Return the largest difference between the curves' means over ten steps."""
     return max(
         abs(sum(losses[i : i + 10]) - sum(curve.losses[i : i + 10])) / 10
         for i in range(0, len(losses), 10)
@@ -46,13 +45,13 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
-def test_the_first_steps_follow_the_stored_curve() -> None:
+def test_first_steps_follow_the_stored_curve() -> None:
     curve = load_curve()
     losses = list(islice(train(load_run_config(CONFIG)), SHORT))
     assert distance(losses, curve) < tolerance(curve, TOLERANCE)
 
 
-def test_the_same_seed_gives_the_same_numbers_and_another_does_not() -> None:
+def test_same_seed_gives_the_same_numbers_and_another_does_not() -> None:
     config = load_run_config(CONFIG)
     other = config.model_copy(update={"run": config.run.model_copy(update={"seed": 1})})
     first, second = (list(islice(train(config), 4)) for _ in range(2))
@@ -69,7 +68,7 @@ def test_all_300_steps_follow_the_stored_curve() -> None:
     assert sum(losses[-10:]) / 10 < 2.0
 
 
-def test_the_comparison_can_fail() -> None:
+def test_comparison_can_fail() -> None:
     curve = load_curve()
     shifted = [loss + 0.006 for loss in curve.losses[:SHORT]]
     assert distance(shifted, curve) > TOLERANCE

@@ -40,7 +40,7 @@ def random_tokens(config: ModelConfig, samples: int, length: int, seed: int = 0)
 
 
 def reference_llama(model: Transformer) -> Any:
-    """transformers' Llama with this model's weights."""
+    """Build transformers' Llama with this model's weights."""
     transformers = pytest.importorskip("transformers")
     config = model.config
     reference = transformers.LlamaForCausalLM(
@@ -72,14 +72,14 @@ def gradients(model: Transformer) -> dict[str, torch.Tensor]:
 
 
 def take_gradients(model: Transformer) -> dict[str, torch.Tensor]:
-    """The gradients, which are then cleared."""
+    """Return the gradients and clear them."""
     taken = gradients(model)
     model.zero_grad()
     return taken
 
 
 def shaken_model(config: ModelConfig, seed: int) -> Transformer:
-    """A model whose norms and biases are random too, so that an unused one is noticed."""
+    """Build a model whose norms and biases are random too, so that an unused one is noticed."""
     state = initial_state(config, seed)
     generator = torch.Generator().manual_seed(seed)
     for name, tensor in state.items():
@@ -122,7 +122,7 @@ def test_micro_batches_add_up_to_the_whole_batch() -> None:
         torch.testing.assert_close(grad, expected[name], rtol=1e-4, atol=1e-8)
 
 
-def test_recomputing_activations_changes_nothing() -> None:
+def test_activation_checkpointing_gives_identical_gradients() -> None:
     model = initial_model(tiny_config(), 1)
     tokens_bt = random_tokens(model.config, 2, 9)
     accumulate_gradients(model, tokens_bt)
@@ -150,7 +150,7 @@ def test_too_many_tokens_are_refused() -> None:
         ),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused(change: Any, message: str) -> None:
+def test_state_that_does_not_fit_is_refused(change: Any, message: str) -> None:
     state = initial_state(tiny_config(), 1)
     change(state)
     with pytest.raises(ModelError, match=message):

@@ -1,4 +1,4 @@
-"""Golden vectors: what another implementation has to reproduce bit for bit (docs/protocol.md)."""
+"""Golden vectors that another implementation must reproduce (docs/reference/protocol.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small model that has learned something: Python's library, with a tokenizer of its own."""
+"""A small model pre-trained on Python's standard library, with its own tokenizer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TEXT_BYTES = 1 << 19
 
 
 def train_small_model(folder: Path) -> None:
-    """Some seconds' training, as `transformers` stores it."""
+    """Train for a few seconds and save in `transformers` format."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     text = load_stdlib()[1][:_TEXT_BYTES].decode(errors="ignore").replace("\0", "<|endoftext|>")
@@ -52,25 +52,25 @@ def _train_tokenizer(text: str) -> Any:
     import tokenizers
     from transformers import PreTrainedTokenizerFast
 
-    made = tokenizers.Tokenizer(tokenizers.models.BPE())
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE())
     byte_level = tokenizers.pre_tokenizers.ByteLevel
-    made.pre_tokenizer = byte_level(add_prefix_space=False)
-    made.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer.pre_tokenizer = byte_level(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=512,
         special_tokens=["<|endoftext|>"],
         initial_alphabet=byte_level.alphabet(),
         show_progress=False,
     )
-    made.train_from_iterator([text], trainer)
+    tokenizer.train_from_iterator([text], trainer)
     wrapped: PreTrainedTokenizerFast = PreTrainedTokenizerFast(
-        tokenizer_object=made, eos_token="<|endoftext|>"
+        tokenizer_object=tokenizer, eos_token="<|endoftext|>"
     )
     return wrapped
 
 
 def loss_of(folder: Path, text: str) -> float:
-    """In nats a token, computed by `transformers` alone."""
+    """Return the loss in nats per token, computed by `transformers` alone."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(folder)

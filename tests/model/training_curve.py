@@ -28,7 +28,7 @@ _PEAK = 2e-3
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The losses of a run, and the text they belong to."""
+    """The losses of a run, and the manifest hash of its data."""
 
     manifest: str
     losses: list[float]
@@ -39,7 +39,7 @@ def load_curve() -> Curve:
 
 
 def train(config: RunConfig) -> Iterator[float]:
-    """The loss of every step of the run, before the step."""
+    """Yield the loss of every step, measured before the update."""
     model = initial_model(config.model, config.run.seed)
     samples = load_builtin_samples(config.data)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.0)
@@ -56,7 +56,7 @@ def train(config: RunConfig) -> Iterator[float]:
 
 
 def learning_rate(config: RunConfig, step: int) -> float:
-    """Linear warm-up, then a cosine down to the final share."""
+    """Return the learning rate: linear warmup, then cosine decay to the final ratio."""
     schedule, total = config.schedule, config.run.total_rounds
     peak, warmup = _PEAK, schedule.warmup_rounds
     if step < warmup:

@@ -1,25 +1,30 @@
-"""The model that a run's adapters are for: every trainer has it, and it is the same for all."""
+"""The frozen base model of a LoRA run: locating it, verifying it and merging adapters into it."""
 
 from __future__ import annotations
 
 import shlex
 from pathlib import Path
 
+import torch
+from torch import Tensor
+
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.manifest import digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.model.nn.hf_config import CONFIG_FILE
+from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
 
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
-    """A model's files, as a run's configuration names them (`model.lora.files`)."""
+    """Return name, size and hash of a base model's files, as in `model.lora.files`."""
     names = {CONFIG_FILE, *(tensor.path.name for tensor in base.tensors.values())}
-    found = {name: digest_file(base.folder / name) for name in sorted(names)}
-    return tuple(f"{name} {one.size_bytes} {one.digest.hex()}" for name, one in found.items())
+    digests = {name: digest_file(base.folder / name) for name in sorted(names)}
+    return tuple(f"{name} {file.size_bytes} {file.digest.hex()}" for name, file in digests.items())
 
 
 def locate_base(source: str) -> Path:
@@ -41,9 +46,9 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
     wanted = config.lora.files
     base = open_checkpoint(folder, verify_hashes=False)
-    found = describe_base(base)
-    if found != wanted:
-        differing = sorted(set(found) ^ set(wanted))[0].partition(" ")[0]
+    actual = describe_base(base)
+    if actual != wanted:
+        differing = sorted(set(actual) ^ set(wanted))[0].partition(" ")[0]
         known = config.pretrained.name or "its peers know which it is"
         raise ModelError(
             f"the model in {str(base.folder)!r} is not the one that this run adapts: {differing} "
@@ -53,14 +58,32 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     return base
 
 
-def load_folded(folder: Path) -> Transformer:
-    """The model that adapters are for, with these in it."""
+def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str, Tensor]]:
+    """Return the config and the weights of `base` with the adapter in `folder` merged in.
+
+    Tied embeddings are untied if the adapter makes the input and output embeddings differ, as
+    peft's `modules_to_save` does.
+    """
+    config, state = base.config, base.read_state()
+    if not config.tie_word_embeddings or _EMBEDDING not in state:
+        return config, merge_lora(folder, state)
+    merged = merge_lora(folder, state | {_HEAD: state[_EMBEDDING]})
+    if torch.equal(merged[_HEAD], merged[_EMBEDDING]):
+        del merged[_HEAD]
+        return config, merged
+    untie = {"tie_word_embeddings": False}
+    pretrained = check_config(read_values(base.folder) | untie, base.folder).model.pretrained
+    return config.model_copy(update={**untie, "pretrained": pretrained}), merged
+
+
+def load_merged(folder: Path) -> Transformer:
+    """Load the base model of the adapter in `folder`, with the adapter merged in."""
     base = open_checkpoint(_find_base_of(folder))
-    return model_from_state(base.config, merge_lora(folder, base.read_state()))
+    return model_from_state(*merge_adapter(folder, base))
 
 
 def find_tokenizer(folder: Path) -> Path | None:
-    """The tokenizer's file of a checkpoint, or of the model that adapters are for."""
+    """Return the tokenizer.json of a checkpoint or of an adapter's base model, or None."""
     path = (_find_base_of(folder) if is_adapter(folder) else folder) / TOKENIZER_FILE
     return path if path.exists() else None
 

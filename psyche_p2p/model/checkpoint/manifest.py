@@ -1,8 +1,8 @@
-"""`psyche.json` of a checkpoint: the hash of every file in it, the schema and the param root.
+"""A checkpoint's manifest, `psyche.json`: file hashes, schema hash and parameter root.
 
-It makes a checkpoint self-checking: loading compares every file with it. Checkpoints from elsewhere
-have none, and are checked for their structure only. One that a peer took of a run also says where
-in the run's log its parameters are the agreed ones, and with that how the run can be continued.
+Loading verifies every file against it. Checkpoints from other tools have no manifest, and only
+their structure is validated. A checkpoint that a peer saved during a run also records the block
+that committed its weights, from which the run can be resumed.
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ class FileDigest:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOrigin:
-    """Which parameters these are: the run's, after so many rounds, as a block of its log says."""
+    """The run, round and block that a checkpoint's weights belong to."""
 
     config: RunConfig
     data_manifest: BlobHash
     height: Height
-    """Of the first block after which these were the agreed parameters."""
+    """Height of the first block after which these were the committed weights."""
     block_hash: BlockHash
     epoch: EpochIndex
     param_round: RoundIndex
-    """How many rounds the parameters have had."""
+    """Number of rounds applied to the weights."""
     first_sample: int
-    """The first sample of the data that they have not been trained on."""
+    """Index of the first sample that the weights have not been trained on."""
     param_roots: tuple[ParamRoot, ...]
-    """What the block agreed on, for every tier, the smallest first."""
+    """The committed parameter root of each tier, smallest first."""
 
     @property
     def run_id(self) -> RunId:
@@ -84,7 +84,7 @@ class CheckpointOrigin:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointManifest:
-    """What was written. `suffix_roots` lead from a slice's root to the full model's, if known."""
+    """The content of psyche.json. `suffix_roots`, if known, extend a slice's root to tier 0."""
 
     schema_hash: SchemaHash
     param_root: ParamRoot
@@ -111,7 +111,7 @@ class CheckpointManifest:
 
 
 def digest_file(path: Path) -> FileDigest:
-    """Size and BLAKE3 of a file, read in pieces."""
+    """Return the size and BLAKE3 hash of a file, in constant memory."""
     hasher, size = blake3(), 0
     try:
         with path.open("rb") as file:
@@ -124,7 +124,7 @@ def digest_file(path: Path) -> FileDigest:
 
 
 def read_manifest(folder: Path) -> CheckpointManifest | None:
-    """The manifest of a checkpoint; None if it has none."""
+    """Read a checkpoint's manifest, or return None if it has none."""
     path = folder / MANIFEST_FILE
     if not path.exists():
         return None
@@ -148,7 +148,7 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
 
 
 def verify_files(folder: Path, manifest: CheckpointManifest, needed: set[str]) -> None:
-    """ModelError for the first file that is missing, unlisted or not what was written."""
+    """Raise a ModelError for the first file that is missing, unlisted or modified."""
     unlisted = sorted(needed - manifest.files.keys())
     if unlisted:
         raise ModelError(f"{str(folder / unlisted[0])!r} is not in {MANIFEST_FILE}", _CURE)

@@ -1,12 +1,11 @@
-"""From a model that others trained to the first parameters of a run.
+"""Importing a pretrained model as the initial weights of a run.
 
-A model that was trained as a whole has its FFN units in no order, and a tier takes the first ones:
-half of such a model says nothing. So the units are put in the order of their importance, which
-leaves the model as it is and makes its first half a usable one (Flextron, arXiv 2406.10260).
-Importance is measured, as the size of a unit's activations times that of its column of `down_proj`:
-weights alone do not tell.
+The FFN neurons of an ordinary model are in arbitrary order, so the prefix that a tier takes is
+useless. Sorting them by importance leaves the model's function unchanged and makes its first half a
+usable sub-model (Flextron, arXiv 2406.10260). A neuron's importance is the norm of its activations
+on sample data times the norm of its `down_proj` column; weight norms alone are not enough.
 
-Shape suffixes: b sample, t token, f FFN unit.
+Shape suffixes: b sample, t token, f FFN neuron.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
 from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
-from psyche_p2p.model.nn.hf_decoder import build_library_model, read_library_values
+from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.model.spec.hf_names import with_library_names
+from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tokenizer_files import COMPANION_FILES
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES
 
-_SAME_LOSS = 1e-3
-"""Nats a token; float32 in another order differs by less, another computation by more."""
+_LOSS_TOLERANCE = 1e-3
+"""Tolerance in nats per token: above float32 reordering noise, below a real difference."""
 _FIRST_LAYERS = 2
 
 
 def find_model(source: str) -> Path:
-    """The folder of a model: one here, or what the hub's own library has or fetches by name."""
+    """Resolve a local directory or a Hugging Face hub name, downloading the model if needed."""
     folder = Path(source).expanduser()
     if folder.is_dir():
         return folder
@@ -51,71 +50,69 @@ def find_model(source: str) -> Path:
         RepositoryNotFoundError,
     )
 
-    files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *COMPANION_FILES]
+    files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
     try:
         return Path(snapshot_download(source, allow_patterns=files))
     except GatedRepoError as error:
         raise ModelError(
-            f"the Hugging Face hub gives {source!r} only to those who accepted its licence",
-            "do that on the model's page there, and run `hf auth login`",
+            f"{source!r} is a gated model on the Hugging Face hub",
+            "accept its licence on the model's page, and run `hf auth login`",
         ) from error
-    except Exception as error:  # the hub's library lets those of its network library through
-        with suppress(
-            LocalEntryNotFoundError, ValueError
-        ):  # a hub in trouble is no reason not to use it
+    except Exception as error:  # huggingface_hub lets its HTTP client's errors through
+        with suppress(LocalEntryNotFoundError, ValueError):  # fall back to the local cache
             return Path(snapshot_download(source, allow_patterns=files, local_files_only=True))
         if isinstance(error, RepositoryNotFoundError):
             raise ModelError(
-                f"{source!r} is no folder here, and no public model on the Hugging Face hub",
+                f"{source!r} is neither a local directory nor a public Hugging Face model",
                 "check the name; for a private model run `hf auth login`",
             ) from error
         reason = str(error).strip().partition("\n")[0]
         raise ModelError(
-            f"{source!r} is no folder here, and the Hugging Face hub does not give it: {reason}",
-            "check the name and the network, and try again: it goes on where it was; for a private "
+            f"{source!r} is not a local directory, and the hub download failed: {reason}",
+            "check the name and the network, and retry (the download resumes); for a private "
             "model run `hf auth login`",
         ) from error
 
 
-def take_first_layers(known: Checkpoint) -> Checkpoint:
-    """The same as if the model ended after two layers, so that it fits where the whole does not.
+def take_first_layers(checkpoint: Checkpoint) -> Checkpoint:
+    """Truncate a checkpoint to two decoder layers, for a model too large to load.
 
-    Its loss tells as much: all layers are computed alike, and what follows them is still there.
+    That suffices for `require_same_loss`: all layers compute alike, and the LM head is kept.
     """
-    config, layers = known.config, min(_FIRST_LAYERS, known.config.num_layers)
+    config, layers = checkpoint.config, min(_FIRST_LAYERS, checkpoint.config.num_layers)
     pretrained = config.pretrained
     if pretrained.config:
         text = keep_first_layers(pretrained.config, layers)
         pretrained = pretrained.model_copy(update={"config": text})
     config = config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
-    tensors = {name: known.tensors[name] for name in parameter_shapes(config)}
-    return replace(known, config=config, tensors=tensors)
+    tensors = {name: checkpoint.tensors[name] for name in parameter_shapes(config)}
+    return replace(checkpoint, config=config, tensors=tensors)
 
 
 @torch.no_grad()
 def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
-    """ModelError unless training would lower what `transformers` calls this model's loss."""
+    """Raise a ModelError unless our training loss equals the model's loss in transformers."""
     if not model.config.pretrained.config:
-        return  # it began here
-    theirs = build_library_model(model.config, model.config.intermediate_size, has_head=True)
-    values = read_library_values(model.config)
-    state = with_library_names(dict(model.named_parameters()), values)
-    theirs.load_state_dict(state, strict=False, assign=True)
-    theirs.tie_weights()
+        return  # trained from scratch
+    reference = build_hf_model(model.config, model.config.intermediate_size, has_head=True)
+    values = read_hf_config(model.config)
+    state = with_hf_names(dict(model.named_parameters()), values)
+    reference.load_state_dict(state, strict=False, assign=True)
+    reference.tie_weights()
     inputs_bt, targets_bt = split_tokens(tokens_bt)
-    logits_btv = theirs(input_ids=inputs_bt, use_cache=False).logits
+    logits_btv = reference(input_ids=inputs_bt, use_cache=False).logits
     expected = F.cross_entropy(logits_btv.flatten(0, 1), targets_bt.flatten()).item()
-    found = compute_loss(model, tokens_bt).item()
-    if not abs(found - expected) < _SAME_LOSS:
+    actual = compute_loss(model, tokens_bt).item()
+    if not abs(actual - expected) < _LOSS_TOLERANCE:
         raise ModelError(
-            f"this model's loss is {expected:.4f} in transformers and would be {found:.4f} here",
+            f"this model's loss is {expected:.4f} in transformers and would be {actual:.4f} here",
             "use a model whose logits are its last hidden states times its output layer",
         )
 
 
 @torch.no_grad()
 def sort_ffn_by_importance(model: Transformer, tokens_bt: Tensor) -> None:
-    """Put the FFN units of every layer in the order of their importance for these samples."""
+    """Sort each layer's FFN neurons in place by their importance on these samples."""
     layers = [module for module in model.modules() if isinstance(module, FeedForward)]
     squares = {layer: torch.zeros(layer.width) for layer in layers}
     inputs_bt, _ = split_tokens(tokens_bt)
@@ -133,7 +130,7 @@ def sort_ffn_by_importance(model: Transformer, tokens_bt: Tensor) -> None:
 
 
 def _adds_squares(sum_f: Tensor) -> Callable[[nn.Module, tuple[Tensor]], None]:
-    """A hook that adds up the squares of what comes into a module."""
+    """Return a forward pre-hook that accumulates a module's squared inputs in `sum_f`."""
 
     def add(_module: nn.Module, arguments: tuple[Tensor]) -> None:
         sum_f.add_(arguments[0].flatten(0, 1).square().sum(dim=0))

@@ -1,12 +1,11 @@
-"""A checkpoint on disk: opened and checked without reading its weights, then loaded at any tier.
+"""Opening and validating a checkpoint without reading its weights, then loading it at any tier.
 
-Opening checks everything that can be known without the values: hashes of all files (if they were
-recorded), config, headers, names, shapes, and which tier the tensors are. Reading checks that the
-values are finite.
+Opening verifies the file hashes (if there is a manifest), config.json, the safetensors headers,
+tensor names and shapes, and infers the stored tier. Reading checks that all values are finite.
 
-A `LoadStrategy` says what the operator believes the checkpoint to be. `auto` finds out; `universal`
-takes it for a full model of which a tier is cut; `sliced` for one that was cut already. Cutting a
-slice again at the same tier would halve the FFN twice, so that is refused rather than guessed at.
+A `LoadStrategy` states what the operator expects: `auto` detects it, `universal` is a full model to
+be sliced, `sliced` is already sliced. Slicing a slice again at the same tier would halve the FFN
+twice, so that is an error.
 """
 
 from __future__ import annotations
@@ -42,19 +41,19 @@ from psyche_p2p.model.nn.hf_config import (
     read_values,
 )
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
-from psyche_p2p.model.spec.hf_names import with_our_names
+from psyche_p2p.model.spec.hf_names import with_canonical_names
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import Schema, model_schema, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 
 _FIRST_MLP, _FIRST_GATE = "model.layers.0.mlp.", "gate_proj.weight"
-_CURE = "fetch the checkpoint again, or mend its config.json"
+_CURE = "fetch the checkpoint again, or correct its config.json"
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint whose structure is known to be sound. `config` is the tier-0 form."""
+    """A checkpoint with a validated structure. `config` describes the tier-0 model."""
 
     folder: Path
     config: ModelConfig
@@ -69,31 +68,31 @@ class Checkpoint:
 
     @property
     def dtype(self) -> StoredDtype:
-        """The one number format of all tensors; float32, which loses nothing, if they differ."""
+        """The common dtype of all tensors, or float32 (lossless) if they differ."""
         types = {tensor.type.name for tensor in self.tensors.values()}
         return types.pop() if len(types) == 1 else "float32"
 
     @property
     def schema(self) -> Schema:
-        """The schema of the universal model this is (a slice of)."""
+        """The schema of the tier-0 model, also if this checkpoint is a slice."""
         types = {name: tensor.type.name for name, tensor in self.tensors.items()}
         return model_schema(self.config, types)
 
     def read_state(self, tier: Tier | None = None) -> dict[str, Tensor]:
-        """Every parameter as float32, at the held tier or only the prefix of a smaller one."""
+        """Read all weights as float32, at the held tier or sliced to a smaller one."""
         wanted = self.held_tier if tier is None else tier
         self.require_tier(wanted)
         width = tier_width(self.config, wanted)
         return {name: self._read(name, width).float() for name in sorted(self.tensors)}
 
     def read_tensor(self, name: str) -> Tensor:
-        """One parameter at the held tier, in the type that it is stored in."""
+        """Read one tensor at the held tier, in its stored dtype."""
         return self._read(name, tier_width(self.config, self.held_tier))
 
     def compute_roots(self, model: ModelConfig) -> tuple[ParamRoot, ...]:
-        """The roots of what is stored as a run on this model has them, the smallest tier's first.
+        """Compute the parameter root of each stored tier, smallest first.
 
-        The run says how many tiers there are, on which every root depends.
+        `model` is the run's config: every root depends on its number of tiers.
         """
         tree = ParamTree(model, self.held_tier)
         for name in self.tensors:  # one at a time: the model may be large
@@ -102,7 +101,7 @@ class Checkpoint:
         return tuple(tree.root(Tier(tier)) for tier in tiers)
 
     def require_tier(self, tier: Tier) -> None:
-        """ModelError if the model is not stored up to this tier."""
+        """Raise a ModelError unless this tier can be read from the checkpoint."""
         if tier < self.held_tier:
             raise ModelError(
                 f"{str(self.folder)!r} holds tier {self.held_tier}, not the larger tier {tier}",
@@ -114,7 +113,7 @@ class Checkpoint:
         tensor = self.tensors[name]
         dimension = matformer_prefix_dim(name)
         value = read_tensor(tensor, dimension, width)
-        if not all(map(torch.isfinite, torch.aminmax(value))):  # a hundredth of a look at each
+        if not all(map(torch.isfinite, torch.aminmax(value))):  # 100x faster than isfinite on all
             count = int((~torch.isfinite(value)).sum())
             raise ModelError(
                 f"tensor {name!r} in {str(tensor.path)!r} holds {count} values that are not "
@@ -125,7 +124,7 @@ class Checkpoint:
 
 
 class LoadStrategy(Enum):
-    """What the operator says a checkpoint is."""
+    """The operator's expectation of a checkpoint: full, already sliced, or detected."""
 
     AUTO = "auto"
     UNIVERSAL = "universal"
@@ -134,7 +133,7 @@ class LoadStrategy(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """How a checkpoint will be loaded, decided before any weight is read."""
+    """The tier and strategy of a load, validated before any weight is read."""
 
     checkpoint: Checkpoint
     strategy: LoadStrategy
@@ -143,7 +142,7 @@ class LoadPlan:
 
     @property
     def effective_tier(self) -> Tier:
-        """How far loading cuts what the checkpoint stores: 0 for a slice loaded as it is."""
+        """Number of halvings applied on load; 0 if the checkpoint is loaded as stored."""
         return Tier(self.tier - self.checkpoint.held_tier)
 
     @property
@@ -158,24 +157,30 @@ class LoadPlan:
 def open_checkpoint(
     folder: Path, *, base_width: int | None = None, verify_hashes: bool = True
 ) -> Checkpoint:
-    """The checkpoint in a folder.
+    """Open and validate the checkpoint in a directory, without reading its weights.
 
-    `base_width` is the run's FFN width: it tells the tier of a slice whose config.json does not.
-    Adapters are one whose config says so, if a peer took them of a run.
+    A LoRA adapter can be opened only if a peer saved it during a run, whose config it then has.
+
+    Args:
+        base_width: The run's tier-0 FFN width, to infer the tier of a slice without tier metadata.
+        verify_hashes: Verify the files against the manifest, if there is one.
+
+    Raises:
+        ModelError: The checkpoint is damaged, inconsistent, or of an unsupported model.
     """
     if is_adapter(folder):
         return _open_adapter(folder, verify_hashes=verify_hashes)
     if not (folder / CONFIG_FILE).is_file():
         raise ModelError(
             f"{str(folder)!r} is not a checkpoint: it has no {CONFIG_FILE}",
-            "give a folder written by `psyche-peer checkpoint` or by transformers",
+            "give a directory written by `psyche-peer checkpoint` or by transformers",
         )
     tensors = find_tensors(folder)
     if all(name.startswith(CUSTOM_PREFIX) for name in tensors):
-        config = describe_parameters({name: one.shape for name, one in tensors.items()})
+        config = describe_parameters({name: tensor.shape for name, tensor in tensors.items()})
         return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
     values = read_values(folder)
-    tensors = with_our_names(tensors, values)
+    tensors = with_canonical_names(tensors, values)
     stored = check_config(values, folder)
     is_tied = stored.model.tie_word_embeddings
     for name in [name for name in tensors if is_superfluous(name, is_tied=is_tied)]:
@@ -195,8 +200,8 @@ def _open_adapter(folder: Path, *, verify_hashes: bool) -> Checkpoint:
     manifest, tensors = read_manifest(folder), find_adapters(folder)
     if manifest is None or manifest.origin is None:
         raise ModelError(
-            f"{str(folder)!r} holds adapters that no peer took of a run",
-            "put them into their model first: psyche-peer checkpoint merge ADAPTERS MODEL OUT",
+            f"{str(folder)!r} holds a LoRA adapter that was not saved by a peer during a run",
+            "merge it into its base model first: psyche-peer checkpoint merge ADAPTERS MODEL OUT",
         )
     config = manifest.origin.config.model
     return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
@@ -205,7 +210,7 @@ def _open_adapter(folder: Path, *, verify_hashes: bool) -> Checkpoint:
 def _open_whole(
     folder: Path, config: ModelConfig, tensors: dict[str, StoredTensor], *, verify_hashes: bool
 ) -> Checkpoint:
-    """One of a model without tiers."""
+    """Open a checkpoint of a model without tiers."""
     _require_tensors(folder, config, UNIVERSAL, tensors)
     manifest = read_manifest(folder)
     if verify_hashes and manifest is not None:
@@ -218,7 +223,7 @@ def plan_load(
     tier: Tier | None = None,
     strategy: LoadStrategy = LoadStrategy.AUTO,
 ) -> LoadPlan:
-    """How to load a checkpoint at a tier (its own, if none is given), or why that cannot be."""
+    """Plan to load a checkpoint at `tier` (default: its own). Raises ModelError if impossible."""
     wanted = checkpoint.held_tier if tier is None else tier
     validate_no_double_slicing(checkpoint, wanted, strategy)
     checkpoint.require_tier(wanted)
@@ -232,7 +237,7 @@ def plan_load(
 
 
 def load_model(plan: LoadPlan) -> Transformer:
-    """The model of a plan, which holds only the tier it runs."""
+    """Load the planned model, which holds only the weights of its tier."""
     state = plan.checkpoint.read_state(plan.tier)
     model = model_from_state(plan.checkpoint.config, state, plan.tier)
     model.suffix_gate = plan.checkpoint.suffix_gate
@@ -240,7 +245,7 @@ def load_model(plan: LoadPlan) -> Transformer:
 
 
 def validate_no_double_slicing(checkpoint: Checkpoint, tier: Tier, strategy: LoadStrategy) -> None:
-    """ModelError if a slice would be taken for a full model and cut once more."""
+    """Raise a ModelError if a slice would be treated as a full model and sliced again."""
     if strategy is LoadStrategy.UNIVERSAL and checkpoint.is_sliced and tier > 0:
         raise ModelError(
             f"{str(checkpoint.folder)!r} is already sliced to tier {checkpoint.held_tier}: loading "
@@ -255,7 +260,7 @@ def _infer_tier(
     tensors: dict[str, StoredTensor],
     base_width: int | None,
 ) -> tuple[ModelConfig, Tier]:
-    """The tier-0 form and the held tier: by metadata, else by the ratio of the FFN's widths."""
+    """Return the tier-0 config and the held tier, from metadata or the ratio of FFN widths."""
     if not has_tiers(stored.model):
         return stored.model, UNIVERSAL
     name = _FIRST_MLP + "shared_experts." * bool(stored.model.num_experts) + _FIRST_GATE
@@ -268,21 +273,21 @@ def _infer_tier(
     tier = next((t for t in range(MAX_TIER + 1) if width << t == base), None)
     if tier is None:
         raise ModelError(
-            f"tensor {name!r} in {str(gate.path)!r} has {width} FFN units, "
+            f"tensor {name!r} in {str(gate.path)!r} has {width} FFN neurons, "
             f"which is no tier of {base}",
             _CURE,
         )
     claimed = stored.claimed_tier
     if claimed is not None and claimed != tier:
         raise ModelError(
-            f"{str(folder / CONFIG_FILE)!r} claims tier {claimed} ({base >> claimed} FFN units), "
+            f"{str(folder / CONFIG_FILE)!r} claims tier {claimed} ({base >> claimed} FFN neurons), "
             f"but tensor {name!r} in {str(gate.path)!r} has {width}: tier {tier}",
             _CURE,
         )
     if stored.width not in (width, base):
         raise ModelError(
             f"{str(folder / CONFIG_FILE)!r} claims intermediate_size {stored.width}, "
-            f"but tensor {name!r} in {str(gate.path)!r} has {width} FFN units",
+            f"but tensor {name!r} in {str(gate.path)!r} has {width} FFN neurons",
             _CURE,
         )
     changes = {"intermediate_size": base, "max_tier": max(tier, stored.model.max_tier)}

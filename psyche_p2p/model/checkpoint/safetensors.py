@@ -1,24 +1,24 @@
-"""The safetensors files of a checkpoint that nobody vouches for: one, or shards and an index.
+"""Reading untrusted safetensors files: a single file, or shards and their index.
 
-The whole header is checked before any tensor is touched: its length against the file, and every
-tensor's type, shape and place, which must fill the rest of the file without gap or overlap. An
-index is only believed as far as the files bear it out. Reading allocates no more than the tensor
-asked for, and for a slice no more than that slice and a buffer. Nothing is ever unpickled.
-(https://github.com/huggingface/safetensors)
+The safetensors library validates a file's layout (the tensors must fill it without gap or overlap)
+and reads the tensors. This module adds the checks that the library lacks, and verifies an index
+against its shards. Files are read with `pread`, not mapped: a private mapping of a file larger than
+host memory can fail, and a file truncated under a mapping ends the process with SIGBUS. Nothing is
+ever unpickled. (https://github.com/huggingface/safetensors)
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, Literal
 
-import numpy as np
-import numpy.typing as npt
 import torch
+from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from psyche_p2p.errors import ModelError
@@ -32,109 +32,98 @@ MAX_HEADER_BYTES = 16 << 20
 _MAX_INDEX_BYTES = 16 << 20
 _LENGTH_BYTES = 8
 _MAX_DIMENSIONS = 8
-_BUFFER_BYTES = 8 << 20
+_MAX_SIZE = 1 << 48
+_REASON_CHARACTERS = 200
 _CURE = "fetch the checkpoint again"
 StoredDtype = Literal["float32", "float16", "bfloat16"]
 
 
 @dataclass(frozen=True, slots=True)
 class StoredType:
-    """A number format of safetensors that checkpoints use, and how to read it."""
+    """A supported dtype: its name in config.json, and its torch equivalent."""
 
     name: StoredDtype
     torch_type: torch.dtype
-    raw_type: np.dtype[Any]
 
 
 STORED_TYPES = {
-    "F32": StoredType("float32", torch.float32, np.dtype("<f4")),
-    "F16": StoredType("float16", torch.float16, np.dtype("<f2")),
-    "BF16": StoredType("bfloat16", torch.bfloat16, np.dtype("<i2")),
+    "F32": StoredType("float32", torch.float32),
+    "F16": StoredType("float16", torch.float16),
+    "BF16": StoredType("bfloat16", torch.bfloat16),
 }
 
 
-_MASK = StoredType("float32", torch.uint8, np.dtype("u1"))
-"""Of constants, which are never read."""
+_MASK_TYPES = dict.fromkeys(("BOOL", "U8", "I8"), StoredType("float32", torch.uint8))
+"""Allowed only for the constant buffers of older checkpoints, which are never read."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
-    """What a header says about one tensor; offsets are from the start of the file."""
+    """A tensor in a validated file, which stays open while any of its tensors is referenced."""
 
     name: str
     path: Path
     type: StoredType
     shape: tuple[int, ...]
-    start: int
-    end: int
+    file: Any = field(repr=False, compare=False)
+    """The library's `safe_open` handle."""
+
+    @property
+    def size_bytes(self) -> int:
+        return math.prod(self.shape) * self.type.torch_type.itemsize
 
 
 def shard_name(number: int, count: int) -> str:
-    """The name Hugging Face gives to shard `number` (from 1) of `count`."""
+    """Return the Hugging Face file name of shard `number` (1-based) of `count`."""
     return SINGLE_FILE if count == 1 else f"model-{number:05}-of-{count:05}.safetensors"
 
 
 def find_tensors(folder: Path) -> dict[str, StoredTensor]:
-    """Every tensor of a checkpoint with its file and place; headers are read, values are not."""
+    """Return every tensor of a checkpoint by name; only headers are read."""
     index, single = folder / INDEX_FILE, folder / SINGLE_FILE
     if index.exists():
         return _indexed_tensors(folder, index)
     if not single.exists():
         raise ModelError(
             f"{str(folder)!r} holds neither {SINGLE_FILE} nor {INDEX_FILE}",
-            "give the folder of a checkpoint in Hugging Face's form with safetensors",
+            "give the directory of a Hugging Face checkpoint in safetensors format",
         )
     return read_header(single)
 
 
 def write_index(folder: Path, names: Iterable[str]) -> None:
-    """Say in which of these files of a folder each tensor is."""
+    """Write the index that maps each tensor in the shards `names` to its shard."""
     shards = [read_header(folder / name).values() for name in names]
-    tensors = sorted((one for shard in shards for one in shard), key=lambda one: one.name)
+    tensors = sorted(
+        (tensor for shard in shards for tensor in shard), key=lambda tensor: tensor.name
+    )
     index = {
-        "metadata": {"total_size": sum(one.end - one.start for one in tensors)},
-        "weight_map": {one.name: one.path.name for one in tensors},
+        "metadata": {"total_size": sum(tensor.size_bytes for tensor in tensors)},
+        "weight_map": {tensor.name: tensor.path.name for tensor in tensors},
     }
     write_atomically(folder / INDEX_FILE, json.dumps(index, indent=2).encode() + b"\n")
 
 
 def read_header(path: Path) -> dict[str, StoredTensor]:
-    """The tensors of a file by name, in the order of their places."""
-    try:
-        with path.open("rb") as file:
-            file_bytes = path.stat().st_size
-            header_bytes = int.from_bytes(_read_exactly(file, _LENGTH_BYTES, path), "little")
-            if header_bytes > min(MAX_HEADER_BYTES, file_bytes - _LENGTH_BYTES):
-                raise _damaged(
-                    path, f"its header claims {header_bytes} bytes of a file of {file_bytes}"
-                )
-            data = _read_exactly(file, header_bytes, path)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
-    entries = parse_json_object(data, str(path))
-    entries.pop("__metadata__", None)
-    data_start = _LENGTH_BYTES + header_bytes
-    tensors = [_parse_entry(path, name, entry, data_start) for name, entry in entries.items()]
-    tensors.sort(key=lambda tensor: (tensor.start, tensor.end))
-    _require_packed(path, tensors, data_start, file_bytes)
-    return {tensor.name: tensor for tensor in tensors}
+    """Open and validate a file, and return its tensors by name, in file order.
+
+    Raises:
+        ModelError: The file is malformed, or has a tensor of an unsupported dtype.
+        StorageError: The file cannot be read.
+    """
+    with _translating_errors(path):
+        _require_strict_header(path)
+        file: Any = safe_open(path, "pt", backend="pread")
+        return {name: _describe_tensor(path, file, name) for name in file.offset_keys()}
 
 
 def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int = 0) -> Tensor:
-    """A tensor, or only the first `width` entries along a dimension, in memory of its own."""
-    shape = list(tensor.shape)
-    if dimension is not None:
-        shape[dimension] = width
-    try:
-        with tensor.path.open("rb") as file:
-            file.seek(tensor.start)
-            if dimension == 1 and width < tensor.shape[1]:
-                raw = _read_columns(file, tensor, width)
-            else:
-                raw = _read_values(file, tensor, math.prod(shape))
-    except OSError as error:
-        raise storage_error("cannot read", tensor.path, error) from error
-    return torch.from_numpy(raw).view(tensor.type.torch_type).view(shape)
+    """Read a tensor, or its first `width` entries along `dimension`, into its own storage."""
+    with _translating_errors(tensor.path):
+        value: Tensor = tensor.file.get_tensor(tensor.name)
+    if dimension is None or width == tensor.shape[dimension]:
+        return value
+    return value.narrow(dimension, 0, width).clone(memory_format=torch.contiguous_format)
 
 
 def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
@@ -167,14 +156,14 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
 
 def _shard(index: Path, name: Any) -> str:
     if not isinstance(name, str) or Path(name).name != name or not name.endswith(".safetensors"):
-        raise ModelError(f"{str(index)!r} names {str(name)[:200]!r}, which is no shard", _CURE)
+        raise ModelError(f"{str(index)!r} names {str(name)[:200]!r}, which is not a shard", _CURE)
     return name
 
 
 def _require_total(index: Path, values: dict[str, Any], tensors: dict[str, StoredTensor]) -> None:
     metadata = values.get("metadata")
     claimed = metadata.get("total_size") if isinstance(metadata, dict) else None
-    total = sum(tensor.end - tensor.start for tensor in tensors.values())
+    total = sum(tensor.size_bytes for tensor in tensors.values())
     if claimed is not None and claimed != total:
         raise ModelError(
             f"{str(index)!r} claims {str(claimed)[:40]} bytes of tensors, the files hold {total}",
@@ -182,80 +171,50 @@ def _require_total(index: Path, values: dict[str, Any], tensors: dict[str, Store
         )
 
 
-def _read_values(file: BinaryIO, tensor: StoredTensor, count: int) -> npt.NDArray[Any]:
-    values = np.empty(count, dtype=tensor.type.raw_type)
-    if file.readinto(values.data.cast("B")) != values.nbytes:  # type: ignore[attr-defined]
-        raise _damaged(tensor.path, f"tensor {tensor.name!r} ends too early")
-    return values
+def _require_strict_header(path: Path) -> None:
+    """Refuse what the library would wait for or accept.
+
+    That is a FIFO, a header of up to 100 MB, duplicate keys, and entries with unknown fields.
+    """
+    if path.exists() and not path.is_file():
+        raise _damaged(path, "it is not a regular file")
+    with path.open("rb") as file:
+        prefix, file_bytes = file.read(_LENGTH_BYTES), path.stat().st_size
+        if len(prefix) < _LENGTH_BYTES:
+            raise _damaged(path, "it ends inside its header")
+        size = int.from_bytes(prefix, "little")
+        if size > min(MAX_HEADER_BYTES, file_bytes - _LENGTH_BYTES):
+            raise _damaged(path, f"its header claims {size} bytes of a file of {file_bytes}")
+        entries = parse_json_object(file.read(size), str(path))
+    entries.pop("__metadata__", None)
+    for name, entry in entries.items():
+        match entry:
+            case {"dtype": str(), "shape": _, "data_offsets": _, **unknown} if not unknown:
+                continue
+        raise _damaged(path, f"tensor {name[:200]!r} has a malformed entry")
 
 
-def _read_columns(file: BinaryIO, tensor: StoredTensor, width: int) -> npt.NDArray[Any]:
-    """The first columns of a matrix, through a buffer of some of its rows."""
-    rows, columns = tensor.shape
-    kept = np.empty((rows, width), dtype=tensor.type.raw_type)
-    step = max(1, _BUFFER_BYTES // (columns * tensor.type.raw_type.itemsize))
-    for first in range(0, rows, step):
-        count = min(step, rows - first)
-        block = _read_values(file, tensor, count * columns).reshape(count, columns)
-        kept[first : first + count] = block[:, :width]
-    return kept.reshape(-1)
-
-
-def _parse_entry(path: Path, name: str, entry: Any, data_start: int) -> StoredTensor:
-    if not isinstance(entry, Mapping) or entry.keys() != {"dtype", "shape", "data_offsets"}:
-        raise _damaged(path, f"the entry of tensor {name[:200]!r} is not one of safetensors")
-    stored_type = STORED_TYPES.get(str(entry["dtype"]))
-    if stored_type is None and name.endswith(CONSTANTS):
-        stored_type = _MASK
-    if stored_type is None:
+def _describe_tensor(path: Path, file: Any, name: str) -> StoredTensor:
+    view = file.get_slice(name)
+    dtype, shape = view.get_dtype(), tuple(view.get_shape())
+    types = STORED_TYPES | _MASK_TYPES if name.endswith(CONSTANTS) else STORED_TYPES
+    if dtype not in types:
         known = ", ".join(STORED_TYPES)
-        raise _damaged(
-            path, f"tensor {name[:200]!r} has type {str(entry['dtype'])[:20]!r}; known: {known}"
-        )
-    shape, offsets = entry["shape"], entry["data_offsets"]
-    if not _are_sizes(shape, _MAX_DIMENSIONS) or not _are_sizes(offsets, 2) or len(offsets) != 2:
-        raise _damaged(path, f"tensor {name[:200]!r} has a shape or place that is not one")
-    start, end = offsets
-    if end - start != math.prod(shape) * stored_type.raw_type.itemsize:
-        raise _damaged(
-            path, f"tensor {name[:200]!r} of shape {shape} cannot lie in bytes {start} to {end}"
-        )
-    return StoredTensor(name, path, stored_type, tuple(shape), data_start + start, data_start + end)
+        raise _damaged(path, f"tensor {name[:200]!r} has type {dtype!r}; known: {known}")
+    if len(shape) > _MAX_DIMENSIONS or max(shape, default=0) >= _MAX_SIZE:
+        raise _damaged(path, f"tensor {name[:200]!r} has an implausible shape")
+    return StoredTensor(name, path, types[dtype], shape, file)
 
 
-def _are_sizes(values: Any, most: int) -> bool:
-    return (
-        isinstance(values, list)
-        and len(values) <= most
-        and all(type(value) is int and 0 <= value < 1 << 48 for value in values)
-    )
-
-
-def _require_packed(
-    path: Path, tensors: list[StoredTensor], data_start: int, file_bytes: int
-) -> None:
-    """Every byte after the header belongs to exactly one tensor."""
-    position = data_start
-    for tensor in tensors:
-        if tensor.start != position:
-            problem = "overlaps another" if tensor.start < position else "leaves a gap before it"
-            raise _damaged(path, f"tensor {tensor.name[:200]!r} {problem}")
-        position = tensor.end
-        if position > file_bytes:
-            raise _damaged(
-                path,
-                f"tensor {tensor.name[:200]!r} should end at byte {position}, "
-                f"the file ends at {file_bytes}",
-            )
-    if position != file_bytes:
-        raise _damaged(path, f"{file_bytes - position} bytes after the last tensor belong to none")
-
-
-def _read_exactly(file: BinaryIO, count: int, path: Path) -> bytes:
-    data = file.read(count)
-    if len(data) != count:
-        raise _damaged(path, "it ends inside its header")
-    return data
+@contextmanager
+def _translating_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except SafetensorError as error:  # its text may quote the file, control characters included
+        reason = str(error).removeprefix("Error while deserializing header: ")
+        raise _damaged(path, repr(reason[:_REASON_CHARACTERS])[1:-1]) from error
+    except OSError as error:
+        raise storage_error("cannot read", path, error) from error
 
 
 def _damaged(path: Path, problem: str) -> ModelError:

@@ -1,4 +1,4 @@
-"""Writing a checkpoint: a Hugging Face folder that appears whole or not at all."""
+"""Atomic writing of a checkpoint as a Hugging Face model directory."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values
 
 @dataclass(frozen=True, slots=True)
 class WriteOptions:
-    """How a checkpoint is written.
+    """Options of `write_checkpoint`.
 
-    `companions` are a tokenizer's files, which are taken along with their allowlisted settings.
-    `plain` leaves out everything of our own: what remains is a model that knows of no tiers.
-    `suffix_gate` is that of the round the parameters belong to.
+    `tokenizer_files` are copied, with only their allowlisted settings.
+    `plain` omits the manifest and the tier metadata, leaving an ordinary transformers model.
+    `suffix_gate` is the gate of the round that the weights belong to.
     """
 
     dtype: StoredDtype = "float32"
     max_shard_bytes: int = 4 << 30
     replace: bool = False
-    companions: TokenizerFiles = field(default_factory=dict)
+    tokenizer_files: TokenizerFiles = field(default_factory=dict)
     suffix_roots: tuple[bytes, ...] = ()
     plain: bool = False
     suffix_gate: SuffixGate | None = None
@@ -65,7 +65,7 @@ def write_checkpoint(
     held_tier: Tier = UNIVERSAL,
     options: WriteOptions = _DEFAULTS,
 ) -> CheckpointManifest:
-    """Write the parameters of a model that holds `held_tier`; `config` is its tier-0 form."""
+    """Write the weights of tier `held_tier`; `config` describes the tier-0 model."""
     require_state(parameter_shapes(config, held_tier), state)
     if options.replace and folder.exists() and not (folder / CONFIG_FILE).is_file():
         raise StorageError(f"{str(folder)!r} is not a checkpoint", "it will not be replaced")
@@ -77,10 +77,10 @@ def write_checkpoint(
         values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
         _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
-        for name, data in sanitize_settings(options.companions).items():
+        for name, data in sanitize_settings(options.tokenizer_files).items():
             (partial / name).write_bytes(data)
         can_generate = config.architecture != "custom" and not config.pretrained.config
-        if can_generate and GENERATION_FILE not in options.companions:
+        if can_generate and GENERATION_FILE not in options.tokenizer_files:
             (partial / GENERATION_FILE).write_bytes(OWN_GENERATION)
         manifest = CheckpointManifest(
             schema_hash(model_schema(config, dict.fromkeys(stored, options.dtype))),
@@ -94,7 +94,7 @@ def write_checkpoint(
 
 
 def _stored_root(config: ModelConfig, stored: Mapping[str, Tensor], held_tier: Tier) -> ParamRoot:
-    """The root of what a reader will have: float32 again, one tensor at a time."""
+    """Compute the root of the weights as a reader will see them, upcast to float32."""
     tree = ParamTree(config, held_tier)
     for name, tensor in stored.items():
         tree.update({name: tensor.to(torch.float32)})
@@ -113,7 +113,7 @@ def _write_shards(folder: Path, stored: Mapping[str, Tensor], max_shard_bytes: i
 def _write_shard(path: Path, shard: dict[str, Tensor]) -> None:
     try:
         save_file(shard, path, metadata={"format": "pt"})
-        path.chmod(0o644)  # safetensors makes it readable by its owner alone
+        path.chmod(0o644)  # safetensors makes it readable only by its owner
     except SafetensorError as error:
         cure = "free some space on that disk"
         raise StorageError(f"cannot write {str(path)!r}: {error}", cure) from error

@@ -1,7 +1,7 @@
-"""A model of somebody's own: any module with named parameters, and any loss.
+"""User-defined models: any `nn.Module` with named parameters, and any loss.
 
-Peers agree on names and shapes, as of every model. What a sample is only its program knows, so to
-everybody else it is a number.
+Peers agree on parameter names and shapes, as for every model. Only the user's program can read a
+sample, so the rest of the system handles samples by index.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 
 class Trainable(ABC):
-    """A model and its samples; every peer of a run has the same program."""
+    """A user-defined model, dataset and loss. Every peer of a run executes the same program."""
 
     sample_count: int
-    """How many samples there are. The run shuffles them, and keeps some to measure the loss on."""
+    """Number of samples. The run shuffles them and holds some out for evaluation."""
 
     @abstractmethod
     def make_model(self) -> nn.Module:
-        """The module with its first values; those of whoever makes the run count."""
+        """Build and initialize the module; the run starts from its founder's weights."""
 
     @abstractmethod
     def compute_loss(self, model: nn.Module, samples: Sequence[int]) -> Tensor:
-        """The mean loss of the samples with these numbers, from 0 on, on the model's device."""
+        """Return the mean loss of the samples with these 0-based indices, on the model's device."""
 
 
 class ParametersOnly(Trainable):
-    """A model for whoever applies others' updates to it, and does not have its program."""
+    """A stand-in for peers that apply updates to a custom model but lack its program."""
 
     sample_count = 0
 
@@ -44,7 +44,7 @@ class ParametersOnly(Trainable):
         self._shapes = parameter_shapes(config)
 
     def make_model(self) -> nn.Module:
-        """Modules that do nothing, around parameters with the right names."""
+        """Build empty modules around parameters with the run's names and shapes."""
         root = nn.Module()
         for name, shape in self._shapes.items():
             *path, last = name.removeprefix(CUSTOM_PREFIX).split(".")
@@ -67,7 +67,7 @@ class ParametersOnly(Trainable):
 
 
 class CustomModel(Transformer):
-    """What a trainer takes for a decoder."""
+    """A `Trainable` wrapped in the `Transformer` interface that trainers use."""
 
     def __init__(self, config: ModelConfig, trainable: Trainable) -> None:
         nn.Module.__init__(self)
@@ -75,63 +75,63 @@ class CustomModel(Transformer):
         self.held_tier = UNIVERSAL
         self.suffix_gate = None
         module = trainable.make_model()
-        self._own = (trainable, module)  # in a tuple, where torch does not look for parameters
+        self._own = (trainable, module)  # a tuple, so that torch does not register them
         first, second = CUSTOM_PREFIX.strip(".").split(".")
         holder = nn.Module()
         holder.add_module(second, module)
         self.add_module(first, holder)
-        found = describe_module(module)
-        if parameter_shapes(found) != parameter_shapes(config):
-            difference = describe_schema_difference(model_schema(found), model_schema(config))
+        actual = describe_module(module)
+        if parameter_shapes(actual) != parameter_shapes(config):
+            difference = describe_schema_difference(model_schema(actual), model_schema(config))
             raise ModelError(f"make_model() gives another model than the run's: {difference}")
 
     @property
     def output_weight(self) -> Tensor:
-        """Any parameter: asked for its device."""
+        """An arbitrary parameter; callers only read its device."""
         return next(self.parameters())
 
     @property
     def module(self) -> nn.Module:
-        """What the program made."""
+        """The module returned by `Trainable.make_model`."""
         return self._own[1]
 
     def compute_loss(self, samples_b2: Tensor) -> Tensor:
-        """The mean loss of the samples whose numbers these are."""
+        """Return the mean loss of the samples whose indices are in the first column."""
         trainable, module = self._own
         return trainable.compute_loss(module, samples_b2[:, 0].tolist())
 
 
 def describe_module(module: nn.Module) -> ModelConfig:
-    """The model's section of a run's configuration; ModelError for what peers cannot agree on."""
+    """Return a module's `[model]` config. Raises ModelError if peers could not keep it in sync."""
     if any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in module.modules()):
         raise ModelError(
-            "batch norms depend on what each peer happened to see", "use layer or group norms"
+            "batch norm statistics would differ between peers", "use layer or group norms"
         )
     for name, parameter in module.named_parameters():
         if parameter.ndim == 0 or parameter.dtype != torch.float32:
             what = "has no dimension" if parameter.ndim == 0 else f"is {parameter.dtype}"
             raise ModelError(f"parameter {name!r} {what}", "make it a vector or more, of float32")
-    return describe_parameters({name: one.shape for name, one in read_module(module).items()})
+    return describe_parameters({name: tensor.shape for name, tensor in read_module(module).items()})
 
 
-def require_same_buffers(one: nn.Module, other: nn.Module) -> None:
-    """ModelError unless what a module knows beside its parameters is the same in every program.
+def require_same_buffers(module: nn.Module, other: nn.Module) -> None:
+    """Raise a ModelError unless two instances of a module have equal buffers.
 
-    Peers agree on the parameters, and make everything else themselves.
+    Only parameters are synchronized; each peer builds its own buffers.
     """
     buffers = dict(other.named_buffers())
-    for name, value in one.named_buffers():
+    for name, value in module.named_buffers():
         if not torch.equal(value, buffers[name]):
             cure = "make it a parameter with requires_grad=False, or draw it with a fixed seed"
             raise ModelError(f"make_model() gives another buffer {name!r} every time", cure)
 
 
 def describe_parameters(shapes: Mapping[str, Sequence[int]]) -> ModelConfig:
-    """The same, of parameters that are known by name and shape."""
+    """Return the `[model]` config of a custom model with these parameter shapes."""
     lines = (" ".join([name, *map(str, shape)]) for name, shape in sorted(shapes.items()))
     return ModelConfig(
         architecture="custom",
-        vocab_size=64,  # from here on what only decoders have
+        vocab_size=64,  # placeholders from here on: only decoders use these
         hidden_size=8,
         intermediate_size=8,
         num_layers=1,
@@ -144,12 +144,12 @@ def describe_parameters(shapes: Mapping[str, Sequence[int]]) -> ModelConfig:
 
 
 def read_module(module: nn.Module) -> dict[str, Tensor]:
-    """A module's parameters under the names that a run has for them."""
+    """Return a module's parameters under their names in a run."""
     return {CUSTOM_PREFIX + name: value.detach() for name, value in module.named_parameters()}
 
 
 @torch.no_grad()
 def fill_module(module: nn.Module, values: Mapping[str, Tensor]) -> None:
-    """Give a module the parameters of a run."""
+    """Copy a run's weights into a module."""
     for name, parameter in read_module(module).items():
         parameter.copy_(values[name])

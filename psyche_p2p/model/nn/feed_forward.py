@@ -1,13 +1,12 @@
-"""The feed-forward network, and which of its units a forward pass uses: a tier, a suffix gate.
+"""The MatFormer FFN, and the views that select its neurons for a forward pass.
 
-A view decides that. `PrefixView` is a tier: narrow views of the full matrices, so that backward
-leaves exact zeros in the suffix. `GatedView` is a tier of which the units behind a smaller prefix
-count only in part. Closed, the gate is the prefix alone, and nothing of the suffix is computed;
-open, it is the whole layer. A gate belongs to a round of a run, and a model that carries one
-applies it wherever it runs at a tier wider than the prefix: training, teaching, evaluation. It is
-no parameter and in no root; a checkpoint of a round notes it beside them.
+`PrefixView` is a tier: it narrows the full matrices, so backward leaves exact zeros in the suffix.
+`GatedView` also scales the neurons beyond a smaller prefix by a suffix gate. A closed gate computes
+only the prefix; an open one gives the whole layer. A gate belongs to a round of a run, and applies
+whenever the model runs at a tier wider than the prefix: in training, distillation and evaluation.
+It is not a parameter and is in no root; a checkpoint stores it in config.json.
 
-Shape suffixes: b batch, t position, d hidden, f FFN unit.
+Shape suffixes: b batch, t position, d hidden, f FFN neuron.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ ACTIVATIONS: dict[str, Activation] = {
 
 
 class FeedForward(nn.Module):
-    """`down(act(gate(x)) * up(x))` over the FFN units this model holds."""
+    """Gated FFN, `down(act(gate(x)) * up(x))`, over the neurons that this model holds."""
 
     def __init__(self, hidden_size: int, width: int, activate: Activation, *, bias: bool) -> None:
         super().__init__()
@@ -46,17 +45,17 @@ class FeedForward(nn.Module):
         self._has_bias = bias
 
     def forward(self, x_btd: Tensor, view: FfnView) -> Tensor:
-        """What these units say at a tier."""
+        """Apply the neurons that `view` selects."""
         return view.run(self, x_btd)
 
     def run_all(self, x_btd: Tensor) -> Tensor:
-        """The whole layer."""
+        """Apply all neurons."""
         h_btf = self._activate(self.gate_proj(x_btd)) * self.up_proj(x_btd)
         out_btd: Tensor = self.down_proj(h_btf)
         return out_btd
 
-    def run_units(self, x_btd: Tensor, start: int, count: int) -> Tensor:
-        """The contribution of the units `start` to `start + count` alone."""
+    def run_neurons(self, x_btd: Tensor, start: int, count: int) -> Tensor:
+        """Apply only the neurons `start` to `start + count`."""
         if self._has_bias:
             raise ModelError(
                 "a network with biases has no tiers", "set model.bias = false to run part of it"
@@ -69,19 +68,19 @@ class FeedForward(nn.Module):
 
 @dataclass(frozen=True, slots=True)
 class PrefixView:
-    """The first `width` units of every layer: what a tier is."""
+    """A tier: the first `width` neurons of every FFN."""
 
     width: int
 
     def run(self, ffn: FeedForward, x_btd: Tensor) -> Tensor:
         if self.width == ffn.width:
             return ffn.run_all(x_btd)
-        return ffn.run_units(x_btd, 0, self.width)
+        return ffn.run_neurons(x_btd, 0, self.width)
 
 
 @dataclass(frozen=True, slots=True)
 class SuffixGate:
-    """How much the units behind the first `prefix_width` count: from 0 to 1."""
+    """A scale from 0 to 1 on the output of the FFN neurons beyond `prefix_width`."""
 
     prefix_width: int
     openness: float
@@ -89,32 +88,31 @@ class SuffixGate:
     def __post_init__(self) -> None:
         if self.prefix_width < 1 or not 0 <= self.openness <= 1:
             raise ModelError(
-                f"a suffix gate behind {self.prefix_width} units, open by {self.openness}, means "
-                "nothing",
+                f"invalid suffix gate: prefix width {self.prefix_width}, openness {self.openness}",
                 "choose from 0 (closed) to 1 (open)",
             )
 
 
 @dataclass(frozen=True, slots=True)
 class GatedView:
-    """The first `width` units of every layer, those behind the gate's prefix in part."""
+    """The first `width` neurons of every FFN, scaled by the gate beyond its prefix."""
 
     width: int
     gate: SuffixGate
 
     def run(self, ffn: FeedForward, x_btd: Tensor) -> Tensor:
         begin = self.gate.prefix_width
-        prefix_btd = ffn.run_units(x_btd, 0, begin)
-        suffix_btd = ffn.run_units(x_btd, begin, self.width - begin)
+        prefix_btd = ffn.run_neurons(x_btd, 0, begin)
+        suffix_btd = ffn.run_neurons(x_btd, begin, self.width - begin)
         return prefix_btd + self.gate.openness * suffix_btd
 
 
 FfnView = PrefixView | GatedView
-"""How one forward pass uses the FFN units of a layer."""
+"""The selection of FFN neurons for one forward pass."""
 
 
 def gated_view(width: int, gate: SuffixGate | None) -> FfnView:
-    """The view of a tier of this width behind a gate, which a narrow tier does not reach."""
+    """Return the view of a tier of this width under a gate; tiers within its prefix ignore it."""
     if gate is None or gate.openness == 1 or width <= gate.prefix_width:
         return PrefixView(width)
     if gate.openness == 0:
@@ -123,7 +121,7 @@ def gated_view(width: int, gate: SuffixGate | None) -> FfnView:
 
 
 def fold_gate(state: Mapping[str, Tensor], gate: SuffixGate | None) -> dict[str, Tensor]:
-    """Parameters that compute without a gate what these compute with it."""
+    """Fold a suffix gate into `down_proj`, giving weights that compute the same without it."""
     folded = dict(state)
     for name, tensor in state.items():
         if gate is not None and name.endswith(".down_proj.weight"):

@@ -1,6 +1,7 @@
-"""One batch's loss and gradients, in micro-batches, accumulated in float32.
+"""Loss and gradient accumulation over micro-batches, and the choice of compute precision.
 
-Masters are float32, so gradients are too, whatever the products inside were computed in.
+Master weights are fp32, so gradients are too, whatever the precision of the matmuls.
+
 Shape suffixes: b sample, t position.
 """
 
@@ -24,12 +25,12 @@ from psyche_p2p.model.nn.moe import balance_loads
 from psyche_p2p.model.nn.transformer import Transformer
 
 FLOAT32_PARAMETERS = 4_000_000
-"""Smaller models are computed in float32 everywhere."""
+"""Models with fewer parameters are computed in float32 on every device."""
 _TRIED_SIZE, _TRIES = 256, 3
 
 
 class Precision(Enum):
-    """What matrices are multiplied in; parameters and sums stay float32."""
+    """The autocast dtype of matmuls; parameters and reductions stay float32."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -45,37 +46,38 @@ class Precision(Enum):
 
 
 def best_precision(model: Transformer) -> Precision:
-    """bfloat16 for models large enough to gain from it, on devices that are faster with it.
+    """Choose bf16 if the model is large enough to gain and the device is faster with it.
 
-    Not for somebody's own model: some losses refuse it.
+    Custom models always use float32, because some losses reject bf16.
     """
     if isinstance(model, CustomModel):
         return Precision.FLOAT32
-    tensors = (*model.parameters(), *model.buffers())  # where a model is that is not trained
+    tensors = (*model.parameters(), *model.buffers())  # a frozen base model is in buffers
     gains = may_use_bfloat16(tensors) and is_bfloat16_fast(model.output_weight.device)
     return Precision.BFLOAT16 if gains else Precision.FLOAT32
 
 
 def may_use_bfloat16(parameters: Iterable[Tensor]) -> bool:
-    """Whether some machine would, for a model of these; see `is_large`."""
+    """Return True if some peer might compute a model of these parameters in bf16."""
     return is_large(sum(parameter.numel() for parameter in parameters))
 
 
 def is_large(parameters: int) -> bool:
-    """Whether models of so many may be computed in bfloat16; all others are in float32 everywhere.
+    """Return True if a model with this many parameters may be computed in bf16.
 
-    So whoever does a small model's work again, on another device, comes to the same votes. It costs
-    them little: on a processor with units for bfloat16 that was 1.65 times as fast at 8M to 25M
-    parameters, and no faster at 1M.
+    Smaller models always use float32, so that an audit on another device reproduces their sign
+    updates. That costs little: on a CPU with bf16 instructions, bf16 was 1.65 times as fast at 8M
+    to
+    25M parameters, and no faster at 1M.
     """
     return parameters >= FLOAT32_PARAMETERS
 
 
 def refuse_tf32(parameters: int) -> None:
-    """Have graphics cards multiply float32 with all of its bits, for a model of so many parameters.
+    """Disable TF32 on GPUs for matmuls, and for convolutions unless the model is large.
 
-    Torch leaves out 13 of 23 in every convolution, and in NVIDIA's containers everywhere. Then a
-    sixth of a small model's votes are others, and whoever does its work again takes them for a lie.
+    TF32 drops 13 of 23 mantissa bits; torch enables it for convolutions, and NVIDIA's containers
+    everywhere. It changes a sixth of a small model's signs, which would fail an audit.
     """
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = is_large(parameters)
@@ -83,9 +85,9 @@ def refuse_tf32(parameters: int) -> None:
 
 @cache
 def is_bfloat16_fast(device: torch.device) -> bool:
-    """Whether a device has instructions for bfloat16: without them it takes twenty times as long.
+    """Return True if a device has bf16 instructions; emulation is twenty times slower.
 
-    Torch says so of the current CUDA device alone; a processor is asked to multiply.
+    Torch reports this only for the current CUDA device, so a CPU is benchmarked.
     """
     if device.type == "cuda":
         with torch.cuda.device(device):
@@ -94,7 +96,7 @@ def is_bfloat16_fast(device: torch.device) -> bool:
 
 
 def _time_product(dtype: torch.dtype) -> float:
-    """The shortest time of a few products, in seconds."""
+    """Return the shortest time of a few matmuls, in seconds."""
     matrix = torch.ones(_TRIED_SIZE, _TRIED_SIZE, dtype=dtype)
     moments = [time.perf_counter()]
     for _ in range(_TRIES):
@@ -104,7 +106,7 @@ def _time_product(dtype: torch.dtype) -> float:
 
 
 class BatchLoss(Protocol):
-    """The mean loss of some samples, which are `samples` of the batch."""
+    """A loss function: the mean loss of `tokens_bt`, which are the rows `samples` of the batch."""
 
     def __call__(
         self, model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
@@ -112,10 +114,7 @@ class BatchLoss(Protocol):
 
 
 def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-    """Mean cross-entropy of predicting each token of a sample from those before it.
-
-    Unless it is somebody's own model, whose program says what the loss is.
-    """
+    """Return the mean next-token cross-entropy, or a custom model's own loss."""
     if isinstance(model, CustomModel):
         return model.compute_loss(tokens_bt)
     inputs_bt, targets_bt = split_tokens(tokens_bt)
@@ -134,18 +133,18 @@ def accumulate_gradients(
     batch_loss: BatchLoss | None = None,
     predicted: int | None = None,
 ) -> float:
-    """Add the batch's mean gradient to every `parameter.grad`; returns the batch's mean loss.
+    """Add the batch's mean gradient to every `parameter.grad`, and return its mean loss.
 
     The loss is cross-entropy unless `batch_loss` is given. The mean is over predicted tokens,
-    however the batch is cut into portions. If these samples are only a part of the batch,
-    `predicted` is the number of its predictions; the sum over all parts is then the mean.
+    whatever the micro-batch size. If these samples are only part of a batch, `predicted` is the
+    whole
+    batch's number of predicted tokens, so that the parts sum to the mean.
 
-    A portion goes forward in so many pieces, and back all at once: devices that share a model work
-    on one each (GPipe, arXiv 1811.06965). Nothing is read back from them in between: the host would
-    wait, and then they for it.
+    For pipeline parallelism, each micro-batch runs forward in `pieces` parts and backward at once
+    (GPipe, arXiv 1811.06965). Nothing is read back in between: a host sync would stall the devices.
     """
     count, compute = len(tokens_bt), batch_loss or _cross_entropy
-    predicted_b, found, total = (tokens_bt[:, 1:] >= 0).sum(dim=1).tolist(), [], 0.0
+    predicted_b, micro_losses, total = (tokens_bt[:, 1:] >= 0).sum(dim=1).tolist(), [], 0.0
     predicted = predicted or max(1, sum(predicted_b))
     for begin in range(0, count, micro_batch or count):
         end = min(begin + (micro_batch or count), count)
@@ -162,8 +161,10 @@ def accumulate_gradients(
             losses.append(loss)
         loss = torch.stack(losses).sum()
         loss.backward()  # type: ignore[no-untyped-call]
-        found.append(loss.detach())
-    for value in torch.stack(found).tolist() if found else ():  # there may be no samples
+        micro_losses.append(loss.detach())
+    for value in (
+        torch.stack(micro_losses).tolist() if micro_losses else ()
+    ):  # there may be no samples
         total += value
     return total
 

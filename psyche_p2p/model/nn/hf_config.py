@@ -1,8 +1,8 @@
-"""`config.json` of a checkpoint: a Hugging Face model, plus which tier the tensors are.
+"""A checkpoint's `config.json`: a transformers config plus tier metadata.
 
-Every model that begins here is a Llama to `transformers`: squared ReLU is its `relu2`, biases are
+A model trained from scratch is a Llama to `transformers`: squared ReLU is its `relu2`, biases are
 its `attention_bias` and `mlp_bias`. A pretrained model keeps the allowlisted keys of its
-config.json (`config/families.py`). Keys of our own, which the library ignores, say the rest.
+config.json (`config/families.py`). The rest is in our own keys, which transformers ignores.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.spec.hf_names import CONSTANTS
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.tiers import tier_width
-from psyche_p2p.model.spec.tokenizer_files import describe_companions, read_companions
+from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 
 CONFIG_FILE = "config.json"
 _GATE = "matformer_suffix_gate"
 _MAX_BYTES = 1 << 20
 _ACTIVATIONS = {"silu": "silu", "relu_squared": "relu2"}
 _CURE = "use a model of a supported family, or correct its config.json"
-_OURS = "psyche_architecture"
-_WITH_EXPERTS = "glm4_moe"
-_OUR_MIXTURE = {
-    "model_type": _WITH_EXPERTS,
+_ARCHITECTURE_KEY = "psyche_architecture"
+_MOE_MODEL_TYPE = "glm4_moe"
+_MOE_SETTINGS = {
+    "model_type": _MOE_MODEL_TYPE,
     "n_shared_experts": 1,
     "first_k_dense_replace": 0,
     "norm_topk_prob": True,
@@ -52,15 +52,15 @@ _OUR_MIXTURE = {
     "partial_rotary_factor": 1.0,
     "num_nextn_predict_layers": 0,
 }
-"""Also of one that was exported, and has no key of ours."""
-_USUAL_CHOICE = ModelConfig.model_fields["experts_per_token"].default
+"""The Glm4Moe settings that match our MoE; they also identify an export without our keys."""
+_DEFAULT_EXPERTS_PER_TOKEN = ModelConfig.model_fields["experts_per_token"].default
 _OWN_PREFIXES = ("psyche_", "matformer_")
 _HEAD = "lm_head.weight"
 
 
 @dataclass(frozen=True, slots=True)
 class StoredConfig:
-    """What config.json says: the tier-0 form, the stored FFN width, and what it claims of tiers."""
+    """A validated config.json: the tier-0 model, the stored FFN width and the tier metadata."""
 
     model: ModelConfig
     width: int
@@ -72,7 +72,7 @@ class StoredConfig:
 def to_hugging_face(
     model: ModelConfig, held_tier: Tier, dtype: str, suffix_gate: SuffixGate | None = None
 ) -> dict[str, Any]:
-    """The content of config.json for a model that holds a tier."""
+    """Return the content of config.json for a model stored at `held_tier`."""
     if model.architecture == "custom":
         return {"model_type": "custom", "dtype": dtype}
     stored = {
@@ -121,28 +121,28 @@ def _describe_llama(model: ModelConfig) -> dict[str, Any]:
         "initializer_range": model.init_std,
         "bos_token_id": None,
         "eos_token_id": None,
-        _OURS: model.architecture,
+        _ARCHITECTURE_KEY: model.architecture,
     }
 
 
 def _describe_experts(model: ModelConfig) -> dict[str, Any]:
-    """What makes a Glm4Moe, which has our mixture, of a Llama."""
+    """Return the keys that turn a Llama config into a Glm4Moe one, which matches our MoE."""
     if not model.num_experts:
         return {}
     return {
         "architectures": ["Glm4MoeForCausalLM"],
         "n_routed_experts": model.num_experts,
         "num_experts_per_tok": model.experts_per_token,
-    } | _OUR_MIXTURE
+    } | _MOE_SETTINGS
 
 
 def without_own_keys(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The same config.json for a model that knows of no tiers."""
+    """Return a config.json without the `psyche_` and `matformer_` keys."""
     return {key: value for key, value in values.items() if not key.startswith(_OWN_PREFIXES)}
 
 
 def read_values(folder: Path) -> dict[str, Any]:
-    """The content of a checkpoint's config.json, as it is."""
+    """Read a checkpoint's config.json, without validating it."""
     return read_json_object(folder / CONFIG_FILE, _MAX_BYTES)
 
 
@@ -151,12 +151,12 @@ def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
     source = str(folder / CONFIG_FILE)
     try:
         claimed = _optional_tier(values, "matformer_tier")
-        is_ours = _OURS in values or values.items() >= _OUR_MIXTURE.items()
+        is_ours = _ARCHITECTURE_KEY in values or values.items() >= _MOE_SETTINGS.items()
         model, width = (_own_model if is_ours else _pretrained_model)(values, claimed)
     except (ValueError, KeyError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else _first_line(error)
         raise ModelError(f"{source!r}: {reason}", _CURE) from error
-    files = describe_companions(read_companions(folder))
+    files = describe_tokenizer_files(read_tokenizer_files(folder))
     model = model.model_copy(
         update={"pretrained": model.pretrained.model_copy(update={"files": files})}
     )
@@ -194,7 +194,7 @@ def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[
 
 
 def is_superfluous(name: str, *, is_tied: bool) -> bool:
-    """Whether files hold a tensor that follows from others, as some do."""
+    """Return True for a redundant stored tensor: a tied LM head or a constant buffer."""
     return (is_tied and name == _HEAD) or name.endswith(CONSTANTS)
 
 
@@ -208,7 +208,7 @@ def _llama_model(values: Mapping[str, Any], base: int, claimed: Tier | None) -> 
             "hidden_size": values["hidden_size"],
             "intermediate_size": base,
             "num_experts": values.get("n_routed_experts", 0),
-            "experts_per_token": values.get("num_experts_per_tok", _USUAL_CHOICE),
+            "experts_per_token": values.get("num_experts_per_tok", _DEFAULT_EXPERTS_PER_TOKEN),
             "num_layers": values["num_hidden_layers"],
             "num_attention_heads": values["num_attention_heads"],
             "num_key_value_heads": values.get("num_key_value_heads")
@@ -226,14 +226,14 @@ def _llama_model(values: Mapping[str, Any], base: int, claimed: Tier | None) -> 
 
 
 def _require_plain_llama(values: Mapping[str, Any]) -> None:
-    oddity = _find_oddity(values)
-    if oddity is not None:
-        raise ValueError(oddity)
+    reason = _find_unsupported(values)
+    if reason is not None:
+        raise ValueError(reason)
 
 
-def _find_oddity(values: Mapping[str, Any]) -> str | None:
-    """What keeps our own decoder from computing what a config.json describes."""
-    if values.get("model_type") not in ("llama", _WITH_EXPERTS):
+def _find_unsupported(values: Mapping[str, Any]) -> str | None:
+    """Return the reason why our own decoder cannot run a config.json, or None."""
+    if values.get("model_type") not in ("llama", _MOE_MODEL_TYPE):
         return f"model_type is {values.get('model_type')!r}, not 'llama'"
     if values["hidden_act"] not in _ACTIVATIONS.values():
         return f"hidden_act {values['hidden_act']!r} is not one of silu, relu2"
@@ -256,14 +256,14 @@ def _suffix_gate(values: Mapping[str, Any], source: str) -> SuffixGate | None:
     if gate is None:
         return None
     try:
-        # as JSON, because only there an object may strictly become a dataclass
+        # via JSON: only there does strict mode turn an object into a dataclass
         return TypeAdapter(SuffixGate).validate_json(json.dumps(gate), strict=True)
     except ValueError as error:
         raise ModelError(f"{source!r}: {_GATE} {_first_line(error)}", _CURE) from error
 
 
 def _base_width(values: Mapping[str, Any], width: int, claimed: Tier | None) -> int:
-    """The tier-0 width: as stored, else from the claimed tier, else the width itself."""
+    """Return the tier-0 FFN width: as stored, else from the claimed tier, else `width`."""
     base = values.get("matformer_base_intermediate_size")
     if base is None:
         return width << (claimed or 0)

@@ -1,8 +1,8 @@
-"""A decoder of the `transformers` library, for every family but the one we have ourselves.
+"""A `transformers` decoder, for the model families that our own decoder does not implement.
 
-Feed-forward layers of the same three matrices are replaced by ours, which run at any tier; others
-stay as they are, and such a model has no tiers. A run's founder describes the model, so
-transformers gets only allowlisted keys (`config/families.py`), no remote code and no hub.
+Llama-style FFNs are replaced by ours, which run at any tier; a model with another FFN keeps it and
+has no tiers. The run's founder controls the model config, so transformers gets only allowlisted
+keys (`config/families.py`), no remote code and no hub access.
 """
 
 from __future__ import annotations
@@ -18,82 +18,83 @@ from torch import Tensor, nn
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.nn.feed_forward import FeedForward, FfnView
+from psyche_p2p.model.nn.feed_forward import Activation, FeedForward, FfnView, PrefixView
 from psyche_p2p.model.nn.hf_config import read_pretrained, to_hugging_face
-from psyche_p2p.model.spec.hf_names import name_part
+from psyche_p2p.model.spec.hf_names import canonical_module_name
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 _BUILDING = threading.Lock()
 
 
 class HFDecoder(nn.Module):
-    """Embedding, blocks and final norm under the names that a checkpoint has below `model.`."""
+    """Embedding, decoder layers and final norm of a transformers model, under canonical names."""
 
     embed_tokens: nn.Embedding
     layers: nn.ModuleList
 
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
-        values = read_library_values(config)
-        theirs = build_library_model(config, width, has_head=False)
-        layers = theirs.layers if has_tiers(config) else ()
+        values = read_hf_config(config)
+        hf_model = build_hf_model(config, width, has_head=False)
+        layers = hf_model.layers if has_tiers(config) else ()
         self._feed_forwards = [
-            _TieredFeedForward(config.hidden_size, width, layer.mlp.act_fn, bias=False)
-            for layer in layers
+            _TieredFeedForward(config.hidden_size, width, layer.mlp.act_fn) for layer in layers
         ]
-        for layer, own in zip(layers, self._feed_forwards, strict=True):
-            layer.mlp = own
-        for name, part in theirs.named_children():
-            self.add_module(name_part(name, values), part)
-        self._run = theirs.forward  # over the same parts
+        for layer, ffn in zip(layers, self._feed_forwards, strict=True):
+            layer.mlp = ffn
+        for name, part in hf_model.named_children():
+            self.add_module(canonical_module_name(name, values), part)
+        self._run = hf_model.forward  # shares the submodules registered above
 
     def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
-        """The final hidden states."""
-        for own in self._feed_forwards:
-            own.view = view
+        """Return the final hidden states."""
+        for ffn in self._feed_forwards:
+            ffn.view = view
         hidden_btd: Tensor = self._run(input_ids=tokens_bt, use_cache=False).last_hidden_state
         return hidden_btd
 
 
 class _TieredFeedForward(FeedForward):
-    """The library's blocks call it without a view, so it is told before."""
+    """An FFN that stores its view, because transformers layers call it without one."""
 
-    view: FfnView
+    def __init__(self, hidden_size: int, width: int, activate: Activation) -> None:
+        super().__init__(hidden_size, width, activate, bias=False)
+        self.view: FfnView = PrefixView(width)
 
     def forward(self, x_btd: Tensor, view: FfnView | None = None) -> Tensor:
         return super().forward(x_btd, view or self.view)
 
 
-def read_library_values(config: ModelConfig) -> dict[str, Any]:
-    """The config.json that a known model came with, or that ours has in a checkpoint."""
+def read_hf_config(config: ModelConfig) -> dict[str, Any]:
+    """Return the transformers config of a model: the pretrained one, or our export's."""
     if not config.pretrained.config:
         return to_hugging_face(config, UNIVERSAL, "float32")
     return read_pretrained(config)
 
 
-def build_library_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
-    """The library's model, parameters without values; it has buffers that need theirs."""
+def build_hf_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
+    """Build the transformers model with uninitialized parameters and initialized buffers."""
     from transformers import AutoConfig, AutoModel, AutoModelForCausalLM  # takes seconds
     from transformers.initialization import no_init_weights
 
-    values = read_library_values(config) | {"intermediate_size": width}
+    values = read_hf_config(config) | {"intermediate_size": width}
     family = values.pop("model_type")
     auto_class: Any = AutoModelForCausalLM if has_head else AutoModel
     try:
         with _hub_offline(), no_init_weights(), torch.device("cpu"):
-            theirs = auto_class.from_config(
+            hf_model = auto_class.from_config(
                 AutoConfig.for_model(family, **values),
                 attn_implementation="sdpa",
                 dtype=torch.float32,
                 trust_remote_code=False,
             )
-    except Exception as error:  # its own checks of a configuration raise errors of any type
+    except Exception as error:  # its config validation raises errors of any type
         reason = " ".join(str(error).split())[:160]
         raise ModelError(
             f"transformers cannot build this run's {family} model: {reason}",
             "check model.pretrained.config, or update: pip install -U transformers",
         ) from error
-    return theirs.eval()  # no dropout: whoever does a peer's work again gets the same
+    return hf_model.eval()  # no dropout: an audit must reproduce the gradients
 
 
 @contextmanager

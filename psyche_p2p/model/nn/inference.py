@@ -1,4 +1,4 @@
-"""Running a trained model: its held-out loss at every tier, and the continuation of a text.
+"""Inference: held-out evaluation at every tier, and text generation.
 
 Shape suffixes: b sample, t token, d hidden, v vocabulary.
 """
@@ -35,7 +35,7 @@ class TierLoss:
 
 
 def held_tiers(model: Transformer) -> list[Tier]:
-    """The tiers a model can run: its own and all smaller ones."""
+    """Return the tiers that a model can run: its own and all smaller ones."""
     return [Tier(tier) for tier in range(model.held_tier, model.config.max_tier + 1)]
 
 
@@ -45,7 +45,7 @@ def evaluate(
     precision: Precision = Precision.FLOAT32,
     on_batch: Callable[[], object] = lambda: None,
 ) -> list[TierLoss]:
-    """The loss at every tier over batches of samples [b, t + 1], each read once."""
+    """Return the loss at every tier, in one pass over batches of shape [b, t + 1]."""
     tiers = held_tiers(model)
     sums, count = dict.fromkeys(tiers, 0.0), 0
     with torch.no_grad(), _without_dropout(model):
@@ -64,7 +64,7 @@ def evaluate(
 
 @contextmanager
 def _without_dropout(model: Transformer) -> Iterator[None]:
-    """Somebody's own model is measured as it will be used; ours have nothing that differs."""
+    """Put a custom model in eval mode; the built-in models have no dropout."""
     if not isinstance(model, CustomModel):
         yield
         return
@@ -77,9 +77,9 @@ def _without_dropout(model: Transformer) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """How the next token is chosen. Temperature 0 takes the likeliest; top_k 0 and top_p 1 are off.
+    """Sampling settings. Temperature 0 is greedy decoding; top_k 0 and top_p 1 are off.
 
-    Top-p keeps the fewest likeliest tokens whose probabilities reach it (arXiv 1904.09751).
+    Top-p is nucleus sampling (arXiv 1904.09751).
     """
 
     temperature: float = 0.8
@@ -97,7 +97,7 @@ class Sampling:
 
 
 def generate(model: Transformer, prompt: Sequence[int], sampling: Sampling) -> Iterator[int]:
-    """Token after token, without end. The model sees the last `max_seq_len` of them."""
+    """Yield sampled tokens indefinitely; the context is the last `max_seq_len` tokens."""
     require_tokens(model, prompt)
     generator = torch.Generator().manual_seed(sampling.seed)
     tokens = list(prompt)
@@ -111,7 +111,7 @@ def generate(model: Transformer, prompt: Sequence[int], sampling: Sampling) -> I
 
 
 def require_tokens(model: Transformer, prompt: Sequence[int]) -> None:
-    """ModelError unless there is a prompt and the model knows all of it."""
+    """Raise a ModelError if the prompt is empty or has a token outside the vocabulary."""
     if not prompt:
         raise ModelError("the prompt is empty", "give at least one token to continue")
     for token in prompt:
@@ -123,7 +123,7 @@ def require_tokens(model: Transformer, prompt: Sequence[int]) -> None:
 
 
 def choose_token(logits_v: Tensor, sampling: Sampling, generator: torch.Generator) -> int:
-    """One token from the distribution that the sampling leaves of the logits."""
+    """Sample one token from logits, after temperature, top-k and top-p."""
     if sampling.temperature == 0:
         return int(logits_v.argmax())
     kept_v = keep_top_p(keep_top_k(logits_v / sampling.temperature, sampling.top_k), sampling.top_p)
@@ -131,7 +131,7 @@ def choose_token(logits_v: Tensor, sampling: Sampling, generator: torch.Generato
 
 
 def keep_top_k(logits_v: Tensor, top_k: int) -> Tensor:
-    """Minus infinity for all but the k largest logits; ties with the k-th stay."""
+    """Mask all but the k largest logits with -inf; ties with the k-th are kept."""
     if top_k == 0 or top_k >= len(logits_v):
         return logits_v
     smallest = logits_v.topk(top_k).values[-1]
@@ -139,7 +139,7 @@ def keep_top_k(logits_v: Tensor, top_k: int) -> Tensor:
 
 
 def keep_top_p(logits_v: Tensor, top_p: float) -> Tensor:
-    """Minus infinity for all but the fewest likeliest tokens that together reach `top_p`."""
+    """Mask all but the smallest set of top logits whose probability reaches `top_p`."""
     if top_p >= 1:
         return logits_v
     sorted_v, order_v = logits_v.sort(descending=True)

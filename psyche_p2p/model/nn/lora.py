@@ -1,4 +1,4 @@
-"""A model that stays as it is, with adapters beside its matrices as its only parameters."""
+"""LoRA modules: a frozen, optionally quantized base model whose only parameters are adapters."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from psyche_p2p.model.spec.lora import BasePrecision, is_adapted, without_adapte
 from psyche_p2p.model.spec.schema import parameter_shapes
 
 ReadTensor = Callable[[str], Tensor]
-"""One tensor of the base, in any type."""
+"""A function that reads a base model tensor by name, in any dtype."""
 
 
 class LoRALinear(nn.Module):
-    """A frozen layer to which a product of two small matrices is added."""
+    """A frozen linear layer plus a low-rank update: `W x + scale * B A x + bias`."""
 
     bias: Tensor | None
 
@@ -42,7 +42,7 @@ def adapted_model(
     precision: BasePrecision = BasePrecision.FLOAT32,
     device: torch.device | None = None,
 ) -> Transformer:
-    """A model with these adapters; without `read` it has no base, and nothing can be run."""
+    """Build a LoRA model. Without `read` its base is on the meta device and it cannot run."""
     require_state(parameter_shapes(config), adapters)
     model = empty_model(config)
     for name, shape in parameter_shapes(without_adapter(config)).items():
@@ -50,9 +50,9 @@ def adapted_model(
         value = torch.empty(shape, device="meta") if read is None else read(name).to(device)
         layer = model.get_submodule(path)
         if is_adapted(name, shape):
-            small = [adapters[f"{path}.lora_{one}.weight"].to(device) for one in "AB"]
-            bias = dict(layer.named_buffers()).get("bias")  # frozen before, in the order of names
-            adapted = LoRALinear(QuantizedLinear(value.float(), precision), bias, *small)
+            factors = [adapters[f"{path}.lora_{factor}.weight"].to(device) for factor in "AB"]
+            bias = dict(layer.named_buffers()).get("bias")  # already frozen: names are sorted
+            adapted = LoRALinear(QuantizedLinear(value.float(), precision), bias, *factors)
             adapted.scale = _find_scale(config)
             model.set_submodule(path, adapted)
         else:
@@ -60,20 +60,20 @@ def adapted_model(
     return model if read is None else model.to(device)
 
 
-def add_adapters(theirs: nn.Module, config: ModelConfig, precision: BasePrecision) -> None:
-    """Put adapters that say nothing beside the matrices of the transformers library's model."""
+def add_adapters(hf_model: nn.Module, config: ModelConfig, precision: BasePrecision) -> None:
+    """Wrap the linear layers of a transformers model in zero-initialized LoRA adapters."""
     shapes = parameter_shapes(config)
     for path in {name.rpartition(".lora_")[0] for name in shapes}:
-        layer = theirs.get_submodule(path)
-        small = [torch.zeros(shapes[f"{path}.lora_{one}.weight"]) for one in "AB"]
+        layer = hf_model.get_submodule(path)
+        factors = [torch.zeros(shapes[f"{path}.lora_{factor}.weight"]) for factor in "AB"]
         frozen = QuantizedLinear(cast("Tensor", layer.weight).detach(), precision)
-        adapted = LoRALinear(frozen, cast("Tensor | None", layer.bias), *small)
+        adapted = LoRALinear(frozen, cast("Tensor | None", layer.bias), *factors)
         adapted.scale = _find_scale(config)
-        theirs.set_submodule(path, adapted)
+        hf_model.set_submodule(path, adapted)
 
 
 def _find_scale(config: ModelConfig) -> float:
-    """What the product of an adapter's matrices counts."""
+    """Return the LoRA scale, alpha / rank."""
     return config.lora.alpha / config.lora.rank
 
 
@@ -84,7 +84,7 @@ def _linear(weight_oi: Tensor) -> nn.Linear:
 
 
 def _freeze(layer: nn.Module, kind: str, value: Tensor, precision: BasePrecision) -> None:
-    """Have a tensor that is no parameter any more; what an embedding says stays float32."""
+    """Replace a parameter by a buffer; an embedding stored in bf16 still outputs float32."""
     if value.ndim == 2 and precision is not BasePrecision.FLOAT32:
         value = value.to(torch.bfloat16)
         layer.register_forward_hook(lambda _layer, _inputs, out: out.float())

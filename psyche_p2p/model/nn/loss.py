@@ -1,12 +1,12 @@
-"""Losses of next-token predictions without ever holding the logits of a whole batch.
+"""Chunked linear cross-entropy: next-token losses that never materialize a whole batch's logits.
 
-At a vocabulary of 32,000 the logits and their gradient outweigh everything else in a small model's
-step. `linear_loss` walks over the positions in chunks and makes the gradients during the forward
-pass, so that only one chunk of logits exists at a time (the idea of Liger Kernel,
-arXiv 2410.10989). Sums are float32 whatever the matrices are multiplied in.
+At a vocabulary of 32,000 the logits and their gradient dominate a small model's memory.
+`linear_loss` processes the positions in chunks and computes the gradients during the forward
+pass, so that only one chunk of logits exists at a time (as in Liger Kernel, arXiv 2410.10989).
+Reductions are float32 whatever the matmul dtype.
 
-A token below zero stands for `~token` and is read but not predicted: instructions, padding. Samples
-of plain text have none.
+The loss mask is in the tokens: a negative value is `~token`, which is an input but not a target
+(prompts, padding). Samples of plain text have none.
 
 Shape suffixes: b sample, t token, n position, d hidden, v vocabulary.
 """
@@ -20,37 +20,37 @@ import torch.nn.functional as F
 from torch import Tensor
 
 IGNORED = -100
-_POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 words: the logits stay in cache
-_ON_CARDS = 1024  # each time, all of the output layer's gradient passes through their memory
+_POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
+_GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
 
 
 def positions_at_once(device: torch.device) -> int:
-    """Of how many positions the logits are there at a time."""
-    return _POSITIONS_AT_ONCE if device.type == "cpu" else _ON_CARDS
+    """Return the number of positions per chunk of logits on a device."""
+    return _POSITIONS_AT_ONCE if device.type == "cpu" else _GPU_POSITIONS_AT_ONCE
 
 
 def split_tokens(tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
-    """The model's inputs, and for each the token after it or IGNORED."""
+    """Split samples into inputs and next-token targets; masked targets become IGNORED."""
     inputs_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt)[:, :-1]
     targets_bt = tokens_bt[:, 1:]
     return inputs_bt, targets_bt.masked_fill(targets_bt < 0, IGNORED)
 
 
 def count_predicted(tokens_bt: Tensor) -> int:
-    """How many predictions the loss of these samples is the mean of; at least one."""
+    """Count the unmasked targets of these samples, but at least one."""
     return max(1, int((tokens_bt[:, 1:] >= 0).sum()))
 
 
 class LogitsLoss(Protocol):
-    """What `linear_loss` asks of a loss: the weighted sum of a loss at every position."""
+    """A loss for `linear_loss`: a weighted sum of per-position losses on the logits."""
 
     shares_n: Tensor
-    """Every position's weight in the sum."""
+    """The weight of each position in the sum."""
 
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        """The losses of these positions, not yet weighted, and their gradients in the logits."""
+        """Return the unweighted losses of these positions and their gradient in the logits."""
 
 
 def linear_cross_entropy(hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor) -> Tensor:
@@ -59,7 +59,7 @@ def linear_cross_entropy(hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor
 
 
 def linear_loss(hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss) -> Tensor:
-    """The loss of the logits `hidden @ weight.T`, which are never all there at once."""
+    """Return a loss of the logits `hidden @ weight.T`, computed chunk by chunk."""
     if not torch.is_grad_enabled():
         return _run(hidden_nd, weight_vd, loss, (False, False))[0]
     value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)  # type: ignore[no-untyped-call]
@@ -67,13 +67,13 @@ def linear_loss(hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss) -> Tenso
 
 
 def mean_shares(targets_n: Tensor) -> Tensor:
-    """Each position's weight in the mean: zero where its target is ignored."""
+    """Return each position's weight in the mean; zero where its target is IGNORED."""
     kept_n = (targets_n != IGNORED).to(torch.float32)
     return kept_n / kept_n.sum().clamp(min=1)
 
 
 def sum_type(tensor: Tensor) -> torch.dtype:
-    """What sums of this tensor's numbers are taken in."""
+    """Return the accumulation dtype for a tensor: at least float32."""
     return torch.promote_types(tensor.dtype, torch.float32)
 
 
@@ -85,14 +85,14 @@ class _CrossEntropy:
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        logs_nv = logits_nv.log_softmax(dim=1, dtype=sum_type(logits_nv))
+        logprobs_nv = logits_nv.log_softmax(dim=1, dtype=sum_type(logits_nv))
         targets_n1 = self._targets_n1[part]
-        losses_n = -logs_nv.gather(1, targets_n1).squeeze(1)
-        return losses_n, _logits_gradient(logs_nv, targets_n1) if wants_gradient else None
+        losses_n = -logprobs_nv.gather(1, targets_n1).squeeze(1)
+        return losses_n, _logits_gradient(logprobs_nv, targets_n1) if wants_gradient else None
 
 
 def product_type(tensor: Tensor) -> torch.dtype:
-    """What autocast would multiply this tensor in."""
+    """Return the dtype in which autocast would multiply this tensor."""
     device = tensor.device.type
     if torch.is_autocast_enabled(device):
         return torch.get_autocast_dtype(device)
@@ -106,7 +106,8 @@ class _LinearLoss(torch.autograd.Function):
         value, grads = _run(hidden_nd, weight_vd, loss, wanted)
         types = hidden_nd.dtype, weight_vd.dtype
         kept = (
-            None if grad is None else grad.to(one) for grad, one in zip(grads, types, strict=True)
+            None if grad is None else grad.to(dtype)
+            for grad, dtype in zip(grads, types, strict=True)
         )
         ctx.save_for_backward(*kept)
         return value
@@ -122,7 +123,7 @@ class _LinearLoss(torch.autograd.Function):
 def _run(
     hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: tuple[bool, bool]
 ) -> tuple[Tensor, tuple[Tensor | None, Tensor | None]]:
-    """Loss and gradients with products in autocast's type, which torch does not choose for us."""
+    """Compute loss and gradients, casting the inputs to the autocast dtype by hand."""
     dtype = product_type(hidden_nd)
     with torch.autocast(hidden_nd.device.type, enabled=False):
         return _loss_and_gradients(hidden_nd.to(dtype), weight_vd.to(dtype), loss, wanted)
@@ -143,7 +144,7 @@ def _loss_and_gradients(
         total += losses_n @ share_n
         if grad_nv is None:
             continue
-        # Rows are weighted where they are narrow: among the hidden states, not the logits
+        # Apply the row weights to the hidden states, which are narrower than the logits
         share_n1, grad_nv = share_n.unsqueeze(1), grad_nv.to(weight_vd.dtype)
         if hidden_grad is not None:
             torch.mul(grad_nv @ weight_vd, share_n1, out=hidden_grad[part])
@@ -152,7 +153,7 @@ def _loss_and_gradients(
     return total, (hidden_grad, weight_grad)
 
 
-def _logits_gradient(logs_nv: Tensor, targets_n1: Tensor) -> Tensor:
-    """Softmax minus one-hot, in the memory of the logarithms."""
-    grad_nv = logs_nv.exp_()
+def _logits_gradient(logprobs_nv: Tensor, targets_n1: Tensor) -> Tensor:
+    """Return softmax minus one-hot, overwriting the logprobs."""
+    grad_nv = logprobs_nv.exp_()
     return grad_nv.scatter_add_(1, targets_n1, grad_nv.new_full(targets_n1.shape, -1.0))

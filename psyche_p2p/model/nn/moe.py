@@ -1,14 +1,13 @@
-"""Feed-forward layers of many experts, of which every token uses a few (DeepSeekMoE, 2401.06066).
+"""Mixture-of-experts FFN with one shared expert (DeepSeekMoE, arXiv 2401.06066).
 
-One more expert is used by all tokens. A router scores the others for each token; who is chosen
-follows from these scores and a bias, and only the scores say how much a chosen one counts. The bias
-keeps the experts busy alike (arXiv 2408.15664): it falls for those with more tokens than the mean,
-and rises for the others. It is a parameter like any other, so peers vote on it by the tokens that
-they saw, and agree on it to the bit.
+A router scores the experts for each token. The top-k are selected by score plus a bias, and
+weighted by score alone. The bias gives auxiliary-loss-free load balancing (arXiv 2408.15664): it
+falls for experts with more tokens than the mean, and rises for the others. It is an ordinary
+parameter, so each peer's sign update reflects its own tokens, and all peers hold the same bits.
 
-A tier holds the first units of every expert, and the whole router.
+A tier holds the first neurons of every expert, and the whole router.
 
-Shape suffixes: b batch, t position, n token, d hidden, e expert, k one of those that are chosen.
+Shape suffixes: b batch, t position, n token, d hidden, e expert, k selected expert.
 """
 
 from __future__ import annotations
@@ -23,14 +22,15 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.nn.feed_forward import ACTIVATIONS, FeedForward, FfnView
 
 _BALANCE_SIZE = 1e-12
-"""Of the biases' gradients. Steps are scaled by their own size, but not above what is as small as
-this (`optim/muon.py`): so a bias moves the slower, the better the experts are balanced."""
+"""Scale of the bias gradients. Steps are normalized with an epsilon of about this size
+(`optim/muon.py`), so a bias moves more slowly the better the experts are balanced.
+"""
 
 _EXPERTS = ".mlp.experts."
 
 
 class Router(nn.Module):
-    """Which experts a token uses, and how much each counts."""
+    """Top-k sigmoid router with a load-balancing bias."""
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
@@ -38,16 +38,16 @@ class Router(nn.Module):
         self.e_score_correction_bias = nn.Parameter(torch.empty(config.num_experts))
         self._chosen_count = config.experts_per_token
         self.loads_e: Tensor | None = None
-        """How many tokens each expert had in the last forward pass, of its mean."""
+        """Tokens per expert in the last forward pass, relative to the mean."""
 
     def forward(self, x_nd: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """The experts of each token, what they count, and how many tokens each expert has."""
+        """Return each token's experts, their weights, and the token count of each expert."""
         with torch.autocast(x_nd.device.type, enabled=False):
             scores_ne = F.linear(x_nd.float(), self.weight.float()).sigmoid()
         with torch.no_grad():
             chosen_nk = (scores_ne + self.e_score_correction_bias).topk(self._chosen_count).indices
             chosen = chosen_nk.flatten()
-            # torch.bincount would wait for a graphics card, twice
+            # torch.bincount would synchronize with the GPU twice
             counts_e = scores_ne.new_zeros(len(self.weight))
             counts_e.scatter_add_(0, chosen, scores_ne.new_ones(chosen.shape))
             self.loads_e = counts_e * (len(self.weight) / chosen_nk.numel())
@@ -55,14 +55,14 @@ class Router(nn.Module):
         return chosen_nk, shares_nk / (shares_nk.sum(dim=1, keepdim=True) + 1e-20), counts_e
 
     def balance(self) -> Tensor:
-        """Nothing, but its gradient lowers the bias of experts that had too many tokens."""
-        assert self.loads_e is not None, "nothing has passed"
+        """Return a zero-valued loss term whose gradient lowers the bias of overloaded experts."""
+        assert self.loads_e is not None, "no forward pass has run"
         pull = (self.e_score_correction_bias * (self.loads_e - 1)).sum() * _BALANCE_SIZE
         return pull - pull.detach()
 
 
-class Mixture(nn.Module):
-    """The experts of one layer, each a feed-forward layer of its own."""
+class MoE(nn.Module):
+    """One MoE layer: a router, the routed experts and a shared expert."""
 
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
@@ -80,46 +80,46 @@ class Mixture(nn.Module):
         x_nd = x_btd.flatten(0, 1)
         chosen_nk, shares_nk, counts_e = self.gate(x_nd)
         out_nd = view.run(self.shared_experts, x_nd)
-        order = chosen_nk.flatten().argsort(stable=True)  # all of the first expert's, then ...
+        order = chosen_nk.flatten().argsort(stable=True)  # grouped by expert
         tokens, shares = order // chosen_nk.shape[1], shares_nk.flatten()[order]
         counts = counts_e.int().tolist()
         parts = zip(self._experts, tokens.split(counts), shares.split(counts), strict=True)
-        for expert, own, share in parts:
-            if len(own):
-                said_nd = view.run(expert, x_nd[own]) * share[:, None]
-                out_nd = out_nd.index_add(0, own, said_nd.to(out_nd.dtype))
+        for expert, rows, share in parts:
+            if len(rows):
+                expert_nd = view.run(expert, x_nd[rows]) * share[:, None]
+                out_nd = out_nd.index_add(0, rows, expert_nd.to(out_nd.dtype))
         return out_nd.view(x_btd.shape)
 
 
 def balance_loads(model: nn.Module) -> Tensor | None:
-    """What to add to a batch's loss, which it leaves as it is; None for a model without experts."""
+    """Return the zero-valued load-balancing loss term, or None for a dense model."""
     routers = [module for module in model.modules() if isinstance(module, Router)]
     if not routers:
         return None
-    balances = [router.balance() for router in routers]  # on several devices, maybe
-    return torch.stack([one.to(balances[0].device) for one in balances]).sum()
+    balances = [router.balance() for router in routers]  # possibly on several devices
+    return torch.stack([balance.to(balances[0].device) for balance in balances]).sum()
 
 
 def measure_loads(model: nn.Module) -> tuple[float, ...]:
-    """What each tenth of all experts had at most in the last forward pass."""
-    found = [module.loads_e for module in model.modules() if isinstance(module, Router)]
-    return find_tenths([one for one in found if one is not None])
+    """Return the deciles of expert load in the last forward pass."""
+    loads = [module.loads_e for module in model.modules() if isinstance(module, Router)]
+    return load_deciles([load for load in loads if load is not None])
 
 
-def find_tenths(loads: Sequence[Tensor]) -> tuple[float, ...]:
-    """What each tenth of all layers' experts had at most; 1 is the mean.
+def load_deciles(loads: Sequence[Tensor]) -> tuple[float, ...]:
+    """Return the 11 deciles, minimum to maximum, of all layers' expert loads (mean 1).
 
-    The first is what the idlest had. Empty for a model without experts.
+    The result is empty for a dense model.
     """
     if not loads:
         return ()
-    all_loads = torch.cat([one.cpu() for one in loads]).float()
-    tenths = torch.quantile(all_loads, torch.linspace(0, 1, 11))
-    return tuple(round(one, 3) for one in tenths.tolist())
+    all_loads = torch.cat([load.cpu() for load in loads]).float()
+    deciles = torch.quantile(all_loads, torch.linspace(0, 1, 11))
+    return tuple(round(decile, 3) for decile in deciles.tolist())
 
 
 def fuse_experts(state: Mapping[str, Tensor], count: int) -> dict[str, Tensor]:
-    """The same with all experts of a layer in two tensors, as the transformers library has them."""
+    """Stack each layer's experts into two tensors, the layout that transformers uses."""
     fused = {name: tensor for name, tensor in state.items() if _EXPERTS not in name}
     for layer in {name.partition(_EXPERTS)[0] + _EXPERTS for name in state.keys() - fused.keys()}:
         gates, ups, downs = (

@@ -1,9 +1,9 @@
-"""Matrices that are never trained, in as many bits as a machine has room for.
+"""Frozen linear layers stored in float32, bf16, int8 or NF4.
 
-Whatever they are stored in, products are taken in the type of what comes in, with the matrix made
-anew for each: it is never kept, neither for the backward pass nor between two layers.
+The weight is dequantized to the compute dtype for each matmul. That copy is never kept, not even
+for the backward pass.
 
-Shape suffixes: i input, o output, n a block of neighbours.
+Shape suffixes: i input, o output, b quantization group, n weight within a group.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from psyche_p2p.model.nn.loss import product_type
 from psyche_p2p.model.spec.lora import NF4_BLOCK, BasePrecision
 
 _NF4_END = 0.9677083
-"""Where the normal distribution is cut off, as a probability (QLoRA's own code)."""
-_STRETCHES = 64
-"""So many that none has two places where another of the 16 values becomes the nearest."""
+"""The outermost quantile of the NF4 code book (from QLoRA's reference code)."""
+_BINS = 64
+"""Bins of the lookup table; enough that no bin contains two NF4 decision boundaries."""
 _BLOCKS_AT_ONCE = 1 << 14
-"""What is made of these on the way stays in a processor's cache."""
+"""Groups quantized per step, so that the temporaries fit the CPU cache."""
 
 
 class QuantizedLinear(nn.Module):
-    """One matrix, and no parameter."""
+    """A frozen, optionally quantized linear layer without bias or parameters."""
 
     codes: Tensor
     scales: Tensor
@@ -38,7 +38,7 @@ class QuantizedLinear(nn.Module):
         self._shape = weight_oi.shape
         scales = torch.ones((), device=weight_oi.device)
         if precision is BasePrecision.INT8:
-            scales = _largest(weight_oi) / 127
+            scales = _absmax(weight_oi) / 127
             codes = (weight_oi / scales).round().to(torch.int8)
         elif precision is BasePrecision.NF4:
             blocks_bn = F.pad(weight_oi.flatten(), (0, -weight_oi.numel() % NF4_BLOCK))
@@ -51,7 +51,7 @@ class QuantizedLinear(nn.Module):
         self.register_buffer("scales", scales, persistent=False)
 
     def read(self, dtype: torch.dtype) -> Tensor:
-        """The matrix, as exactly as it is known."""
+        """Return the dequantized weight."""
         if self._precision is BasePrecision.INT8:
             return self.codes.to(dtype) * self.scales.to(dtype)
         if self._precision is BasePrecision.NF4:
@@ -62,7 +62,7 @@ class QuantizedLinear(nn.Module):
         return self.codes.to(dtype)
 
     def forward(self, x: Tensor) -> Tensor:
-        """`x @ weight.T`."""
+        """Return `x @ weight.T`."""
         product: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
         return product
 
@@ -79,45 +79,45 @@ class _Product(torch.autograd.Function):
         return grad.to(ctx.type) @ ctx.matrix.read(ctx.type), None
 
 
-def _largest(rows: Tensor) -> Tensor:
-    """The largest magnitude in each row, and never zero."""
+def _absmax(rows: Tensor) -> Tensor:
+    """Return the absmax of each row, clamped above zero."""
     return rows.abs().amax(dim=1, keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
 
 
 def _to_nf4(blocks_bn: Tensor) -> tuple[Tensor, Tensor]:
-    """For each number the nearest of 16, two in a byte; and the factor of each block."""
-    scales = _largest(blocks_bn)
+    """Quantize groups to NF4; return the codes, two per byte, and each group's scale."""
+    scales = _absmax(blocks_bn)
     codes = _find_nearest(blocks_bn / scales)
     return codes[:, ::2] * 16 + codes[:, 1::2], scales
 
 
 def _find_nearest(values_bn: Tensor) -> Tensor:
-    """The number of the nearest of the 16 values: five times as fast as a search for each."""
-    firsts, limits = _nf4_stretches(values_bn.device)
+    """Return the nearest NF4 code by table lookup, five times as fast as a binary search."""
+    firsts, limits = _nf4_bins(values_bn.device)
     values = values_bn.flatten()
-    stretches = ((values + 1) * (_STRETCHES / 2)).int().clamp_(max=_STRETCHES - 1)
-    codes = firsts.index_select(0, stretches) + (values > limits.index_select(0, stretches))
+    bins = ((values + 1) * (_BINS / 2)).int().clamp_(max=_BINS - 1)
+    codes = firsts.index_select(0, bins) + (values > limits.index_select(0, bins))
     return codes.view_as(values_bn)
 
 
 @cache
-def _nf4_stretches(device: torch.device) -> tuple[Tensor, Tensor]:
-    """For stretches from -1 to 1 the first value that is nearest there, and up to where it is."""
+def _nf4_bins(device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return, for each bin from -1 to 1, its first NF4 code and that code's upper boundary."""
     values = _nf4_values(torch.device("cpu"))
     limits = torch.cat(((values[1:] + values[:-1]) / 2, torch.full((1,), torch.inf)))
-    firsts = torch.bucketize(torch.linspace(-1, 1, _STRETCHES + 1)[:-1], limits)
+    firsts = torch.bucketize(torch.linspace(-1, 1, _BINS + 1)[:-1], limits)
     return firsts.to(device, torch.uint8), limits[firsts].to(device)
 
 
 @cache
 def _nf4_pairs(device: torch.device) -> Tensor:
-    """What the two numbers in a byte are, for every byte."""
+    """Return the table from a byte to its two NF4 values."""
     values = _nf4_values(device)
     return torch.stack(torch.meshgrid(values, values, indexing="ij"), dim=-1).view(-1, 2)
 
 
 def _nf4_values(device: torch.device) -> Tensor:
-    """Sixteen quantiles of the normal distribution from -1 to 1, zero among them."""
+    """Return the NF4 code book: 16 normal quantiles scaled to [-1, 1], including zero."""
     halves = [
         torch.special.ndtri(torch.linspace(0.5, _NF4_END, count, dtype=torch.float64))
         for count in (8, 9)

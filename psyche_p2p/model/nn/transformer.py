@@ -1,10 +1,10 @@
-"""The decoder that a run trains, at any tier: Llama's structure and names, or a library's model.
+"""The decoder-only language model of a run, at any tier: our Llama, or a transformers model.
 
-Modules are made without memory (on the meta device) and filled by `model_from_state`: first weights
-come from `initial_values.py` or a checkpoint, never from a library's generator. With silu and no
-bias the `nanogpt` architecture computes what `llama` does; it also allows squared ReLU and biases.
+Modules are built on the meta device and filled by `model_from_state`: initial weights come from
+`spec/init.py` or a checkpoint, never from torch's RNG. With SiLU and no bias, the `nanogpt`
+architecture equals `llama`; it also allows squared ReLU and biases.
 
-Shape suffixes: b batch, t position, d hidden, h head, k width of a head, v vocabulary.
+Shape suffixes: b batch, t position, d hidden, h head, k head dimension, v vocabulary.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from psyche_p2p.model.nn.feed_forward import (
     gated_view,
 )
 from psyche_p2p.model.nn.hf_decoder import HFDecoder
-from psyche_p2p.model.nn.moe import Mixture
+from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, slice_state, tier_width
 
 
 class RmsNorm(nn.Module):
-    """Division by the root mean square, in float32, then a learned scale (arXiv 1910.07467)."""
+    """RMSNorm, computed in float32 (arXiv 1910.07467)."""
 
     def __init__(self, width: int, eps: float) -> None:
         super().__init__()
@@ -49,14 +49,14 @@ class RmsNorm(nn.Module):
 
 
 class RotaryTable(NamedTuple):
-    """Cosines and sines of every position, repeated for both halves of a head."""
+    """RoPE cosines and sines of every position, repeated for both halves of a head."""
 
     cos_tk: Tensor
     sin_tk: Tensor
 
 
 def rotary_table(config: ModelConfig, length: int, device: torch.device) -> RotaryTable:
-    """The rotations of the first `length` positions (RoFormer, arXiv 2104.09864), in float32."""
+    """Return the float32 RoPE table of `length` positions (RoFormer, arXiv 2104.09864)."""
     width = config.hidden_size // config.num_attention_heads
     exponents = torch.arange(0, width, 2, dtype=torch.float32, device=device) / width
     frequencies = 1.0 / (config.rope_theta**exponents)
@@ -66,7 +66,7 @@ def rotary_table(config: ModelConfig, length: int, device: torch.device) -> Rota
 
 
 def rotate(x_bhtk: Tensor, table: RotaryTable) -> Tensor:
-    """Rotate each pair (i, i + k/2) of a head by its position's angle, as Llama pairs them."""
+    """Apply RoPE, pairing dimensions (i, i + k/2) as Llama does."""
     first, second = x_bhtk.chunk(2, dim=-1)
     turned_bhtk = torch.cat((-second, first), dim=-1)
     cos_tk, sin_tk = table.cos_tk.to(x_bhtk.dtype), table.sin_tk.to(x_bhtk.dtype)
@@ -93,8 +93,8 @@ class Attention(nn.Module):
         v_bhtk = self._split(self.v_proj(x_btd), self.kv_heads)
         mixed_bhtk = F.scaled_dot_product_attention(
             q_bhtk,
-            self._widen(k_bhtk),
-            self._widen(v_bhtk),
+            self._repeat_kv(k_bhtk),
+            self._repeat_kv(v_bhtk),
             is_causal=True,
         )
         out_btd: Tensor = self.o_proj(mixed_bhtk.transpose(1, 2).flatten(2))
@@ -103,21 +103,21 @@ class Attention(nn.Module):
     def _split(self, x_btd: Tensor, heads: int) -> Tensor:
         return x_btd.view(*x_btd.shape[:2], heads, self.head_width).transpose(1, 2)
 
-    def _widen(self, x_bhtk: Tensor) -> Tensor:
-        """One key or value head per query head: kernels for CPUs know no groups."""
+    def _repeat_kv(self, x_bhtk: Tensor) -> Tensor:
+        """Repeat the KV heads for each query head: CPU kernels do not support GQA."""
         group = self.heads // self.kv_heads
         return x_bhtk if group == 1 else x_bhtk.repeat_interleave(group, dim=1)
 
 
 class Block(nn.Module):
-    """Attention and feed-forward, each behind a norm and around the residual stream."""
+    """A pre-norm decoder layer: attention and FFN, each with a residual connection."""
 
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
         self.self_attn = Attention(config)
         activate = ACTIVATIONS[config.activation]
         self.mlp = (
-            Mixture(config, width)
+            MoE(config, width)
             if config.num_experts
             else FeedForward(config.hidden_size, width, activate, bias=config.bias)
         )
@@ -131,19 +131,19 @@ class Block(nn.Module):
 
 
 class Decoder(nn.Module):
-    """Embedding, blocks and final norm: everything before the output layer."""
+    """Embedding, decoder layers and final norm: the model without its LM head."""
 
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
         self._config = config
         shape = (config.vocab_size, config.hidden_size)
-        # given, because drawing normal numbers without memory imports torch's compiler, for seconds
+        # explicit weight: normal_ on the meta device imports torch's compiler, which takes seconds
         self.embed_tokens = nn.Embedding(*shape, _weight=torch.empty(shape))
         self.layers = nn.ModuleList(Block(config, width) for _ in range(config.num_layers))
         self.norm = RmsNorm(config.hidden_size, config.rms_norm_eps)
 
     def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
-        """The final hidden states."""
+        """Return the final hidden states."""
         table = rotary_table(self._config, tokens_bt.shape[1], tokens_bt.device)
         x_btd: Tensor = self.embed_tokens(tokens_bt)
         for block in self.layers:
@@ -153,9 +153,9 @@ class Decoder(nn.Module):
 
 
 class Transformer(nn.Module):
-    """A language model that holds the FFN units of `held_tier` and runs at it or any smaller one.
+    """A language model that holds the weights of `held_tier` and runs at it or a smaller tier.
 
-    `config` is always the tier-0 form. `suffix_gate` is part of every view made by `view_at`.
+    `config` always describes the tier-0 model. `suffix_gate` applies to every view from `view_at`.
     """
 
     def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL) -> None:
@@ -174,12 +174,12 @@ class Transformer(nn.Module):
 
     @property
     def output_weight(self) -> Tensor:
-        """The matrix that turns hidden states into logits."""
+        """The LM head's weight, which is the embedding if they are tied."""
         layer = self.model.embed_tokens if self.lm_head is None else self.lm_head
         return layer.weight
 
     def view_at(self, tier: Tier) -> FfnView:
-        """The view that runs this model at a tier it holds, behind its suffix gate if any."""
+        """Return the FFN view that runs this model at `tier`, under its suffix gate if any."""
         if tier < self.held_tier:
             raise ModelError(
                 f"this model holds only tier {self.held_tier} and cannot run at tier {tier}",
@@ -188,11 +188,11 @@ class Transformer(nn.Module):
         return gated_view(tier_width(self.config, tier), self.suffix_gate)
 
     def forward(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-        """Logits of every position; without a view, at the tier this model holds."""
+        """Return the logits of every position; without a view, at the held tier."""
         return F.linear(self.hidden(tokens_bt, view), self.output_weight)
 
     def hidden(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-        """The final hidden states, which the output layer turns into logits."""
+        """Return the final hidden states, before the LM head."""
         length = tokens_bt.shape[1]
         if length > self.config.max_seq_len:
             raise ModelError(
@@ -205,12 +205,12 @@ class Transformer(nn.Module):
 
 
 def initial_model(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -> Transformer:
-    """The untrained model of a run; a sliced one is the prefix of the full one."""
+    """Build a run's untrained model; a smaller tier is a prefix of the full model."""
     return model_from_state(config, initial_state(config, seed, held_tier), held_tier)
 
 
 def initial_state(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -> dict[str, Tensor]:
-    """The first value of every parameter, one tensor at a time."""
+    """Return the initial weights at a tier, slicing one tensor at a time."""
     width = tier_width(config, held_tier)
     state = {}
     for name, shape in parameter_shapes(config).items():
@@ -222,34 +222,34 @@ def initial_state(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -
 def model_from_state(
     config: ModelConfig, state: Mapping[str, Tensor], held_tier: Tier = UNIVERSAL
 ) -> Transformer:
-    """A model around these tensors, which it then owns; each must have its name and shape."""
+    """Build a model that takes ownership of these tensors; names and shapes must match."""
     model = empty_model(config, held_tier)
-    require_state({name: one.shape for name, one in model.named_parameters()}, state)
+    require_state({name: parameter.shape for name, parameter in model.named_parameters()}, state)
     model.load_state_dict(dict(state), strict=True, assign=True)
     return model.requires_grad_(True)
 
 
 def unfilled_model(config: ModelConfig, held_tier: Tier, device: torch.device) -> Transformer:
-    """A model on a device for values that come later, every round."""
+    """Build a model on a device with uninitialized weights, to be overwritten each round."""
     shapes = parameter_shapes(config, held_tier)
     state = {name: torch.empty(shape, device=device) for name, shape in shapes.items()}
     return model_from_state(config, state, held_tier).to(device)
 
 
 def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Transformer:
-    """The model's structure without memory behind its parameters."""
+    """Build the model on the meta device."""
     with torch.device("meta"):
         return Transformer(config, held_tier)
 
 
 def recompute_activations(model: Transformer) -> None:
-    """Have each block run again in the backward pass, instead of keeping what it computed."""
+    """Enable activation checkpointing for every decoder layer."""
     for block in model.model.layers:
         # a weak reference: a cycle would keep a model in memory after its last use
-        block.forward = partial(_run_again, type(block).forward, weakref.ref(block))
+        block.forward = partial(_checkpointed_forward, type(block).forward, weakref.ref(block))
 
 
-def _run_again(
+def _checkpointed_forward(
     forward: Callable[..., Any],
     block: Callable[[], nn.Module | None],
     *arguments: Any,
@@ -263,7 +263,7 @@ def _run_again(
 
 
 def require_state(expected: Mapping[str, tuple[int, ...]], state: Mapping[str, Tensor]) -> None:
-    """ModelError for the first tensor that is missing, superfluous or of another shape."""
+    """Raise a ModelError for the first tensor that is missing, unexpected or misshapen."""
     for name in sorted(expected.keys() | state.keys()):
         if name not in state:
             raise ModelError(f"tensor {name!r} is missing", "the checkpoint is incomplete")

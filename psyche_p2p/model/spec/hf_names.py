@@ -1,8 +1,8 @@
-"""What some families call the parts that nearly all others, and this project, name as Llama does.
+"""Mapping between canonical (Llama-style) tensor names and those of GPT-2 and GPT-NeoX.
 
-GPT-2's first layer is `transformer.h.0`, that of Pythia `gpt_neox.layers.0`. Here both are
-`model.layers.0`; files keep the names by which other programs find them. `config` is always the
-content of a model's config.json.
+GPT-2's first layer is `transformer.h.0` and Pythia's is `gpt_neox.layers.0`. A run calls both
+`model.layers.0`; checkpoint files keep the family's own names, so that other tools can load them.
+`config` is always the content of a model's config.json.
 """
 
 from __future__ import annotations
@@ -11,37 +11,37 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-_OURS, _HEAD = "model.", "lm_head"
+_CANONICAL_PREFIX, _HEAD = "model.", "lm_head"
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class _Naming:
-    """One family's names, each with ours."""
+    """The tensor names of one model family, mapped to the canonical ones."""
 
     prefix: str
-    """Of all but the output layer; some files leave it out."""
+    """Prefix of every name except the LM head's; some files omit it."""
     parts: Mapping[str, str]
-    """The modules directly below it."""
+    """The family's name of each module directly below the prefix, to its canonical name."""
     stored_head: str = _HEAD
-    """The output layer in files; the library itself calls it as we do."""
+    """The LM head's name in files; in a transformers model it is always `lm_head`."""
 
-    def ours(self, stored: str) -> str:
+    def canonical(self, stored: str) -> str:
         part, dot, rest = stored.removeprefix(self.prefix).partition(".")
         if part == self.stored_head:
             return f"{_HEAD}{dot}{rest}"
-        return f"{_OURS}{self.parts.get(part, part)}{dot}{rest}"
+        return f"{_CANONICAL_PREFIX}{self.parts.get(part, part)}{dot}{rest}"
 
-    def in_library(self, name: str) -> str:
-        if not name.startswith(_OURS):
+    def in_hf_model(self, name: str) -> str:
+        if not name.startswith(_CANONICAL_PREFIX):
             return name
-        part, dot, rest = name.removeprefix(_OURS).partition(".")
+        part, dot, rest = name.removeprefix(_CANONICAL_PREFIX).partition(".")
         known = {ours: theirs for theirs, ours in self.parts.items()}
         return f"{self.prefix}{known.get(part, part)}{dot}{rest}"
 
     def stored(self, name: str) -> str:
-        if name.startswith(_OURS):
-            return self.in_library(name)
+        if name.startswith(_CANONICAL_PREFIX):
+            return self.in_hf_model(name)
         return self.stored_head + name.removeprefix(_HEAD)
 
 
@@ -52,27 +52,27 @@ _FAMILIES = {
 
 
 def has_other_names(config: Mapping[str, Any]) -> bool:
-    """Whether this family has names of its own."""
+    """Return True if the model's family does not use Llama-style names."""
     return _find(config) is not None
 
 
-def with_our_names(stored: Mapping[str, T], config: Mapping[str, Any]) -> dict[str, T]:
-    """What a model's files hold, under our names."""
-    return _rename(stored, config, _Naming.ours)
+def with_canonical_names(stored: Mapping[str, T], config: Mapping[str, Any]) -> dict[str, T]:
+    """Rename tensors from their names in checkpoint files to the canonical ones."""
+    return _rename(stored, config, _Naming.canonical)
 
 
-def with_library_names(state: Mapping[str, T], config: Mapping[str, Any]) -> dict[str, T]:
-    """Our tensors under the names that they have in the library's model."""
-    return _rename(state, config, _Naming.in_library)
+def with_hf_names(state: Mapping[str, T], config: Mapping[str, Any]) -> dict[str, T]:
+    """Rename tensors from canonical names to those of the transformers model."""
+    return _rename(state, config, _Naming.in_hf_model)
 
 
 def with_stored_names(state: Mapping[str, T], config: Mapping[str, Any]) -> dict[str, T]:
-    """Our tensors under the names that they have in files."""
+    """Rename tensors from canonical names to those in checkpoint files."""
     return _rename(state, config, _Naming.stored)
 
 
-def name_part(part: str, config: Mapping[str, Any]) -> str:
-    """What one of the parts of the library's decoder is called here."""
+def canonical_module_name(part: str, config: Mapping[str, Any]) -> str:
+    """Return the canonical name of a direct submodule of a transformers decoder."""
     naming = _find(config)
     return part if naming is None else naming.parts.get(part, part)
 
@@ -97,4 +97,4 @@ CONSTANTS = (
     ".attention.bias",
     ".attention.masked_bias",
 )
-"""How names of tensors end that older files have and no model needs."""
+"""Name suffixes of constant buffers that older checkpoints store and no model needs."""

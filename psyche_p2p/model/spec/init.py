@@ -1,9 +1,9 @@
-"""The first value of every weight of a run: the same bits on every machine.
+"""Deterministic weight initialization, bit-identical on every machine.
 
-Libraries draw normal numbers with vectorised logarithms and cosines, whose last bits depend on the
-processor. Here every weight is the sum of four 16-bit integers from BLAKE3's output stream under
-the run's seed and the tensor's name, centred and scaled once in float64: integer sums and a single
-rounding are the same everywhere. The sum is bell-shaped, and ends at 3.5 standard deviations.
+Library samplers use vectorized logarithms and cosines, whose last bits depend on the CPU. Here
+every weight is the sum of four 16-bit integers from a BLAKE3 stream keyed by the run's seed and the
+tensor's name, centred and scaled once in float64: integer sums and a single rounding are portable.
+The sum is approximately normal, and bounded at 3.5 standard deviations.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 _SUMMANDS = 4
 _MEAN_TIMES_TWO = _SUMMANDS * 0xFFFF
 _VARIANCE = _SUMMANDS * ((1 << 32) - 1) / 12  # of integers uniform below 2**16
-_WEIGHTS_AT_ONCE = 1 << 16  # so that they stay in a core's cache
+_WEIGHTS_AT_ONCE = 1 << 16  # fits the CPU cache
 
 
 def initial_roots(config: ModelConfig, seed: int) -> tuple[ParamRoot, ...]:
-    """The roots of the first parameters by tier, the smallest first, one tensor at a time."""
+    """Return the initial parameter root of each tier, smallest first, one tensor at a time."""
     tree = ParamTree(config)
     for name, shape in parameter_shapes(config).items():
         tree.update({name: initial_values(config, seed, name, shape)})
@@ -37,7 +37,7 @@ def initial_roots(config: ModelConfig, seed: int) -> tuple[ParamRoot, ...]:
 def initial_values(
     config: ModelConfig, seed: int, name: str, shape: tuple[int, ...]
 ) -> NDArray[np.float32]:
-    """One tensor's first values."""
+    """Return the initial weights of one tensor."""
     if name.endswith("norm.weight"):
         return np.ones(shape, dtype=np.float32)
     if name.endswith(("bias", ".lora_B.weight")):
@@ -60,7 +60,7 @@ def initial_values(
 
 
 def _deviation(config: ModelConfig, name: str) -> float:
-    """Smaller for what is added to the residual stream, which sums 2 terms a layer (GPT-2)."""
+    """Return a tensor's init std; residual projections get 1 / sqrt(2 * layers), as in GPT-2."""
     if name.endswith(".lora_A.weight"):
         return ADAPTER_DEVIATION
     if name.endswith(("o_proj.weight", "down_proj.weight")):

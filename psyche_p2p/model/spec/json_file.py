@@ -1,4 +1,4 @@
-"""Reading JSON that someone else wrote: bounded in size, one object, every key once."""
+"""Strict parsing of untrusted JSON: bounded size, one top-level object, no duplicate keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _CURE = "fetch the checkpoint again"
 
 
 def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
-    """The object in a JSON file."""
+    """Read the object in a JSON file of at most `max_bytes`."""
     try:
         with path.open("rb") as file:
             data = file.read(max_bytes + 1)
@@ -25,7 +25,7 @@ def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
 
 
 def parse_json_object(data: bytes, source: str) -> dict[str, Any]:
-    """The object in JSON text; `source` is what errors call it."""
+    """Parse a JSON object; `source` names the input in errors."""
     try:
         value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_refuse)
     except (ValueError, RecursionError) as error:

@@ -1,9 +1,8 @@
-"""Adapters: small matrices that are trained beside those of a model that stays as it is.
+"""LoRA adapter shapes and base model memory estimates, without torch.
 
-Every matrix W inside the decoder's blocks gets two, A and B, and counts as W + alpha / rank * B A
-(LoRA, arXiv 2106.09685). They alone are the run's parameters, so all that peers send, hash and vote
-on is small, and each may hold the model itself in as many bits as it has memory for. No torch is
-needed here.
+Every matrix W in the decoder layers gets two factors, A and B, and acts as W + alpha / rank * B A
+(LoRA, arXiv 2106.09685). Only the factors are the run's parameters, so everything that peers send,
+hash and aggregate is small, and each peer can quantize the frozen base model to fit its memory.
 """
 
 from __future__ import annotations
@@ -17,42 +16,42 @@ from psyche_p2p.config import LoRAConfig, ModelConfig
 
 INSIDE_BLOCKS = ".layers."
 ADAPTER_DEVIATION = 0.08
-"""Of the first A, in every model: beside smaller numbers, votes of one size would be too large."""
+"""Init std of A in every model; a fixed-size sign step would swamp smaller weights."""
 _WEIGHT = ".weight"
 Shape = tuple[int, ...]
 
 
 class BasePrecision(Enum):
-    """How a machine holds the model that is not trained: each as it can."""
+    """Storage format of the frozen base model; each peer chooses its own."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
     INT8 = "int8"
-    """With a factor a row."""
+    """Quantized with one scale per row."""
     NF4 = "nf4"
-    """Four bits, for numbers that are normally distributed (QLoRA, arXiv 2305.14314)."""
+    """4-bit NormalFloat (QLoRA, arXiv 2305.14314)."""
 
     @property
     def block_bits(self) -> float:
-        """What a weight inside the blocks takes."""
+        """Bits per weight in the decoder layers."""
         return _BLOCK_BITS[self]
 
     @property
     def other_bits(self) -> int:
-        """What an embedding takes."""
+        """Bits per weight outside the decoder layers, such as in the embedding."""
         return 32 if self is BasePrecision.FLOAT32 else 16
 
 
 class BaseForm(NamedTuple):
-    """How a machine goes about a model that it does not train."""
+    """A peer's memory settings for the frozen base model."""
 
     precision: BasePrecision
     recomputes: bool
-    """Whether activations are computed again instead of kept."""
+    """True if activation checkpointing is enabled."""
 
 
 NF4_BLOCK = 64
-"""So many neighbours have a factor of their own."""
+"""Weights per NF4 quantization group; each group has its own scale."""
 _BLOCK_BITS = {
     BasePrecision.FLOAT32: 32.0,
     BasePrecision.BFLOAT16: 16.0,
@@ -62,17 +61,17 @@ _BLOCK_BITS = {
 
 
 def without_adapter(model: ModelConfig) -> ModelConfig:
-    """The model that adapters are trained for."""
+    """Return the config of the base model, with LoRA removed."""
     return model.model_copy(update={"lora": LoRAConfig()})
 
 
 def is_adapted(name: str, shape: Shape) -> bool:
-    """Whether a tensor of the model gets an adapter: all matrices in blocks do."""
+    """Return True if a tensor gets a LoRA adapter, as every matrix in a decoder layer does."""
     return INSIDE_BLOCKS in name and len(shape) == 2
 
 
 def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, Shape]]:
-    """Name and shape of every adapter of a model with these tensors."""
+    """Yield the name and shape of every LoRA factor for a base model's tensors."""
     for name, shape in base.items():
         if is_adapted(name, shape):
             layer = name.removesuffix(_WEIGHT)
@@ -81,17 +80,17 @@ def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, 
 
 
 def choose_alpha(model: ModelConfig, rank: int) -> float:
-    """What makes the first A count as the peft library's with an alpha of twice the rank.
+    """Return the alpha at which the initial A has the scale of peft's with alpha = 2 * rank.
 
-    There its deviation is 1 / sqrt(3 * columns).
+    peft initializes A with a standard deviation of 1 / sqrt(3 * columns).
     """
     return float(max(1, round(2 * rank / (ADAPTER_DEVIATION * math.sqrt(3 * model.hidden_size)))))
 
 
 def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> int:
-    """What a model of these tensors takes while adapters are trained beside it.
+    """Estimate the memory of a frozen base model with these tensors.
 
-    That is itself and, unless it is in float32, the matrix that is being multiplied with.
+    Unless it is stored in float32, this includes one dequantized copy of its largest matrix.
     """
     inside = [math.prod(shape) for name, shape in base.items() if is_adapted(name, shape)]
     others = sum(math.prod(shape) for shape in base.values()) - sum(inside)

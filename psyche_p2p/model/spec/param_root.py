@@ -1,4 +1,4 @@
-"""The param root: one hash that says which parameters a peer has, at any tier.
+"""The parameter root: a Merkle commitment to a peer's weights, at any tier.
 
 A leaf is the part of a tensor that one tier adds to the next smaller one. The smallest tier holds
 the core: every tensor without tiers and the narrowest prefix of the others. Each group of leaves
@@ -30,19 +30,19 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Values: TypeAlias = "Tensor | NDArray[Any]"
-"""A tensor of the trainer, or an array of the peer beside it, which does without torch."""
+"""A torch tensor (in the trainer process) or a numpy array (in the torch-free node)."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeafSpan:
-    """The units `start` to `stop` of a tensor; the whole of one without tiers."""
+    """The FFN neurons `start` to `stop` of a tensor; (0, 0) for all of an untiered tensor."""
 
     start: int
     stop: int
 
 
 class ParamTree:
-    """The digests of all leaves a model holds; changed tensors are hashed again, others are not."""
+    """Incremental Merkle tree of a model's weights; only updated tensors are hashed again."""
 
     def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL, threads: int = 1) -> None:
         self._config = config
@@ -54,7 +54,7 @@ class ParamTree:
         }
 
     def update(self, tensors: Mapping[str, Values]) -> None:
-        """Hash these tensors, which are all or only those that changed."""
+        """Hash these tensors: all of the model's, or only the changed ones."""
         for name, tensor in tensors.items():
             if name not in self._names:
                 raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
@@ -65,7 +65,7 @@ class ParamTree:
                     self._groups[group][name] = _digest_part(name, span, part, self._threads)
 
     def root(self, tier: Tier | None = None) -> ParamRoot:
-        """The root at a held tier; without one, of all this model holds."""
+        """Return the parameter root at `tier`, by default the held tier."""
         wanted = self._held_tier if tier is None else tier
         root = _start(self.group_root(Tier(self._config.max_tier)))
         for group in range(self._config.max_tier - 1, wanted - 1, -1):
@@ -73,19 +73,19 @@ class ParamTree:
         return root
 
     def group_root(self, tier: Tier) -> bytes:
-        """The Merkle root of what `tier` adds to the next smaller one."""
+        """Return the Merkle root of the leaves that `tier` adds to the next smaller tier."""
         if tier not in self._groups:
             raise ModelError(f"this model holds nothing of what tier {tier} adds", "")
         return merkle_root(self.leaves(tier))
 
     def suffix_roots(self, tier: Tier) -> tuple[bytes, ...]:
-        """What the owner of `root(tier)` needs to reach this tree's root, nearest tier first."""
+        """Return the group roots that extend `root(tier)` to `root()`, nearest tier first."""
         return tuple(
             self.group_root(Tier(group)) for group in range(tier - 1, self._held_tier - 1, -1)
         )
 
     def leaves(self, tier: Tier) -> list[bytes]:
-        """The leaf digests of a group, in the order of the tensors' names."""
+        """Return a tier's leaf digests, ordered by tensor name."""
         digests = self._groups[tier]
         names = group_names(self._config, tier)
         if len(digests) != len(names):
@@ -97,14 +97,14 @@ class ParamTree:
 def param_root(
     config: ModelConfig, tensors: Mapping[str, Values], held_tier: Tier = UNIVERSAL
 ) -> ParamRoot:
-    """The root of all parameters a model holds."""
+    """Compute the parameter root of a model's weights."""
     tree = ParamTree(config, held_tier)
     tree.update(tensors)
     return tree.root()
 
 
 def extend_root(prefix_root: ParamRoot, suffix_roots: tuple[bytes, ...]) -> ParamRoot:
-    """The root of the larger model that adds these groups to a prefix."""
+    """Extend a smaller tier's root by group roots, giving the larger tier's root."""
     root = prefix_root
     for group_root in suffix_roots:
         root = _extend(root, group_root)
@@ -112,14 +112,14 @@ def extend_root(prefix_root: ParamRoot, suffix_roots: tuple[bytes, ...]) -> Para
 
 
 def group_names(config: ModelConfig, tier: Tier) -> tuple[str, ...]:
-    """The tensors of which a tier adds a part, sorted."""
+    """Return the sorted names of the tensors that have a leaf in a tier's group."""
     return tuple(
         name for name in parameter_shapes(config) if leaf_span(config, name, tier) is not None
     )
 
 
 def leaf_span(config: ModelConfig, name: str, tier: Tier) -> LeafSpan | None:
-    """What `tier` adds of a tensor to the next smaller tier; None if nothing."""
+    """Return the span of a tensor that `tier` adds to the next smaller tier, or None."""
     is_core = tier == config.max_tier
     if matformer_prefix_dim(name) is None:
         return LeafSpan(0, 0) if is_core else None
@@ -128,10 +128,10 @@ def leaf_span(config: ModelConfig, name: str, tier: Tier) -> LeafSpan | None:
 
 
 def merkle_root(leaves: Sequence[bytes]) -> bytes:
-    """The root of a binary tree over at least one leaf.
+    """Compute the root of a binary Merkle tree over at least one leaf.
 
-    Inner nodes hash under a context of their own, so that no leaf can pass for a node; a node
-    without a sibling moves up unchanged; the root also covers the number of leaves.
+    Inner nodes have their own domain tag, so that no leaf can pass for a node. A node without a
+    sibling moves up unchanged, and the root also commits to the number of leaves.
     """
     level = list(leaves)
     while len(level) > 1:
@@ -142,10 +142,10 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
 
 
 def _as_array(name: str, values: Values) -> NDArray[np.float32]:
-    """The float32 values in main memory; a tensor is known by what it can do, not by its type."""
+    """Return float32 values in host memory; tensors are duck-typed to avoid importing torch."""
     dtype = str(values.dtype).removeprefix("torch.")
     if dtype != "float32":
-        raise ModelError(f"tensor {name!r} is {dtype}", "param roots are over float32 masters")
+        raise ModelError(f"tensor {name!r} is {dtype}", "pass the fp32 master weights")
     if isinstance(values, np.ndarray):
         return values
     array: NDArray[np.float32] = values.detach().cpu().numpy()
@@ -153,7 +153,7 @@ def _as_array(name: str, values: Values) -> NDArray[np.float32]:
 
 
 def _part(name: str, span: LeafSpan, values: NDArray[np.float32]) -> NDArray[np.float32]:
-    """The units of a span; all of a tensor without tiers."""
+    """Slice a span of FFN neurons from a tensor; an untiered tensor is returned whole."""
     dimension = matformer_prefix_dim(name)
     if dimension is None:
         return values

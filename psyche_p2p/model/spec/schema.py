@@ -1,8 +1,8 @@
-"""What tensors a model has, and its schema: what peers must agree on to train together.
+"""A model's tensor shapes and its schema, on which peers must agree to train together.
 
-The schema is the tier-0 form of the model, whatever slice a peer holds: every setting that changes
-what is computed, and name, shape and type of every tensor. How weights are first drawn and which
-tiers a run allows change neither, so they are not in it. No torch is needed to say any of this.
+The schema describes the tier-0 model, whichever slice a peer holds: every setting that changes the
+computation, and the name, shape and dtype of every tensor. The init std and the allowed tiers
+change neither, so they are left out. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from psyche_p2p.text import is_printable
 Schema = Mapping[str, str]
 Shape = tuple[int, ...]
 _FLOAT = "f64:"
-_OF_EXPERTS = frozenset({"num_experts", "experts_per_token"})
+_MOE_KEYS = frozenset({"num_experts", "experts_per_token"})
 _NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "pretrained", "lora"})
 
 
 @lru_cache(maxsize=16)
 def parameter_shapes(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Mapping[str, Shape]:
-    """Name and shape of every parameter that is trained at a tier, sorted by name."""
+    """Return the shape of every trainable parameter at a tier, sorted by name."""
     if config.lora.rank:
         base = parameter_shapes(without_adapter(config), held_tier)
         return MappingProxyType(dict(sorted(adapter_shapes(base, config.lora.rank))))
@@ -38,16 +38,16 @@ def parameter_shapes(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Mappin
 
 
 def count_parameters(model: ModelConfig, tier: Tier = UNIVERSAL) -> int:
-    """How many numbers a model has, sliced to a tier."""
+    """Count the trainable parameters of a model at a tier."""
     return sum(math.prod(shape) for shape in parameter_shapes(model, tier).values())
 
 
 def model_schema(config: ModelConfig, dtypes: Mapping[str, str] | None = None) -> Schema:
-    """The schema as sorted fields. Tensors whose type is not given are float32, as in training."""
+    """Return the schema as sorted fields; tensors missing from `dtypes` are float32."""
     fields = {
         f"config.{key}": _field(value)
         for key, value in config.model_dump().items()
-        if key not in _NOT_IN_SCHEMA and (config.num_experts or key not in _OF_EXPERTS)
+        if key not in _NOT_IN_SCHEMA and (config.num_experts or key not in _MOE_KEYS)
     }
     if config.architecture == "transformers":
         fields["config.pretrained.config"] = config.pretrained.config
@@ -60,17 +60,17 @@ def model_schema(config: ModelConfig, dtypes: Mapping[str, str] | None = None) -
 
 
 def schema_hash(schema: Schema) -> SchemaHash:
-    """BLAKE3 over all fields."""
+    """Hash all fields of a schema with BLAKE3."""
     return SchemaHash(hash_parts("model schema", *_lines(schema)))
 
 
 def encode_schema(schema: Schema) -> bytes:
-    """The lines that are hashed, for peers to hand over when their hashes differ."""
+    """Serialize a schema, for peers to exchange when their schema hashes differ."""
     return b"\n".join(_lines(schema))
 
 
 def decode_schema(data: bytes, source: str) -> Schema:
-    """A schema from outside; a ModelError naming `source` for anything else."""
+    """Parse an untrusted schema. Raises a ModelError naming `source` if it is malformed."""
     try:
         lines = [line.partition("=") for line in data.decode().split("\n")]
     except UnicodeDecodeError as error:
@@ -84,7 +84,7 @@ def decode_schema(data: bytes, source: str) -> Schema:
 
 
 def schema_differences(left: Schema, right: Schema) -> list[tuple[str, str, str]]:
-    """Every field that differs, with both values; a field that one side lacks is '(none)' there."""
+    """List the differing fields with both values; a missing field is shown as '(none)'."""
     return [
         (key, _readable(left.get(key)), _readable(right.get(key)))
         for key in sorted(left.keys() | right.keys())
@@ -93,7 +93,7 @@ def schema_differences(left: Schema, right: Schema) -> list[tuple[str, str, str]
 
 
 def describe_schema_difference(ours: Schema, theirs: Schema) -> str:
-    """The first field that differs, with both values; empty if none does."""
+    """Describe the first differing field, or return '' if the schemas are equal."""
     for field, here, there in schema_differences(ours, theirs):
         return f"{field} is {there} there, {here} here"
     return ""
@@ -114,7 +114,7 @@ def _shapes(config: ModelConfig, held_tier: Tier) -> Iterator[tuple[str, Shape]]
 
 
 def _listed_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]]:
-    """What the run's configuration lists, because only the model's own class could work it out."""
+    """Yield the shapes listed in `model.pretrained.tensors`, with the FFN cut to `width`."""
     for line in config.pretrained.tensors:
         pattern, *numbers = line.split(" ")
         sizes, dimension = [int(number) for number in numbers], matformer_prefix_dim(pattern)
@@ -155,7 +155,7 @@ def _lines(schema: Schema) -> list[bytes]:
 
 
 def _field(value: object) -> str:
-    """A value in its one spelling: a float by the digits of its IEEE-754 form."""
+    """Format a value canonically; a float as the hex digits of its IEEE-754 form."""
     if isinstance(value, float):
         return _FLOAT + struct.pack(">d", value).hex()
     return str(value)
@@ -168,6 +168,6 @@ def _readable(field: str | None) -> str:
         try:
             (number,) = struct.unpack(">d", bytes.fromhex(field.removeprefix(_FLOAT)))
         except (ValueError, struct.error):
-            return field  # another's, and none of our making
+            return field  # a malformed field from another peer
         return repr(number)
     return field

@@ -1,8 +1,7 @@
-"""Tiers: which part of a parameter a machine of each size holds, and how the parts line up.
+"""Tiers: MatFormer sub-models with nested FFN widths (arXiv 2310.07707).
 
-Tier t uses the first `base >> t` units of every FFN (MatFormer, arXiv 2310.07707). A unit is a row
-of `gate_proj` and `up_proj` and a column of `down_proj`; every other parameter is whole at every
-tier.
+Tier t uses the first `base >> t` neurons of every FFN. A neuron is a row of `gate_proj` and
+`up_proj` and a column of `down_proj`; every other parameter is the same at every tier.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 
-if TYPE_CHECKING:  # the peer beside the trainer uses this without torch
+if TYPE_CHECKING:  # the node imports this module without torch
     from torch import Tensor
 
 UNIVERSAL = Tier(0)
-"""The tier of a full model, and of a checkpoint that every other tier can be cut from."""
+"""Tier 0: the full model, from which every other tier can be sliced."""
 _FEED_FORWARD = ".mlp."
-_UNIT_DIMENSIONS = {"gate_proj.weight": 0, "up_proj.weight": 0, "down_proj.weight": 1}
+_NEURON_DIMENSIONS = {"gate_proj.weight": 0, "up_proj.weight": 0, "down_proj.weight": 1}
 
 
 def tier_width(config: ModelConfig, tier: Tier) -> int:
-    """How many FFN units tier `tier` of this model uses."""
+    """Return the number of FFN neurons that a tier uses."""
     if not 0 <= tier <= config.max_tier:
         raise ModelError(
             f"tier {tier} is not one of this model's tiers (0 to {config.max_tier})",
@@ -39,26 +38,26 @@ def tier_width(config: ModelConfig, tier: Tier) -> int:
 
 
 def _advise(config: ModelConfig) -> str:
-    """For whoever asked for a tier that there is not, mostly because memory is short."""
+    """Return the hint for an unavailable tier, which is usually requested to save memory."""
     if config.lora.rank:
         return "use --tier 0, and --base-precision nf4 where memory is short"
     if config.max_tier == 0:
         return "each machine trains it whole: use --tier 0"
-    return "choose one of these: the run's configuration has the last, model.max_tier"
+    return "choose a tier up to the run's model.max_tier"
 
 
 def matformer_prefix_dim(name: str) -> int | None:
-    """The dimension along which a parameter has a unit per FFN unit; None if it has none."""
+    """Return the dimension that indexes a parameter's FFN neurons, or None if untiered."""
     if name.startswith(CUSTOM_PREFIX):
         return None
-    for suffix, dimension in _UNIT_DIMENSIONS.items():
+    for suffix, dimension in _NEURON_DIMENSIONS.items():
         if _FEED_FORWARD in name and name.endswith(f".{suffix}"):
             return dimension
     return None
 
 
 def view_slice(state: Mapping[str, Tensor], width: int) -> dict[str, Tensor]:
-    """The parameters of the model with only the first `width` FFN units, where they are."""
+    """Return views of the weights, narrowed to the first `width` FFN neurons."""
     views = {}
     for name, tensor in state.items():
         dimension = matformer_prefix_dim(name)
@@ -67,15 +66,15 @@ def view_slice(state: Mapping[str, Tensor], width: int) -> dict[str, Tensor]:
 
 
 def slice_state(state: Mapping[str, Tensor], width: int) -> dict[str, Tensor]:
-    """The same in memory of their own.
+    """Return copies of the weights, narrowed to the first `width` FFN neurons.
 
-    A view would keep the whole tensor alive, and with it the memory that slicing is for.
+    A view would keep the full tensor alive, and with it the memory that slicing is meant to save.
     """
     return {name: part.detach().clone() for name, part in view_slice(state, width).items()}
 
 
 def merge_prefix(full: Mapping[str, Tensor], prefix: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The full model with everything that a slice holds taken from the slice."""
+    """Return a copy of the full weights, overwritten by those of a smaller tier."""
     merged = {}
     for name, tensor in full.items():
         dimension, part = matformer_prefix_dim(name), prefix[name]

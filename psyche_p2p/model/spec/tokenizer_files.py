@@ -1,7 +1,7 @@
-"""Tokenizer, chat template and the like: files that a model from elsewhere is of no use without.
+"""A model's tokenizer files: vocabulary, chat template and generation settings.
 
-A run's configuration names them by their hashes. They travel in the same blob as the parameters, so
-that whoever joined without them writes them into its checkpoints, too.
+A run's configuration pins them by hash. They are bundled in the same blob as the weights, so that a
+peer that joined without them can write them into its checkpoints too.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from psyche_p2p.model.spec.tokenizer_settings import (
 from psyche_p2p.wire import TensorEntry
 
 OWN_GENERATION = b'{\n  "_from_model_config": true\n}\n'
-"""What a checkpoint has there whose model began in a run: nothing that has to travel along."""
+"""The generation_config.json of a model trained from scratch; it is never bundled."""
 TOKENIZER_FILE = "tokenizer.json"
 TEMPLATE_FILE = "chat_template.jinja"
-COMPANION_FILES = (
+TOKENIZER_FILE_NAMES = (
     GENERATION_FILE,
     TOKENIZER_FILE,
     "tokenizer.model",
@@ -43,21 +43,21 @@ _SECTION = "file/"  # sorts before every parameter, and no parameter has a slash
 TokenizerFiles = Mapping[str, bytes]
 
 
-def read_companions(folder: Path) -> TokenizerFiles:
-    """Those of a checkpoint, by name."""
+def read_tokenizer_files(folder: Path) -> TokenizerFiles:
+    """Read a checkpoint's tokenizer files, by name."""
     try:
-        found = {
+        files = {
             name: (folder / name).read_bytes()
-            for name in COMPANION_FILES
+            for name in TOKENIZER_FILE_NAMES
             if (folder / name).exists()
         }
     except OSError as error:
         raise storage_error("cannot read", folder, error) from error
-    return {name: data for name, data in found.items() if data and data != OWN_GENERATION}
+    return {name: data for name, data in files.items() if data and data != OWN_GENERATION}
 
 
-def make_companions(tokenizer: bytes, end_of_text: str) -> TokenizerFiles:
-    """Those of a new model that learns the tokens of this tokenizer, so that others can use it."""
+def make_tokenizer_files(tokenizer: bytes, end_of_text: str) -> TokenizerFiles:
+    """Build the tokenizer files of a model trained from scratch with this tokenizer.json."""
     settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
     if end_of_text:
         settings["eos_token"] = end_of_text
@@ -65,57 +65,59 @@ def make_companions(tokenizer: bytes, end_of_text: str) -> TokenizerFiles:
     return {TOKENIZER_FILE: tokenizer, TOKENIZER_SETTINGS: data}
 
 
-def are_for_chats(files: TokenizerFiles) -> bool:
-    """Whether the model has a template for conversations."""
+def has_chat_template(files: TokenizerFiles) -> bool:
+    """Return True if the files include a chat template."""
     return TEMPLATE_FILE in files or b'"chat_template"' in files.get(TOKENIZER_SETTINGS, b"")
 
 
-def read_ends(files: TokenizerFiles) -> frozenset[int]:
-    """The tokens with which a model says that it is done, if its files name any."""
+def read_eos_tokens(files: TokenizerFiles) -> frozenset[int]:
+    """Return the EOS token ids of the generation settings, if there are any."""
     try:
-        said = json.loads(files.get(GENERATION_FILE, b"{}")).get("eos_token_id")
-    except (ValueError, AttributeError):  # others wrote it
+        eos = json.loads(files.get(GENERATION_FILE, b"{}")).get("eos_token_id")
+    except (ValueError, AttributeError):  # the file is untrusted
         return frozenset()
-    ends = said if isinstance(said, list) else [said]
-    return frozenset(one for one in ends if isinstance(one, int))
+    ends = eos if isinstance(eos, list) else [eos]
+    return frozenset(token for token in ends if isinstance(token, int))
 
 
-def with_end(files: TokenizerFiles, token: int) -> TokenizerFiles:
-    """The same for a model that learns to say this when it is done."""
-    ends = read_ends(files)
+def with_eos_token(files: TokenizerFiles, token: int) -> TokenizerFiles:
+    """Return the files with `token` added to the EOS tokens of the generation settings."""
+    ends = read_eos_tokens(files)
     if token in ends:
         return files
     settings = json.loads(files.get(GENERATION_FILE, b"{}")) | {"eos_token_id": [*ends, token]}
     return {**files, GENERATION_FILE: (json.dumps(settings, indent=2) + "\n").encode()}
 
 
-def describe_companions(files: TokenizerFiles) -> tuple[str, ...]:
-    """As a run's configuration names them (`model.pretrained.files`)."""
+def describe_tokenizer_files(files: TokenizerFiles) -> tuple[str, ...]:
+    """Return name, size and hash of each file, as in `model.pretrained.files`."""
     return tuple(
         f"{name} {len(files[name])} {hash_bytes(files[name]).hex()}" for name in sorted(files)
     )
 
 
 def bundled_files(model: ModelConfig) -> tuple[str, ...]:
-    """Those in blobs of the run's parameters; beside adapters they are the model's, not these'."""
+    """Return the pins of the files bundled with the weights; a LoRA run bundles none."""
     return () if model.lora.rank else model.pretrained.files
 
 
-def companion_entries(model: ModelConfig) -> tuple[TensorEntry, ...]:
-    """How a blob of the run's parameters lists them."""
+def tokenizer_file_entries(model: ModelConfig) -> tuple[TensorEntry, ...]:
+    """Return the blob header entries of the bundled tokenizer files."""
     named = (line.split() for line in bundled_files(model))
     return tuple(TensorEntry(_SECTION + name, (int(size),), "uint8") for name, size, _ in named)
 
 
-def pack_companions(files: TokenizerFiles) -> dict[str, NDArray[np.uint8]]:
-    """As arrays of such a blob."""
+def pack_tokenizer_files(files: TokenizerFiles) -> dict[str, NDArray[np.uint8]]:
+    """Convert tokenizer files to the byte arrays of a parameter blob."""
     return {_SECTION + name: np.frombuffer(data, np.uint8) for name, data in files.items()}
 
 
-def split_companions(
+def split_tokenizer_files(
     arrays: Mapping[str, NDArray[Any]],
 ) -> tuple[dict[str, NDArray[Any]], TokenizerFiles]:
-    """The parameters of such a blob, and the files beside them."""
-    parameters = {name: one for name, one in arrays.items() if not name.startswith(_SECTION)}
-    files = {name: one for name, one in arrays.items() if name.startswith(_SECTION)}
-    return parameters, {name.removeprefix(_SECTION): one.tobytes() for name, one in files.items()}
+    """Split the arrays of a parameter blob into weights and tokenizer files."""
+    parameters = {name: array for name, array in arrays.items() if not name.startswith(_SECTION)}
+    files = {name: array for name, array in arrays.items() if name.startswith(_SECTION)}
+    return parameters, {
+        name.removeprefix(_SECTION): array.tobytes() for name, array in files.items()
+    }

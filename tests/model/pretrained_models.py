@@ -1,4 +1,4 @@
-"""Small random models of families that people train, as `transformers` makes and stores them."""
+"""Tiny random stand-ins for pretrained models, built and saved by `transformers`."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "gemma3_text": {"head_dim": 16, "sliding_window": 8, "query_pre_attn_scalar": 16},
     "smollm3": {"no_rope_layer_interval": 2},
 }
-WHOLE_FAMILIES: dict[str, dict[str, Any]] = {
+UNTIERED_FAMILIES: dict[str, dict[str, Any]] = {
     "gpt2": {"n_inner": 64},
     "gpt_neox": {},
     "phi3": {},
     "starcoder2": {},
 }
-"""Whose feed-forward layers are others than Llama's, so that they have no tiers."""
+"""Families whose FFN differs from Llama's, and which therefore have no tiers."""
 
-_GUIDE = Path(__file__).parents[2] / "docs" / "guide.md"
+_HOW_TO = Path(__file__).parents[2] / "docs" / "how-to" / "create.md"
 
 
-def make_known_model(family: str, **changes: Any) -> Any:
-    """A model whose weights are large enough to tell a wrong computation from a right one."""
+def make_pretrained_model(family: str, **changes: Any) -> Any:
+    """Build a model whose weights are large enough to expose a wrong computation."""
     from transformers import AutoConfig, AutoModelForCausalLM
 
     torch.manual_seed(0)
     config = AutoConfig.for_model(
-        family, **{**_SIZES, **(FAMILIES | WHOLE_FAMILIES).get(family, {}), **changes}
+        family, **{**_SIZES, **(FAMILIES | UNTIERED_FAMILIES).get(family, {}), **changes}
     )
     make: Any = AutoModelForCausalLM.from_config
     model = make(config, dtype=torch.float32).eval()
@@ -69,33 +69,40 @@ def make_known_model(family: str, **changes: Any) -> Any:
     return model
 
 
-def store_known_model(folder: Path, family: str, **changes: Any) -> Any:
-    """The same in a folder, with a tokenizer's files beside it."""
-    model = make_known_model(family, **changes)
+def store_pretrained_model(folder: Path, family: str, **changes: Any) -> Any:
+    """Build a model and save it to `folder`, with tokenizer files."""
+    model = make_pretrained_model(family, **changes)
     model.save_pretrained(folder)
     (folder / "tokenizer.json").write_text('{"version": "1.0"}')
     (folder / "chat_template.jinja").write_text("{{ messages }}")
     return model
 
 
-def make_known_run(folder: Path, family: str, *, lora: int = 0) -> RunConfig:
-    """The guide's run of a model, in a folder that then has tokens/, known/ and run/.
+def make_pretrained_run(folder: Path, family: str, *, lora: int = 0) -> RunConfig:
+    """Create the documented fine-tuning run; `folder` then holds tokens/, known/ and run/.
 
-    With a rank it trains adapters instead.
+    A nonzero `lora` is the rank of a LoRA run.
     """
     (folder / "tokens").mkdir()
     tokens = np.frombuffer(Path(__file__).read_bytes() * 40, np.uint8)
     tokens.astype("<u2").tofile(folder / "tokens" / "text.bin")
-    text = _GUIDE.read_text().split("```toml\n")[1].split("```")[0]
-    if family in WHOLE_FAMILIES:
+    text = _HOW_TO.read_text().split("```toml\n")[1].split("```")[0]
+    if family in UNTIERED_FAMILIES:
         text = text.replace("max_tier = 1", "max_tier = 0")
     if lora:
         text = re.sub("warmup_rounds = .*", "", text).replace("1e-4", "1e-2")
     (folder / "run.toml").write_text(text)
-    store_known_model(folder / "known", family)
-    words = ["--from", folder / "known", "--data-dir", folder / "tokens", "--out", folder / "run"]
-    words += ["--lora-rank", lora] if lora else []
-    result = CliRunner().invoke(run, ["create", str(folder / "run.toml"), *map(str, words)])
+    store_pretrained_model(folder / "known", family)
+    arguments = [
+        "--from",
+        folder / "known",
+        "--data-dir",
+        folder / "tokens",
+        "--out",
+        folder / "run",
+    ]
+    arguments += ["--lora-rank", lora] if lora else []
+    result = CliRunner().invoke(run, ["create", str(folder / "run.toml"), *map(str, arguments)])
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert f"run.toml --data-dir {folder / 'tokens'}\n" in result.output
     assert not lora or (folder / "run" / "base").samefile(folder / "known")

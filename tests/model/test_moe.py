@@ -1,4 +1,4 @@
-"""Mixtures of experts: the same as transformers', at every tier, and evenly busy."""
+"""MoE: equivalence with transformers at every tier, and load balancing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TOKENS = torch.randint(0, 61, (6, 25), generator=torch.Generator().manual_seed(0
 
 
 def make_model() -> Transformer:
-    """One whose experts have unlike loads."""
+    """Build a model whose experts have unequal loads."""
     model = initial_model(CONFIG, 0)
     with torch.no_grad():
         for number, parameter in enumerate(model.parameters()):
@@ -50,45 +50,46 @@ def test_every_tier_opens_in_transformers(tmp_path: Path) -> None:
         torch.testing.assert_close(theirs(TOKENS).logits, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_the_bias_of_busy_experts_falls_however_the_batch_is_cut() -> None:
+def test_load_balancing_gradient_is_independent_of_micro_batch_size() -> None:
     masked = TOKENS.clone()
-    masked[:3, :20] = ~masked[:3, :20]  # of chats only the answers are learned
+    masked[:3, :20] = ~masked[:3, :20]  # completion-only loss
     gradients = []
     for micro_batch in (6, 2):
         model = make_model()
         accumulate_gradients(model, masked, micro_batch=micro_batch)
-        routers = [one for one in model.modules() if isinstance(one, Router)]
-        gradients.append([one.e_score_correction_bias.grad for one in routers])
-    whole, parts = (torch.stack([one for one in each if one is not None]) for each in gradients)
+        routers = [module for module in model.modules() if isinstance(module, Router)]
+        gradients.append([router.e_score_correction_bias.grad for router in routers])
+    whole, parts = (torch.stack([grad for grad in each if grad is not None]) for each in gradients)
     torch.testing.assert_close(parts, whole)
     accumulate_gradients(model, TOKENS)
-    loads_e = [one.loads_e for one in model.modules() if isinstance(one, Router)]
-    loads = torch.stack([one for one in loads_e if one is not None])
+    loads_e = [module.loads_e for module in model.modules() if isinstance(module, Router)]
+    loads = torch.stack([load for load in loads_e if load is not None])
     assert loads.sum(dim=1).tolist() == [6.0, 6.0]
     assert torch.equal(whole > 0, loads > 1)
-    tenths = measure_loads(model)
-    assert len(tenths) == 11
-    assert (tenths[0], tenths[-1]) == pytest.approx(
+    deciles = measure_loads(model)
+    assert len(deciles) == 11
+    assert (deciles[0], deciles[-1]) == pytest.approx(
         (loads.min().item(), loads.max().item()), abs=1e-3
     )
 
 
-def test_an_expert_without_tokens_says_nothing() -> None:
+def test_expert_without_tokens_is_left_out_of_the_update() -> None:
     model = make_model()
     state = dict(model.named_parameters())
     with torch.no_grad():
         state["model.layers.0.mlp.gate.e_score_correction_bias"][3] = -10
     accumulate_gradients(model, TOKENS)
     gradients = {
-        name: torch.zeros_like(one) if one.grad is None else one.grad for name, one in state.items()
+        name: torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+        for name, parameter in state.items()
     }
     left_out = gradients.keys() - without_idle_experts(gradients).keys()
     assert left_out == {
-        f"model.layers.0.mlp.experts.3.{one}_proj.weight" for one in ("gate", "up", "down")
+        f"model.layers.0.mlp.experts.3.{part}_proj.weight" for part in ("gate", "up", "down")
     }
 
 
-def test_a_slice_begins_as_the_whole_does() -> None:
+def test_slice_is_initialized_as_a_prefix_of_the_full_model() -> None:
     whole, half = initial_state(CONFIG, 0), initial_state(CONFIG, 0, Tier(1))
     cut = slice_state(whole, tier_width(CONFIG, Tier(1)))
     assert all(torch.equal(cut[name], half[name]) for name in whole)
