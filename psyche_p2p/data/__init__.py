@@ -1,1 +1,1 @@
-"""Training data: where tokens come from, what peers compare, in which order they are seen."""
+"""Training data: providers, the manifests that peers compare, and the sample order."""

@@ -1,11 +1,11 @@
-"""Parts of files from several web servers that need not be honest, in a bounded time.
+"""HTTP range requests to untrusted mirrors, with deadlines and failover.
 
-Only what is certainly the answer to the question is taken: the right range of a file of the right
-size, all of it, before the deadline. Whether the bytes are the right ones is for whoever asked.
+A response is accepted only if it is the complete requested range of a file of the expected size and
+arrives before the deadline. The caller supplies the check of its content.
 
-Whoever gives a wrong answer is followed by the next server. One that lies about a file is not asked
-for that file again; one that does not answer is, later and after the others. Among those that work,
-the fastest is asked first.
+On any failure the next mirror is tried. A mirror that serves a file wrongly is never asked for it
+again; an unresponsive one is retried later, after the others. Working mirrors are tried fastest
+first.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from psyche_p2p.data.hosts import HostPolicy, HostRefused
 from psyche_p2p.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.log import get_logger
 
-CONNECT_S = 10.0
-ANSWER_S = 20.0
+CONNECT_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 20.0
 _MAX_REDIRECTS = 4
 _NAMED_MIRRORS = 4  # in an error message
-_TRY_AGAIN_LATER = frozenset({408, 425, 429})
+_RETRYABLE_STATUSES = frozenset({408, 425, 429})
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18}|\*)")
 _PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-_GRUDGE_S = 10.0
-"""So long a mirror that failed comes last: a slow one that never fails is no better."""
-_PATIENCE_S = 60.0  # no new try for the same bytes after this: the round would be over
-_NEWEST_WEIGHT = 0.2
+_FAILURE_PENALTY_S = 10.0
+"""A failed mirror is tried last only for this long, so that a slow one does not win for good."""
+_RETRY_TIMEOUT_S = 60.0  # no retry after this long: the round would be over
+_EMA_WEIGHT = 0.2
 _log = get_logger(__name__)
 
 
 class MirrorFailed(Exception):
-    """Why a server's answer is none. `is_lasting`: asking again would not help."""
+    """A request to a mirror failed. `is_lasting` means that a retry would not help."""
 
     def __init__(self, reason: str, *, is_lasting: bool) -> None:
         super().__init__(reason)
@@ -52,71 +52,73 @@ class MirrorFailed(Exception):
 
 
 class Mirror:
-    """One folder on a web server; connections are kept and used again, from any thread."""
+    """A directory on a web server, with a thread-safe pool of keep-alive connections."""
 
-    def __init__(self, address: str, policy: HostPolicy, answer_s: float = ANSWER_S) -> None:
+    def __init__(
+        self, address: str, policy: HostPolicy, timeout_s: float = RESPONSE_TIMEOUT_S
+    ) -> None:
         self.address = address.rstrip("/") + "/"
         self._policy = policy
-        self._answer_s = answer_s
+        self._timeout_s = timeout_s
         self._idle: list[_Connection] = []
         self._lock = threading.Lock()
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int) -> bytes:
-        """Bytes `start` to `start + size` of a file that has `file_bytes`."""
-        answer = self._ask(name, {"Range": f"bytes={start}-{start + size - 1}"}, size)
-        if answer.status == http.client.OK:
+        """Download bytes `start` to `start + size` of a file whose size is `file_bytes`."""
+        response = self._request(name, {"Range": f"bytes={start}-{start + size - 1}"}, size)
+        if response.status == http.client.OK:
             if size != file_bytes:
-                raise MirrorFailed("it does not serve parts of files", is_lasting=True)
+                raise MirrorFailed("it does not support range requests", is_lasting=True)
         else:
-            _require_range(answer.header("Content-Range"), start, size, file_bytes)
-        if len(answer.body) != size:
-            cause = f"it broke off after {len(answer.body)} of {size} bytes"
+            _require_range(response.header("Content-Range"), start, size, file_bytes)
+        if len(response.body) != size:
+            cause = f"it broke off after {len(response.body)} of {size} bytes"
             raise MirrorFailed(cause, is_lasting=False)
-        return answer.body
+        return response.body
 
     def get_file(self, name: str, max_bytes: int) -> bytes:
-        """A whole file of at most so many bytes."""
-        return self._ask(name, {}, max_bytes).body
+        """Download a whole file of at most `max_bytes`."""
+        return self._request(name, {}, max_bytes).body
 
-    def _ask(self, name: str, headers: dict[str, str], max_bytes: int) -> _Answer:
-        deadline_s = time.monotonic() + self._answer_s
+    def _request(self, name: str, headers: dict[str, str], max_bytes: int) -> _Response:
+        deadline_s = time.monotonic() + self._timeout_s
         url = urljoin(self.address, quote(name))
         try:
             for _ in range(_MAX_REDIRECTS + 1):
-                answer = self._ask_once(url, headers, max_bytes, deadline_s)
-                if answer.status in (http.client.OK, http.client.PARTIAL_CONTENT):
-                    return answer
-                url = _redirected(url, answer)
+                response = self._request_once(url, headers, max_bytes, deadline_s)
+                if response.status in (http.client.OK, http.client.PARTIAL_CONTENT):
+                    return response
+                url = _redirected(url, response)
         except HostRefused as error:
             raise MirrorFailed(str(error), is_lasting=True) from error
         except TimeoutError as error:
             raise MirrorFailed(
-                f"no whole answer within {self._answer_s:g} s", is_lasting=False
+                f"no complete response within {self._timeout_s:g} s", is_lasting=False
             ) from error
         except (OSError, http.client.HTTPException, ValueError) as error:
             reason = str(error) or type(error).__name__
             raise MirrorFailed(reason.splitlines()[0][:120], is_lasting=False) from error
         raise MirrorFailed(f"it redirects more than {_MAX_REDIRECTS} times", is_lasting=True)
 
-    def _ask_once(
+    def _request_once(
         self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float
-    ) -> _Answer:
+    ) -> _Response:
         while True:
             connection = self._take(url)
             with ExitStack() as undo:
                 undo.callback(connection.close)
                 try:
-                    answer = connection.ask(url, headers, max_bytes, deadline_s)
+                    response = connection.request(url, headers, max_bytes, deadline_s)
                 except ConnectionError:
-                    if connection.was_used:  # the other side may have closed it long ago
+                    if connection.was_used:  # the server may have closed the idle connection
                         continue
                     raise
                 undo.pop_all()
-            self._put_back(connection, answer)
-            return answer
+            self._put_back(connection, response)
+            return response
 
-    def _put_back(self, connection: _Connection, answer: _Answer) -> None:
-        if not answer.is_finished:
+    def _put_back(self, connection: _Connection, response: _Response) -> None:
+        if not response.is_finished:
             connection.close()
             return
         with self._lock:
@@ -141,76 +143,78 @@ class Mirror:
         self.close()
 
 
-Ask = Callable[[Mirror], bytes]
+Request = Callable[[Mirror], bytes]
 Check = Callable[[bytes], str]
-"""What is wrong with an answer; empty if it is the right one."""
+"""A content check: returns the problem with a response body, or '' if it is valid."""
 
 
 @dataclass
 class _Record:
-    """What is known of a mirror."""
+    """The health statistics of a mirror."""
 
     mirror: Mirror
     failures: int = 0
-    """Since its last good answer."""
+    """Failures since the last valid response."""
     failed_at_s: float = -math.inf
     seconds: float = 0.0
-    """For an answer, lately; 0 before the first."""
+    """EMA of the response time; 0 before the first response."""
     refused: dict[str, str] = field(default_factory=dict)
-    """Files it lied about, and how."""
+    """Files that it must not be asked for again, with the reason."""
 
 
 class Mirrors:
-    """Asks one mirror after the other, round after round, until one has the right answer."""
+    """Failover across mirrors, retried with backoff until a response passes the check."""
 
     def __init__(
         self,
         addresses: Sequence[str],
         policy: HostPolicy,
-        answer_s: float = ANSWER_S,
+        timeout_s: float = RESPONSE_TIMEOUT_S,
         pause: Callable[[float], None] = time.sleep,
         first: int = 0,
     ) -> None:
-        turned = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
-        self._records = [_Record(Mirror(address, policy, answer_s)) for address in turned]
+        rotated = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
+        self._records = [_Record(Mirror(address, policy, timeout_s)) for address in rotated]
         self._pause = pause
         self._lock = threading.Lock()
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int, check: Check) -> bytes:
-        """A part of a file, whoever has it."""
+        """Download a byte range from the first mirror whose response passes `check`."""
         what = f"{name} at byte {start}"
         return self._get(
             name, what, lambda mirror: mirror.get_range(name, start, size, file_bytes), check
         )
 
     def get_file(self, name: str, max_bytes: int, check: Check) -> bytes:
-        """A whole file, whoever has it."""
+        """Download a file from the first mirror whose response passes `check`."""
         return self._get(name, name, lambda mirror: mirror.get_file(name, max_bytes), check)
 
     def close(self) -> None:
         for record in self._records:
             record.mirror.close()
 
-    def _get(self, name: str, what: str, ask: Ask, check: Check) -> bytes:
+    def _get(self, name: str, what: str, request: Request, check: Check) -> bytes:
         reasons: dict[str, str] = {}
-        give_up_s = time.monotonic() + _PATIENCE_S
+        give_up_s = time.monotonic() + _RETRY_TIMEOUT_S
         for pause_s in _PAUSES_S:
             if pause_s:
                 self._pause(pause_s)
             for record in self._candidates(name):
-                data, failure = self._try(record, ask, check)
+                data, failure = self._try(record, request, check)
                 if failure is None:
                     return data
                 reasons[record.mirror.address] = failure.reason
                 self._note_failure(record, name, what, failure)
             if not self._candidates(name) or time.monotonic() > give_up_s:
                 break
-        raise self._nobody(name, what, reasons)
+        raise self._exhausted_error(name, what, reasons)
 
-    def _try(self, record: _Record, ask: Ask, check: Check) -> tuple[bytes, MirrorFailed | None]:
+    def _try(
+        self, record: _Record, request: Request, check: Check
+    ) -> tuple[bytes, MirrorFailed | None]:
         began_s = time.monotonic()
         try:
-            data = ask(record.mirror)
+            data = request(record.mirror)
         except MirrorFailed as failure:
             return b"", failure
         problem = check(data)
@@ -219,18 +223,21 @@ class Mirrors:
         took_s = time.monotonic() - began_s
         with self._lock:
             before_s = record.seconds or took_s
-            record.seconds = before_s + _NEWEST_WEIGHT * (took_s - before_s)
+            record.seconds = before_s + _EMA_WEIGHT * (took_s - before_s)
             record.failures = 0
         return data, None
 
     def _candidates(self, name: str) -> list[_Record]:
-        """Those that did not lie about this file, the most promising first."""
+        """Return the mirrors still eligible for this file, the most promising first."""
         with self._lock:
-            honest = (one for one in self._records if name not in one.refused)
-            lately_s = time.monotonic() - _GRUDGE_S
+            eligible = (record for record in self._records if name not in record.refused)
+            lately_s = time.monotonic() - _FAILURE_PENALTY_S
             return sorted(
-                honest,
-                key=lambda one: (one.failures if one.failed_at_s > lately_s else 0, one.seconds),
+                eligible,
+                key=lambda record: (
+                    record.failures if record.failed_at_s > lately_s else 0,
+                    record.seconds,
+                ),
             )
 
     def _note_failure(self, record: _Record, name: str, what: str, failure: MirrorFailed) -> None:
@@ -239,26 +246,26 @@ class Mirrors:
             record.failed_at_s = time.monotonic()
             if failure.is_lasting:
                 record.refused[name] = failure.reason
-        # who lies is told of; whoever is away or lacks a part is not missed while others are there
-        tell = _log.warning if failure.is_lasting else _log.debug
-        tell("mirror failed", mirror=record.mirror.address, file=what, reason=failure.reason)
+        # bad data deserves a warning; a transient failure is routine while other mirrors work
+        log = _log.warning if failure.is_lasting else _log.debug
+        log("mirror failed", mirror=record.mirror.address, file=what, reason=failure.reason)
 
-    def _nobody(self, name: str, what: str, reasons: dict[str, str]) -> PsycheError:
-        all_refused = all(name in one.refused for one in self._records)
-        for one in self._records:
-            reasons.setdefault(one.mirror.address, one.refused.get(name, ""))
+    def _exhausted_error(self, name: str, what: str, reasons: dict[str, str]) -> PsycheError:
+        all_refused = all(name in record.refused for record in self._records)
+        for record in self._records:
+            reasons.setdefault(record.mirror.address, record.refused.get(name, ""))
         named = list(reasons.items())[:_NAMED_MIRRORS]
         listed = "; ".join(f"{address}: {reason}" for address, reason in named)
         if len(reasons) > len(named):
             listed += f"; and {len(reasons) - len(named)} more"
         cause = f"no mirror gives {what} ({listed})"
         if all_refused:
-            return DataError(cause, "ask whoever made the run for the right files and mirrors")
-        return Unavailable(cause, "check the network, and whether the mirrors are there")
+            return DataError(cause, "ask the run's founder for the right files and mirrors")
+        return Unavailable(cause, "check the network, and that the mirrors are up")
 
 
-class _Answer:
-    """What came back. `is_finished`: nothing of it is left in the connection."""
+class _Response:
+    """An HTTP response; `is_finished` if it was read fully and the connection is reusable."""
 
     def __init__(self, response: http.client.HTTPResponse, body: bytes) -> None:
         self.status = response.status
@@ -271,7 +278,7 @@ class _Answer:
 
 
 class _Connection:
-    """One connection, on which every byte must come before a deadline."""
+    """An HTTP connection with a total deadline for each request."""
 
     def __init__(self, url: str, policy: HostPolicy) -> None:
         self.origin = _origin(url)
@@ -286,10 +293,12 @@ class _Connection:
             self._connection = http.client.HTTPConnection(host, port)
         self._connection.auto_open = False  # only the policy opens sockets
 
-    def ask(self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float) -> _Answer:
+    def request(
+        self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float
+    ) -> _Response:
         connection = self._connection
         if self._socket is None:
-            timeout_s = max(0.001, min(CONNECT_S, deadline_s - time.monotonic()))
+            timeout_s = max(0.001, min(CONNECT_TIMEOUT_S, deadline_s - time.monotonic()))
             scheme, host, _ = self.origin
             connection.sock = self._policy.connect(url, timeout_s)
             if scheme == "https":
@@ -307,8 +316,8 @@ class _Connection:
             if response.headers.get("Content-Encoding", "identity") != "identity":
                 raise MirrorFailed("it sends the file compressed", is_lasting=True)
             if response.status not in (http.client.OK, http.client.PARTIAL_CONTENT):
-                return _Answer(response, b"")
-            return _Answer(response, _read(response, max_bytes))
+                return _Response(response, b"")
+            return _Response(response, _read(response, max_bytes))
         finally:
             response.close()
 
@@ -317,10 +326,10 @@ class _Connection:
 
 
 class _TimedSocket:
-    """As much of a socket as http.client uses, with one deadline for all that is read.
+    """The part of a socket that http.client uses, with one deadline for all reads.
 
-    Like a real one it stays open while something reads from it: http.client closes the socket of an
-    answer that ends with the connection before it reads that answer.
+    Like a real socket it stays open while a reader exists: for a response that ends with the
+    connection, http.client closes the socket before it reads the body.
     """
 
     def __init__(self, sock: Any) -> None:
@@ -369,30 +378,30 @@ class _TimedReader(io.RawIOBase):
 
 
 def _read(response: http.client.HTTPResponse, max_bytes: int) -> bytes:
-    """The body; more than was asked for is refused before it is read."""
-    promised = response.length
-    if promised is not None and promised > max_bytes:
-        cause = f"it promises {promised} bytes, at most {max_bytes} were asked for"
+    """Read a response body; one that declares more than `max_bytes` is refused unread."""
+    declared = response.length
+    if declared is not None and declared > max_bytes:
+        cause = f"it declares {declared} bytes, at most {max_bytes} were asked for"
         raise MirrorFailed(cause, is_lasting=True)
     try:
-        body = response.read(max_bytes + 1 if promised is None else promised)
+        body = response.read(max_bytes + 1 if declared is None else declared)
     except http.client.IncompleteRead as error:
         body = error.partial
     if len(body) > max_bytes:
         cause = f"it sends more than the {max_bytes} bytes that were asked for"
         raise MirrorFailed(cause, is_lasting=True)
-    if promised is not None and len(body) < promised:
-        cause = f"it broke off after {len(body)} of {promised} bytes"
+    if declared is not None and len(body) < declared:
+        cause = f"it broke off after {len(body)} of {declared} bytes"
         raise MirrorFailed(cause, is_lasting=False)
     return body
 
 
-def _redirected(url: str, answer: _Answer) -> str:
-    """Where a redirection leads; MirrorFailed for anything else that is no answer."""
-    target = answer.header("Location")
-    if not 300 <= answer.status < 400 or not target:
-        is_lasting = 400 <= answer.status < 500 and answer.status not in _TRY_AGAIN_LATER
-        raise MirrorFailed(f"status {answer.status}", is_lasting=is_lasting)
+def _redirected(url: str, response: _Response) -> str:
+    """Return the target of a redirect. Raises MirrorFailed for any other status."""
+    target = response.header("Location")
+    if not 300 <= response.status < 400 or not target:
+        is_lasting = 400 <= response.status < 500 and response.status not in _RETRYABLE_STATUSES
+        raise MirrorFailed(f"status {response.status}", is_lasting=is_lasting)
     target = urljoin(url, target)
     schemes = ("https",) if urlsplit(url).scheme == "https" else ("http", "https")
     if urlsplit(target).scheme not in schemes:
@@ -404,7 +413,7 @@ def _redirected(url: str, answer: _Answer) -> str:
 def _require_range(header: str, start: int, size: int, file_bytes: int) -> None:
     match = _CONTENT_RANGE.fullmatch(header)
     if not match:
-        raise MirrorFailed("it does not say which part of the file it sends", is_lasting=True)
+        raise MirrorFailed("it sends no valid Content-Range", is_lasting=True)
     first, last, total = match.groups()
     if total != "*" and int(total) != file_bytes:
         cause = f"its file has {total} bytes, the manifest says {file_bytes}"

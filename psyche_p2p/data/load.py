@@ -1,4 +1,4 @@
-"""From a run's configuration to its samples, whichever provider it names."""
+"""Loading a run's samples from the data provider that its configuration names."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from psyche_p2p.errors import DataError
 
 BYTE_VALUES = 256
 _ALL_BYTES = 1 << 30
-"""Data of which a peer soon has a copy of its own, so that those who gave it may leave."""
+"""Data up to this size is downloaded in full, so that the peers serving it may leave."""
 _COMPARE = "compare with another peer's: psyche-peer data manifest --compare FILE"
 
 
@@ -89,7 +89,7 @@ def unpin_data(config: RunConfig) -> RunConfig:
 
 @dataclass(frozen=True, slots=True)
 class _Loader:
-    """What every provider is loaded with."""
+    """The settings shared by all data providers."""
 
     data: DataConfig
     vocab_size: int
@@ -100,7 +100,7 @@ class _Loader:
     def load(self) -> SampleSource:
         data = self.data
         if data.provider == "mixture":
-            parts = [Part(one.name, one.weight, self._load_part(one)) for one in data.parts]
+            parts = [Part(part.name, part.weight, self._load_part(part)) for part in data.parts]
             samples: SampleSource = MixedSamples(parts, data.shuffle_seed)
         else:
             samples = self._load_place(data)
@@ -108,7 +108,7 @@ class _Loader:
         return samples
 
     def _load_part(self, part: DataPartConfig) -> SampleSource:
-        """Errors say which part they are about."""
+        """Load one part of a data mixture; errors are prefixed with its name."""
         directory = self.downloads.directory
         downloads = replace(self.downloads, directory=directory and directory / part.name)
         try:
@@ -132,7 +132,9 @@ class _Loader:
                 policy = HostPolicy.for_urls(place.mirrors, self.downloads.allowed_hosts)
                 return self._load_remote(place, place.mirrors, policy)
             case other:
-                raise DataError(f"{other} is no place for data", "correct data.provider")
+                raise DataError(
+                    f"{other} is not a valid data provider here", "correct data.provider"
+                )
 
     def _load_builtin(self, place: DataConfig | DataPartConfig) -> SampleSource:
         if self.vocab_size < BYTE_VALUES:
@@ -173,6 +175,6 @@ class _Loader:
     def _require_folder(self, kind: str) -> Path:
         if self.data_dir is None:
             raise DataError(
-                f"this run trains on {kind} files", "say where they are with --data-dir"
+                f"this run trains on {kind} files", "give their directory with --data-dir"
             )
         return self.data_dir

@@ -1,8 +1,9 @@
-"""What a corpus is made of, and one hash over all of it that peers compare before they train.
+"""The data manifest: the files of a corpus, and one hash over them that peers compare.
 
-Large files are hashed in blocks of 64 KiB, and a file's digest is the hash of its blocks' hashes.
-Whoever knows the digest and is given the hashes (32 bytes a block) can check them, and then every
-block alone: so a trainer that reads over HTTP fetches the few samples it wants and trusts nobody.
+Large files are hashed in 64 KiB data chunks (`block` in identifiers), and a file's digest is the
+hash of its chunk hashes. Given the digest, a peer can verify that list (32 bytes per chunk) and
+then
+each chunk separately, so it can fetch only the samples it needs from an untrusted server.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from psyche_p2p.text import is_printable
 
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"
-"""A file's list of hashes is beside it, under its name with this ending."""
+"""Suffix of the sidecar file that lists a file's chunk hashes."""
 _MANIFEST_CURE = "make it with: psyche-peer data manifest"
 
 
@@ -34,14 +35,14 @@ class ManifestEntry:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The files of a corpus, in the order in which their tokens follow each other."""
+    """The files of a corpus, in the order in which their tokens are concatenated."""
 
     encoding: str
     entries: tuple[ManifestEntry, ...]
 
     @property
     def digest(self) -> bytes:
-        """The hash that `data.manifest` of a run configuration names."""
+        """The hash that a run pins as `data.manifest`."""
         parts = [
             part
             for entry in self.entries
@@ -55,13 +56,13 @@ class Manifest:
 
 
 def make_manifest(encoding: str, files: Iterable[tuple[str, bytes]]) -> Manifest:
-    """The manifest of files given as names and contents."""
+    """Build the manifest of in-memory files, given as (name, content) pairs."""
     entries = (ManifestEntry(name, len(data), hash_bytes(data)) for name, data in files)
     return Manifest(encoding, tuple(entries))
 
 
 def describe_difference(ours: Manifest, theirs: Manifest) -> str:
-    """The first thing in which two manifests differ, in one line; empty if they are the same."""
+    """Describe the first difference between two manifests, or return '' if there is none."""
     if ours.encoding != theirs.encoding:
         return f"our data is {ours.encoding}, theirs {theirs.encoding}"
     own = {entry.name: entry for entry in ours.entries}
@@ -77,7 +78,7 @@ def describe_difference(ours: Manifest, theirs: Manifest) -> str:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """JSON, one line a file, for people to compare and for peers to hand over."""
+    """Serialize a manifest as JSON lines, one per file, so that it can be diffed."""
     lines = [
         json.dumps([entry.name, entry.size_bytes, entry.digest.hex()]) for entry in manifest.entries
     ]
@@ -86,7 +87,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, source: str) -> Manifest:
-    """A manifest from outside; a DataError naming `source` for anything else."""
+    """Parse an untrusted manifest. Raises a DataError naming `source` if it is malformed."""
     try:
         head, *lines = [json.loads(line) for line in data.decode().splitlines()]
         entries = tuple(
@@ -103,14 +104,14 @@ def decode_manifest(data: bytes, source: str) -> Manifest:
 
 
 def require_manifest(manifest: Manifest, expected: str, cure: str) -> None:
-    """DataError unless the manifest's hash is `expected` (hexadecimal; empty allows all)."""
-    found = manifest.digest.hex()
-    if expected and found != expected:
-        raise DataError(f"the data's manifest is {found}, the run's is {expected}", cure)
+    """Raise a DataError unless the manifest has the hex digest `expected`; '' accepts any."""
+    actual = manifest.digest.hex()
+    if expected and actual != expected:
+        raise DataError(f"the data's manifest is {actual}, the run's is {expected}", cure)
 
 
 class BlockHasher:
-    """Hashes bytes as they come, in pieces of any size."""
+    """Streaming hasher that produces one hash per data chunk."""
 
     def __init__(self) -> None:
         self._hashes = bytearray()
@@ -128,13 +129,13 @@ class BlockHasher:
                 self._open, self._room = blake3(), BLOCK_BYTES
 
     def finish(self) -> bytes:
-        """The hashes of all blocks, one after the other; the last block may be short."""
+        """Return the concatenated chunk hashes; the last chunk may be short."""
         last = self._open.digest() if self._room < BLOCK_BYTES else b""
         return bytes(self._hashes) + last
 
 
 def digest_of_blocks(hashes: bytes) -> bytes:
-    """The digest of a file with these blocks: what the manifest names."""
+    """Return a file's manifest digest, given its concatenated chunk hashes."""
     return hash_parts("data blocks", hashes)
 
 
@@ -143,7 +144,7 @@ def count_blocks(size_bytes: int) -> int:
 
 
 def is_block(hashes: bytes, number: int, data: bytes | memoryview) -> bool:
-    """Whether these bytes are the block with this number."""
+    """Return True if `data` matches the hash of chunk `number`."""
     start = number * DIGEST_BYTES
     return hash_bytes(memoryview(data)) == hashes[start : start + DIGEST_BYTES]
 

@@ -1,13 +1,13 @@
-"""`data.provider = "parquet"`: preprocessed rows, a sequence of tokens each, or several.
+"""`data.provider = "parquet"`: pre-tokenized rows, each holding one or more sequences.
 
     inputs             a list of token ids (also called input_ids)
-    labels             optional: the same ids, -100 where the prediction does not count
-    sequence_lengths   optional: several sequences, of these lengths; the rest is padding
-    position_ids       optional: the same fact, as positions that begin at 0 with every sequence
+    labels             optional: the same ids, -100 where the loss is masked
+    sequence_lengths   optional: lengths of the packed sequences; the rest is padding
+    position_ids       optional: the same packing, as positions that restart at 0
 
-Every sequence is a sample of its own, so that no token ever attends to another sequence, which is
-what packed rows mean. A parquet file cannot be mapped: it is decoded once, at the start, into a
-nameless temporary file (below TMPDIR, gone with the process), which is.
+Each packed sequence becomes its own sample, so no token attends to another sequence. Parquet cannot
+be memory-mapped, so it is decoded once at start-up into an anonymous temporary file in TMPDIR,
+and that file is mapped.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ Numbers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row of a file: its tokens, and what it says about them."""
+    """One parquet row: its tokens and the optional columns."""
 
     inputs: Numbers
     labels: Numbers | None
@@ -54,7 +54,7 @@ class Row:
 
 
 class RowSamples(SlotSamples):
-    """Samples of sequences of any length up to a sample's; shorter ones are padded."""
+    """Samples of variable-length sequences, padded to the sample length."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ def open_parquet_files(
     sequence_length: int,
     on_progress: Progress = lambda _: None,
 ) -> tuple[Manifest, npt.NDArray[np.integer], npt.NDArray[np.integer]]:
-    """The manifest, all tokens, and where each sequence begins (and the last one ends)."""
+    """Decode the files; return the manifest, all tokens, and the sequence offsets (n + 1)."""
     entries: list[ManifestEntry] = []
     with _Spool(np.dtype(np.int32)) as tokens, _Spool(np.dtype(np.int64)) as starts:
         starts.append(np.zeros(1, dtype=np.int64))
@@ -98,7 +98,7 @@ def open_parquet_files(
 
 
 def read_rows(mapped: memoryview, name: str) -> Iterator[Row]:
-    """The rows of the very bytes that were hashed."""
+    """Yield the rows from the same mapped bytes that were hashed."""
     with parquet_errors(name):
         pyarrow = require_library("pyarrow", "data", "parquet")
         parquet = require_library("pyarrow.parquet", "data", "parquet")
@@ -112,7 +112,7 @@ def read_rows(mapped: memoryview, name: str) -> Iterator[Row]:
 
 
 def describe_parquet(path: Path) -> dict[str, Any]:
-    """What a parquet file holds, for people; only its footer is read."""
+    """Summarize a parquet file for display; only its footer is read."""
     with parquet_errors(path.name):
         parquet = require_library("pyarrow.parquet", "data", "parquet")
         with parquet.ParquetFile(path) as file:
@@ -127,7 +127,7 @@ def describe_parquet(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def parquet_errors(name: str) -> Iterator[None]:
-    """The library's errors in our words."""
+    """Translate pyarrow's errors into a DataError that names the file."""
     pyarrow = require_library("pyarrow", "data", "parquet")
     try:
         yield
@@ -138,7 +138,7 @@ def parquet_errors(name: str) -> Iterator[None]:
 
 
 class _Spool:
-    """An array too large for memory: written front to back into a nameless file, then mapped."""
+    """An append-only array, written to an anonymous temporary file and then memory-mapped."""
 
     def __init__(self, dtype: np.dtype[np.integer]) -> None:
         self.count = 0
@@ -166,7 +166,7 @@ class _Spool:
         self.count += len(numbers)
 
     def finish(self) -> npt.NDArray[np.integer]:
-        """All that was appended, mapped."""
+        """Memory-map everything that was appended."""
         assert self._file is not None
         if self.count == 0:
             raise DataError("there are no tokens in the data", "check the files")
@@ -220,7 +220,7 @@ def _digest(mapped: memoryview, on_progress: Progress) -> bytes:
 
 
 def _sequences(row: Row, place: str, vocab_size: int) -> Iterator[Numbers]:
-    """The row's sequences; a token whose prediction does not count is marked as such."""
+    """Yield a row's sequences, with masked tokens stored as `~token`."""
     if len(row.inputs) == 0:
         return
     require_in_vocabulary(place, row.inputs, 0, vocab_size)
@@ -246,7 +246,7 @@ def _masked(inputs: Numbers, labels: Numbers, place: str) -> Numbers:
 
 
 def _lengths(row: Row, place: str) -> Numbers:
-    """The lengths of the row's sequences, from whichever column says them."""
+    """Return a row's sequence lengths, from `sequence_lengths` or `position_ids`."""
     size, lengths, positions = len(row.inputs), row.sequence_lengths, row.position_ids
     if lengths is not None and (lengths.min(initial=0) < 0 or lengths.sum() > size):
         cause = f"{place}: sequence_lengths {_shown(lengths)} do not fit into {size} inputs"
@@ -272,30 +272,30 @@ def _shown(numbers: Iterable[int]) -> str:
 
 
 def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
-    """The columns to read; a DataError that lists what there is if there are no tokens."""
-    found = {column.name: column.type for column in schema}
-    inputs = next((column for column in _INPUT_NAMES if column in found), "")
-    others = [column for column in _OTHER_NAMES if column in found]
+    """Return the input column and the optional columns. Raises DataError for a bad schema."""
+    columns = {column.name: column.type for column in schema}
+    inputs = next((column for column in _INPUT_NAMES if column in columns), "")
+    others = [column for column in _OTHER_NAMES if column in columns]
     if not inputs:
-        listed = ", ".join(f"{column} ({kind})" for column, kind in found.items())
-        cure = "it must have a column inputs of token ids; make tokens of text with data prepare"
+        listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
+        cure = "it must have a column inputs of token ids; tokenize text with data prepare"
         raise DataError(f"{name} has no column inputs, but {listed}"[:300], cure)
     types = require_library("pyarrow.types", "data", "parquet")
     for column in (inputs, *others):
-        kind = found[column]
+        kind = columns[column]
         lists = (types.is_list, types.is_large_list, types.is_fixed_size_list)
         if not any(is_kind(kind) for is_kind in lists) or not types.is_integer(kind.value_type):
-            cause = f"{name}: column {column} holds {kind}, not lists of whole numbers"
+            cause = f"{name}: column {column} holds {kind}, not lists of integers"
             raise DataError(cause, "write it again with a list of token ids in every row")
     return inputs, others
 
 
 def _lists(column: Any, name: str) -> Iterator[Numbers]:
-    """The rows of a column of lists."""
+    """Yield the rows of a list column as int64 arrays."""
     compute = require_library("pyarrow.compute", "data", "parquet")
     values = column.flatten()
     if column.null_count or values.null_count:
-        raise DataError(f"{name} has rows with nothing in them (null)", "remove those rows")
+        raise DataError(f"{name} has null values", "remove those rows")
     numbers = values.to_numpy(zero_copy_only=False).astype(np.int64)
     ends = np.cumsum(compute.list_value_length(column).to_numpy(zero_copy_only=False))
     yield from np.split(numbers, ends[:-1].astype(np.int64)) if len(ends) else ()

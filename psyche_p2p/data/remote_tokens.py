@@ -1,9 +1,9 @@
-"""`data.provider = "http"`: tokens that stay on web servers until a sample needs them.
+"""`data.provider = "http"`: token files that are downloaded lazily, chunk by chunk.
 
-The run's download directory looks like the one that `data prepare` made: files of the right
-sizes, holes where nothing was fetched yet. No list of what is there is kept, because the hashes say
-it: a block is read from the folder, and fetched if it is not the right one. So a folder survives
-anything, can be shared by processes, and can be filled by copying.
+The download directory has the layout that `data prepare` writes, with sparse files of the full
+size. There is no record of what has been downloaded: a chunk is read from disk, and fetched if its
+hash does not match. So the directory survives crashes, can be shared between processes, and can be
+filled by copying.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ from psyche_p2p.errors import DataError, PsycheError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import DIGEST_BYTES
 
-_AT_ONCE = 8
-_LATER_S = 30.0
+_PARALLEL_DOWNLOADS = 8
+_RETRY_DELAY_S = 30.0
 _MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
 _FREE_PATHS, _BYTES_PER_PATH = 4096, 1 << 20
 """A download may create this many files and directories, and one more per MiB of its size."""
 
 
 class RemoteFile:
-    """One file of tokens, of which any number of blocks may be on this disk."""
+    """A token file whose chunks are downloaded on demand into a sparse local copy."""
 
     def __init__(
         self, path: Path, entry: ManifestEntry, mirrors: Mirrors, token_bytes: int, vocab_size: int
@@ -68,18 +68,18 @@ class RemoteFile:
         self._mapped = _map(path, entry)
         self._hashes = b""
         self._lock = threading.Lock()
-        self._is_good = bytearray(count_blocks(entry.size_bytes))
+        self._is_verified = bytearray(count_blocks(entry.size_bytes))
         self.tokens: Tokens = np.frombuffer(self._mapped, dtype=BIN_TYPES[token_bytes])
 
     def missing(self, start: int, stop: int) -> Iterator[int]:
-        """The blocks of tokens `start` to `stop` that this process has not seen to be right."""
+        """Yield the chunks of tokens `start` to `stop` that this process has not yet verified."""
         width = self.tokens.itemsize
         for number in range(start * width // BLOCK_BYTES, count_blocks(stop * width)):
-            if not self._is_good[number]:
+            if not self._is_verified[number]:
                 yield number
 
     def require(self, number: int) -> None:
-        """Have a block in the file, right in every bit and every token in the vocabulary."""
+        """Verify a chunk's hash and token range, downloading it first if needed."""
         hashes = self._require_hashes()
         start = number * BLOCK_BYTES
         size = min(BLOCK_BYTES, self._entry.size_bytes - start)
@@ -94,7 +94,7 @@ class RemoteFile:
         first = start // self.tokens.itemsize
         tokens = self.tokens[first : first + size // self.tokens.itemsize]
         require_in_vocabulary(self._entry.name, ids_of(tokens), first, self._vocab_size)
-        self._is_good[number] = 1
+        self._is_verified[number] = 1
 
     def _require_hashes(self) -> bytes:
         with self._lock:
@@ -131,12 +131,12 @@ class RemoteFile:
 
 
 class RemoteTokens:
-    """The tokens of all files as one sequence; what is missing is fetched when it is read."""
+    """All files' tokens as one sequence; missing chunks are downloaded when read."""
 
     def __init__(self, files: Sequence[RemoteFile]) -> None:
         self._files = files
         self._joined = JoinedTokens([file.tokens for file in files])
-        self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="fetch")
+        self._pool = ThreadPoolExecutor(_PARALLEL_DOWNLOADS, thread_name_prefix="fetch")
 
     def __len__(self) -> int:
         return len(self._joined)
@@ -146,13 +146,15 @@ class RemoteTokens:
         return self._joined[span]
 
     def fetch(self, spans: Sequence[slice]) -> None:
-        """Have all of these spans on this disk, several blocks at a time."""
+        """Download and verify all chunks of these spans, several in parallel."""
         wanted = {(part, number) for span in spans for part, number in self._missing(span)}
-        for _ in self._pool.map(lambda one: self._files[one[0]].require(one[1]), sorted(wanted)):
+        for _ in self._pool.map(
+            lambda chunk: self._files[chunk[0]].require(chunk[1]), sorted(wanted)
+        ):
             pass
 
     def fetch_rest(self) -> None:
-        """Have all of it, in the background and with a quarter of the line."""
+        """Download all remaining chunks in the background, using a quarter of the bandwidth."""
         threading.Thread(target=self._fetch_rest, name="rest of the data", daemon=True).start()
 
     def _fetch_rest(self) -> None:
@@ -164,9 +166,9 @@ class RemoteTokens:
                 self._files[part].require(number)
                 wanted.popleft()
                 pause_s = 3 * (time.monotonic() - began_s)
-            except PsycheError:  # somebody may have the next one
+            except PsycheError:  # another chunk may be available
                 wanted.rotate(-1)
-                pause_s = _LATER_S
+                pause_s = _RETRY_DELAY_S
             time.sleep(pause_s)
 
     def _missing(self, span: slice) -> Iterator[tuple[int, int]]:
@@ -208,7 +210,7 @@ def open_remote_tokens(
 def _read_manifest(folder: Path) -> Manifest | None:
     try:
         return decode_manifest((folder / MANIFEST).read_bytes(), MANIFEST)
-    except (OSError, DataError):  # not there, or not whole: it is fetched
+    except (OSError, DataError):  # missing or damaged: download it
         return None
 
 
@@ -248,7 +250,7 @@ def _require_no_links(manifest: Manifest, folder: Path) -> None:
 
 
 def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
-    """The names become paths here, so they must stay below the folder."""
+    """Validate a manifest's files; their names become paths and must not leave the directory."""
     expected = encoding_of(token_bytes)
     if manifest.encoding != expected:
         cause = f"the mirrors' data is {manifest.encoding[:40]}, the run's is {expected}"
@@ -261,15 +263,15 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
         path = PurePosixPath(entry.name)
         is_plain = str(path) == entry.name and not path.is_absolute() and ".." not in path.parts
         if not is_plain or path.suffix != ".bin":
-            cause = f"the mirrors' manifest names {entry.name!r}, which is no .bin file of theirs"
-            raise DataError(cause, "ask whoever made the run for the right manifest")
+            cause = f"the mirrors' manifest names {entry.name!r}, which is not a relative .bin path"
+            raise DataError(cause, "ask the run's founder for the right manifest")
         if entry.size_bytes == 0 or entry.size_bytes % token_bytes:
             cause = f"{entry.name} has {entry.size_bytes} bytes, not a multiple of {token_bytes}"
-            raise DataError(cause, "ask whoever made the run for the right manifest")
+            raise DataError(cause, "ask the run's founder for the right manifest")
 
 
 def _map(path: Path, entry: ManifestEntry) -> memoryview:
-    """The file, made as one large hole if it is not there."""
+    """Memory-map a file, creating it as a sparse file if it is missing."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab") as file:

@@ -1,17 +1,17 @@
-"""Samples of a corpus, or of several: which tokens a sample index stands for.
+"""Sample sources: the deterministic mapping from a sample index to tokens.
 
-A corpus is cut into slots of `sequence_length` tokens; a sample is a slot and the one token after
-it, so that every token of the slot has a successor to predict. A seeded permutation of the slots
-puts those last that are held out, never trained on. Training indices count on for ever: each pass
-over the training slots has an order of its own, and no order is ever stored.
+A corpus is cut into slots of `sequence_length` tokens. A sample is a slot plus the next token, so
+that every position has a target. A seeded permutation of the slots puts the held-out ones last.
+Training indices are unbounded: each pass over the training slots has its own order, which is
+computed and never stored.
 
-Of a mixture (`data.provider = "mixture"`), of every `sum of weights` samples in a row, exactly
-`weight` come from each part, in an order that is shuffled anew each time. So the shares are exact
-at any moment, and which sample an index stands for is computed from the index alone.
+In a data mixture (`data.provider = "mixture"`), each cycle of `sum of weights` samples takes
+exactly
+`weight` from each part, in an order reshuffled per cycle. So the proportions are exact after every
+cycle, and a sample follows from its index alone.
 
-The built-in text is what every machine already has: the source of Python's standard library. Which
-files those are, and their bytes, depends on Python's minor version and on a distribution's patches;
-the manifest says whether two peers have the same.
+The built-in corpus is the source of Python's standard library, which every machine has. It depends
+on Python's minor version and on distribution patches; the manifest shows whether two peers match.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BatchInterval
 
 Samples = npt.NDArray[np.int64]
-"""Token ids; one whose prediction does not count is there as `without_prediction(id)`."""
+"""Token ids; a token that is masked from the loss is stored as `without_prediction(id)`."""
 PADDING = ~0
-"""Token 0, not to be predicted: what comes after the end of a short sample."""
-# What an installation generates, or distributions are known to patch
+"""Token 0, masked from the loss: fills the rest of a short sample."""
+# Modules that are generated at installation, or that distributions are known to patch
 _LEFT_OUT = frozenset(
     {"distutils", "encodings", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "site", "sysconfig"}
     | {"test", "tests", "turtledemo", "__pycache__", "this", "antigravity"}
@@ -51,12 +51,12 @@ _FEISTEL_ROUNDS = 6
 
 
 def without_prediction(tokens: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    """Mark tokens as ones that are read but not predicted: below zero, and its own inverse."""
+    """Mask tokens from the loss by mapping them to `~token`; this is its own inverse."""
     return ~tokens
 
 
 class SampleSource(Protocol):
-    """Where a trainer gets its samples; arrays are [samples, sequence_length + 1]."""
+    """A trainer's source of samples; arrays have shape [samples, sequence_length + 1]."""
 
     @property
     def manifest(self) -> Manifest: ...
@@ -70,7 +70,7 @@ class SampleSource(Protocol):
 
 
 class NoSamples:
-    """What a trainer has that never trains."""
+    """An empty sample source, for a trainer process that never trains."""
 
     manifest = Manifest("none", ())
     heldout_count = 0
@@ -83,7 +83,7 @@ class NoSamples:
 
 
 class SlotSamples(ABC):
-    """A corpus of slots, seen in the run's order; a subclass says what is in them."""
+    """A corpus of slots in the run's shuffled order; subclasses supply their content."""
 
     def __init__(
         self, manifest: Manifest, slots: int, config: DataConfig, too_few: DataError
@@ -101,17 +101,17 @@ class SlotSamples(ABC):
         self._pass_order = lru_cache(maxsize=2)(self._make_pass_order)
 
     def train_samples(self, batch: BatchInterval) -> Samples:
-        """The samples with the indices of a batch."""
+        """Return the training samples of a batch."""
         return self._gather([self._train_slot(index) for index in range(batch.start, batch.end)])
 
     def heldout_samples(self, start: int, count: int) -> Samples:
-        """Up to `count` samples that no training index ever reaches."""
+        """Return up to `count` held-out samples, which are never trained on."""
         end = min(start + count, self.heldout_count)
         return self._gather([self._slots[self.train_count + index] for index in range(start, end)])
 
     @abstractmethod
     def _gather(self, slots: Sequence[int]) -> Samples:
-        """What is in these slots, a row each."""
+        """Return the content of these slots, one row each."""
 
     def _train_slot(self, index: int) -> int:
         turn, position = divmod(index, self.train_count)
@@ -122,7 +122,7 @@ class SlotSamples(ABC):
 
 
 class TokenSequence(Protocol):
-    """Tokens in a row: an array, or files that are read as one."""
+    """A sliceable sequence of tokens: an array, or several files read as one."""
 
     def __len__(self) -> int: ...
 
@@ -130,11 +130,11 @@ class TokenSequence(Protocol):
 
 
 Fetch = Callable[[Sequence[slice]], None]
-"""Told which spans are read next, all at once, so that they can be fetched together."""
+"""A prefetch callback; it receives all spans that are about to be read."""
 
 
 class TokenSamples(SlotSamples):
-    """Samples of tokens in memory, in mapped files, or on their way."""
+    """Fixed-length samples of a token sequence, which may be in memory, mapped or remote."""
 
     def __init__(
         self,
@@ -159,14 +159,14 @@ class TokenSamples(SlotSamples):
         self._fetch(spans)
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
         if self._bos_token_id:
-            tokens[:, 0] = self._bos_token_id  # only read: nothing is there to predict it from
+            tokens[:, 0] = self._bos_token_id  # the first position is never a target
         return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
 
 
 class NumberedSamples(SlotSamples):
-    """Samples that only a program of somebody's own can read: of each there is its number.
+    """Samples of a user-defined `Trainable`, represented by their indices.
 
-    It stands there twice, as a sample of one token and the one after it.
+    Each index appears twice, to have the shape of a one-token sample and its target.
     """
 
     def __init__(self, count: int, config: DataConfig) -> None:
@@ -180,7 +180,7 @@ class NumberedSamples(SlotSamples):
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A corpus of a mixture."""
+    """One weighted corpus of a data mixture."""
 
     name: str
     weight: int
@@ -188,7 +188,7 @@ class Part:
 
 
 class MixedSamples:
-    """Samples of several corpora; held-out ones come in the same shares."""
+    """A weighted mixture of corpora; held-out samples have the same proportions."""
 
     def __init__(self, parts: Sequence[Part], shuffle_seed: int) -> None:
         self.parts = parts
@@ -206,11 +206,11 @@ class MixedSamples:
         return self._heldout_count
 
     def train_samples(self, batch: BatchInterval) -> Samples:
-        """The samples with the indices of a batch."""
+        """Return the training samples of a batch."""
         return self._gather(range(batch.start, batch.end), is_heldout=False)
 
     def heldout_samples(self, start: int, count: int) -> Samples:
-        """Up to `count` samples that no training index ever reaches."""
+        """Return up to `count` held-out samples, which are never trained on."""
         end = min(start + count, self.heldout_count)
         return self._gather(range(start, max(start, end)), is_heldout=True)
 
@@ -218,7 +218,9 @@ class MixedSamples:
         places = [self._mixing.place(index) for index in indices]
         rows: dict[int, np.ndarray] = {}
         for number, part in enumerate(self.parts):
-            wanted = [(row, within) for row, (one, within) in enumerate(places) if one == number]
+            wanted = [
+                (row, within) for row, (owner, within) in enumerate(places) if owner == number
+            ]
             rows |= _read(part.samples, wanted, is_heldout=is_heldout)
         if not rows:
             return self.parts[0].samples.heldout_samples(0, 0)
@@ -226,7 +228,7 @@ class MixedSamples:
 
 
 class Mixing:
-    """Which part an index falls to, and which of the part's own samples it is."""
+    """The mapping from a mixture's sample index to a part and an index within that part."""
 
     def __init__(self, weights: Sequence[int], shuffle_seed: int) -> None:
         self._ends = list(accumulate(weights))
@@ -236,11 +238,11 @@ class Mixing:
 
     @property
     def cycle(self) -> int:
-        """After so many samples every part has had its weight of them."""
+        """The cycle length: the sum of the weights."""
         return self._ends[-1]
 
     def place(self, index: int) -> tuple[int, int]:
-        """(part, index in the part): each part's indices are used in some order, none twice."""
+        """Return (part, index within the part); no index of a part is used twice."""
         turn, position = divmod(index, self.cycle)
         drawn = self._cycle_order(turn)[position]
         part = bisect_right(self._ends, drawn)
@@ -248,7 +250,7 @@ class Mixing:
         return part, turn * self._weights[part] + offset
 
     def longest_prefix(self, counts: Sequence[int]) -> int:
-        """How many leading indices there are until one is beyond what its part has."""
+        """Count the leading indices before the first that exceeds its part's sample count."""
         turns = min(count // weight for count, weight in zip(counts, self._weights, strict=True))
         index = turns * self.cycle
         while True:
@@ -280,7 +282,7 @@ class Permutation:
         self._key = hash_parts("permutation key", str(seed).encode(), label.encode())
 
     def __getitem__(self, index: int) -> int:
-        """Where `index` goes. The domain is at most four times the size: few steps on average."""
+        """Map an index. The domain is at most four times the size, so the walk is short."""
         if not 0 <= index < self.size:
             raise IndexError(f"index {index} is not below {self.size}")
         value = self._encipher(index)
@@ -302,7 +304,7 @@ class Permutation:
 
 
 def load_builtin_samples(config: DataConfig) -> TokenSamples:
-    """The samples of `data.provider = "builtin"`, checked against the run's manifest."""
+    """Load the samples of `data.provider = "builtin"`, checked against the run's manifest."""
     manifest, text = load_stdlib()
     require_manifest(
         manifest, config.manifest, "use the same Python version and distribution as the run"
@@ -311,7 +313,7 @@ def load_builtin_samples(config: DataConfig) -> TokenSamples:
 
 
 def load_stdlib() -> tuple[Manifest, bytes]:
-    """The manifest and the text of the standard library, each file followed by a zero byte."""
+    """Return the manifest and source of the standard library, with a zero byte after each file."""
     folder = Path(sysconfig.get_paths()["stdlib"])
     try:
         files = [(name, (folder / name).read_bytes()) for name in sorted(_source_names(folder))]
@@ -328,9 +330,9 @@ def load_stdlib() -> tuple[Manifest, bytes]:
 def _read(
     samples: SampleSource, wanted: list[tuple[int, int]], *, is_heldout: bool
 ) -> dict[int, np.ndarray]:
-    """The samples of one part by the rows they go to, read in as few runs as they form."""
+    """Read one part's samples, keyed by output row, batching consecutive indices."""
     rows: dict[int, np.ndarray] = {}
-    by_index = sorted(wanted, key=lambda one: one[1])
+    by_index = sorted(wanted, key=lambda entry: entry[1])
     start = 0
     while start < len(by_index):
         end, first = start + 1, by_index[start][1]
@@ -348,7 +350,7 @@ def _read(
 
 
 def _join(manifests: Sequence[tuple[str, Manifest]]) -> Manifest:
-    """One manifest over all parts: every file under its part's name."""
+    """Merge the parts' manifests, prefixing each file name with its part's name."""
     encodings = ", ".join(f"{name} {manifest.encoding}" for name, manifest in manifests)
     entries = tuple(
         replace(entry, name=f"{name}/{entry.name}")

@@ -28,7 +28,7 @@ from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import hash_bytes
 
 PIECE_BYTES = 1 << 20
-"""What is given at a time of a file that is no list of tokens."""
+"""Size of the pieces in which base model files are hashed and served."""
 _READ_BYTES = 16 << 20
 
 
@@ -77,7 +77,7 @@ class BaseModelServer:
 
 
 class DataServer:
-    """Files below a folder, as their manifest names them; safe to use from threads."""
+    """Serves the files of a data manifest from a directory; safe to use from threads."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
         self._folder = folder
@@ -87,9 +87,10 @@ class DataServer:
         self._lock = threading.Lock()
 
     def read(self, name: str, start: int) -> bytes:
-        """The manifest, the hashes of a file's blocks (NAME.blocks), or the block from there on.
+        """Return the manifest, a file's chunk hashes (NAME.blocks), or its chunk at `start`.
 
-        A DataError if it is not here, or not what the manifest says.
+        Raises:
+            DataError: The data is missing, or does not match the manifest.
         """
         if name == MANIFEST:
             return encode_manifest(self._manifest)
@@ -99,12 +100,12 @@ class DataServer:
         hashes, number = self._require_hashes(entry), start // BLOCK_BYTES
         data = _read_part(self._folder / entry.name, start, BLOCK_BYTES)
         if start % BLOCK_BYTES or not data or not is_block(hashes, number, data):
-            raise DataError(f"{name} has no good block at byte {start} here")
+            raise DataError(f"{name} has no verified chunk at byte {start} here")
         return data
 
     def _find(self, name: str) -> ManifestEntry:
         if name not in self._entries:
-            raise DataError(f"{name[:64]!r} is none of the run's files")
+            raise DataError(f"{name[:64]!r} is not one of the run's files")
         return self._entries[name]
 
     def _require_hashes(self, entry: ManifestEntry) -> bytes:
@@ -114,7 +115,7 @@ class DataServer:
             return self._hashes[entry.name]
 
     def _read_hashes(self, entry: ManifestEntry) -> bytes:
-        """As they stand beside the file, or else computed from it."""
+        """Read a file's chunk hashes from its sidecar file, or else compute them."""
         path = self._folder / (entry.name + BLOCKS_SUFFIX)
         hashes = path.read_bytes() if path.is_file() else b""
         if not are_hashes_of(hashes, entry):
@@ -123,7 +124,7 @@ class DataServer:
                 hasher.update(_read_part(self._folder / entry.name, start, _READ_BYTES))
             hashes = hasher.finish()
         if not are_hashes_of(hashes, entry):
-            raise DataError(f"{entry.name} is not whole here")
+            raise DataError(f"{entry.name} is incomplete or damaged here")
         return hashes
 
 

@@ -1,17 +1,17 @@
-"""Files of token ids: found below a folder in one order for all, checked, and mapped into memory.
+"""Token files: discovery in a canonical order, validation and memory mapping.
 
-A file is `.bin` (bare numbers) or `.npy`, little-endian. The files follow each other in the order
-of their names' bytes, so the order is the same on every file system; the manifest hashes names,
-sizes and contents. A file is opened once, and what was hashed and checked is what gets mapped: a
-name that points elsewhere later changes nothing. With 4 bytes a token, the highest bit marks one
-that is read and not predicted, such as a question's in a chat.
+A file is `.bin` (raw integers) or `.npy`, little-endian. Files are concatenated in the byte order
+of their names, which is the same on every file system; the manifest hashes names, sizes and
+contents. A file is opened once and the mapped bytes are the ones that were hashed, so replacing the
+path later changes nothing. In 4-byte tokens the highest bit is the loss mask: it marks a token that
+is not predicted, such as one of a chat's prompt.
 
-A folder that `psyche-peer data prepare` made holds
+`psyche-peer data prepare` writes a directory with
 
     shard-00000.bin ...      token ids, one after the other
-    shard-00000.bin.blocks   the hashes of the shard's 64 KiB blocks
+    shard-00000.bin.blocks   the hashes of the shard's 64 KiB chunks
     manifest.txt             the manifest that peers agree on
-    about.json               how many tokens of which tokenizer, for people and for --check
+    about.json               token counts and the tokenizer's digest, for display and for --check
     tokenizer.json           a copy of the tokenizer, if there was one
 """
 
@@ -50,33 +50,33 @@ from psyche_p2p.text import is_printable
 
 Tokens = npt.NDArray[np.integer]
 Progress = Callable[[int], None]
-"""Told how many more bytes have been checked."""
+"""A progress callback; it receives the number of newly verified bytes."""
 Skipped = dict[str, tuple[int, str]]
-"""Rows of which no tokens were made: by what is wrong with them, how many, and the first."""
+"""Skipped rows by reason: their count, and the location of the first."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
-"""The bit of a token of 4 bytes that is read and not predicted."""
+"""The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
 SUFFIXES = (".bin", ".npy")
 MANIFEST = "manifest.txt"
-ABOUT = "about.json"
+DATASET_INFO = "about.json"
 TOKENIZER = "tokenizer.json"
 MAX_MANIFEST_BYTES = 64 << 20
 _BLOCK_BYTES = 16 << 20
-_LOOKED_AT = 1 << 20
-"""Tokens, to see how many bytes they have."""
+_PROBED_TOKENS = 1 << 20
+"""Number of leading tokens inspected to detect a wrong token width."""
 _MAX_NPY_HEADER_BYTES = 10_000
 
 
 @dataclass(frozen=True)
 class TokenFile:
-    """A checked file: its line in the manifest and its tokens."""
+    """A validated token file: its manifest entry and its mapped tokens."""
 
     entry: ManifestEntry
     tokens: Tokens
 
 
 class JoinedTokens:
-    """The tokens of several files as one sequence that is never put together."""
+    """A lazy concatenation of several files' tokens."""
 
     def __init__(self, parts: Sequence[Tokens]) -> None:
         self._parts = parts
@@ -86,7 +86,7 @@ class JoinedTokens:
         return self._ends[-1] if self._ends else 0
 
     def __getitem__(self, span: slice) -> Tokens:
-        """The tokens of a span with a step of one, as a new array if it crosses files."""
+        """Return the tokens of a contiguous span; a copy only if it crosses files."""
         start, stop, step = span.indices(len(self))
         if step != 1:
             raise ValueError("tokens are read forwards, one after the other")
@@ -94,7 +94,7 @@ class JoinedTokens:
         return pieces[0] if len(pieces) == 1 else np.concatenate(pieces or [np.empty(0, np.uint16)])
 
     def places(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
-        """Where a span is: (file, from, to) for every file that it touches."""
+        """Yield (file index, start, stop) for every file that a span overlaps."""
         part = bisect_right(self._ends, start)
         while start < stop:
             begin = self._ends[part] - len(self._parts[part])
@@ -110,7 +110,7 @@ def open_token_files(
     vocab_size: int,
     on_progress: Progress = lambda _: None,
 ) -> tuple[Manifest, JoinedTokens]:
-    """The manifest and the tokens of the files that the patterns name, read once and checked."""
+    """Hash, validate and map the files that match the patterns; return manifest and tokens."""
     files: list[TokenFile] = [
         open_token_file(path, name, token_bytes, vocab_size, on_progress)
         for name, path in find_files(folder, patterns, SUFFIXES)
@@ -124,26 +124,26 @@ def open_token_files(
 def find_files(
     folder: Path, patterns: Sequence[str], suffixes: tuple[str, ...]
 ) -> list[tuple[str, Path]]:
-    """The files below the folder that the patterns name, under the manifest's names and order."""
+    """Return (manifest name, path) of the files that match the patterns, in manifest order."""
     if not folder.is_dir():
-        raise DataError(f"the data folder {str(folder)!r} does not exist", "correct --data-dir")
+        raise DataError(f"the data directory {str(folder)!r} does not exist", "correct --data-dir")
     if not patterns:
         raise DataError("the run names no files", "set data.files in its configuration")
     root = folder.resolve()
-    found: dict[str, Path] = {}
+    files: dict[str, Path] = {}
     for pattern in patterns:
         matches = dict(_matches(folder, root, pattern, suffixes))
         if not matches:
             cause = f"no file below {str(folder)!r} is called {pattern!r}"
             raise DataError(cause, "correct --data-dir, or data.files in the run's file")
-        found |= matches
-    return sorted(found.items(), key=_name_bytes)
+        files |= matches
+    return sorted(files.items(), key=_name_bytes)
 
 
 def open_token_file(
     path: Path, name: str, token_bytes: int, vocab_size: int, on_progress: Progress
 ) -> TokenFile:
-    """Map a file and read it once: its hash, its layout, every token below `vocab_size`."""
+    """Map a file, hash it, and validate its layout and that all tokens are below `vocab_size`."""
     try:
         with os.fdopen(open_regular(path), "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
@@ -157,7 +157,7 @@ def open_token_file(
 
 
 def open_regular(path: Path) -> int:
-    """Nothing but a file, and without waiting for the writer of a pipe."""
+    """Open a regular file and return its descriptor; a FIFO is refused without blocking."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -166,7 +166,7 @@ def open_regular(path: Path) -> int:
 
 
 def require_in_vocabulary(name: str, block: Tokens, start: int, vocab_size: int) -> None:
-    """DataError naming the first token of a block, which begins at `start`, that has no row."""
+    """Raise a DataError for the first out-of-vocabulary token; `start` is the block's offset."""
     if int(block.max()) < vocab_size and int(block.min()) >= 0:
         return
     position = int(np.flatnonzero((block < 0) | (block >= vocab_size))[0])
@@ -178,11 +178,11 @@ def require_in_vocabulary(name: str, block: Tokens, start: int, vocab_size: int)
 
 
 def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
-    """DataError if these are tokens of 4 bytes, read as twice as many that may all have a row.
+    """Raise a DataError if 4-byte tokens are being read as twice as many 2-byte tokens.
 
-    Every second one is then the upper half of a token, and so as small as the vocabulary makes it.
+    Those can all be in the vocabulary, but every second one is then a token's small upper half.
     """
-    halves, most = tokens[:_LOOKED_AT], (vocab_size - 1) >> 16
+    halves, most = tokens[:_PROBED_TOKENS], (vocab_size - 1) >> 16
     lower, upper = halves[::2], halves[1::2] & (READ_ONLY >> 16) - 1
     if len(upper) and int(upper.max()) <= most < int(lower.max()):
         raise DataError(
@@ -192,18 +192,18 @@ def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
 
 
 def ids_of(tokens: Tokens) -> Tokens:
-    """The tokens of a file without the bits that say which are not predicted."""
+    """Return a file's token ids without the loss-mask bit."""
     return tokens & (READ_ONLY - 1) if tokens.dtype == BIN_TYPES[4] else tokens
 
 
 def encoding_of(token_bytes: int) -> str:
-    """What a manifest calls files of tokens of this width."""
+    """Return the manifest's encoding name for tokens of this width."""
     return f"uint{8 * token_bytes}-le"
 
 
 @dataclass(frozen=True, slots=True)
 class DatasetInfo:
-    """What a folder of tokens was made of."""
+    """The content of about.json: statistics and provenance of a prepared dataset."""
 
     tokens: int
     documents: int
@@ -218,39 +218,39 @@ class DatasetInfo:
 
 
 def describe_skipped(skipped: Skipped) -> Iterator[str]:
-    """A line for everything that is wrong with rows."""
+    """Yield one line for each reason why rows were skipped."""
     for reason, (count, first) in skipped.items():
         yield f"skipped {count} rows {reason}, the first is {first}"
 
 
-def write_corpus(folder: Path, manifest: Manifest, about: DatasetInfo) -> None:
-    """Say what the folder's shards are; the manifest last, because it says that all is there."""
-    write_atomically(folder / ABOUT, (json.dumps(asdict(about), indent=1) + "\n").encode())
+def write_corpus(folder: Path, manifest: Manifest, info: DatasetInfo) -> None:
+    """Write about.json and then the manifest, whose presence marks the dataset as complete."""
+    write_atomically(folder / DATASET_INFO, (json.dumps(asdict(info), indent=1) + "\n").encode())
     write_atomically(folder / MANIFEST, encode_manifest(manifest))
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """The manifest of a folder of tokens."""
+    """Read the manifest of a prepared dataset."""
     path = folder / MANIFEST
     try:
         with path.open("rb") as file:
             data = file.read(MAX_MANIFEST_BYTES)
     except FileNotFoundError as error:
         cause = f"{str(folder)!r} has no {MANIFEST}"
-        raise DataError(cause, "make the folder with psyche-peer data prepare") from error
+        raise DataError(cause, "create it with psyche-peer data prepare") from error
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     return decode_manifest(data, repr(str(path)))
 
 
-def read_about(folder: Path) -> DatasetInfo:
-    """What the folder says it was made of."""
-    path = folder / ABOUT
+def read_dataset_info(folder: Path) -> DatasetInfo:
+    """Read the about.json of a prepared dataset."""
+    path = folder / DATASET_INFO
     try:
         return DatasetInfo(**json.loads(path.read_bytes()))
     except FileNotFoundError as error:
-        cause = f"{str(folder)!r} has no {ABOUT}"
-        raise DataError(cause, "make the folder with psyche-peer data prepare") from error
+        cause = f"{str(folder)!r} has no {DATASET_INFO}"
+        raise DataError(cause, "create it with psyche-peer data prepare") from error
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     except (ValueError, TypeError) as error:
@@ -258,7 +258,7 @@ def read_about(folder: Path) -> DatasetInfo:
 
 
 def find_bad_shards(folder: Path, manifest: Manifest, on_progress: Progress) -> Iterator[str]:
-    """One line for every shard that is not what the manifest says: which, where, how."""
+    """Yield a one-line description of each shard that does not match the manifest."""
     for entry in manifest.entries:
         problem = _problem_of(folder / entry.name, entry, on_progress)
         if problem:
@@ -266,7 +266,7 @@ def find_bad_shards(folder: Path, manifest: Manifest, on_progress: Progress) -> 
 
 
 def are_hashes_of(hashes: bytes, entry: ManifestEntry) -> bool:
-    """Whether a list of block hashes is the one that the manifest names."""
+    """Return True if a list of chunk hashes matches a manifest entry."""
     expected_bytes = count_blocks(entry.size_bytes) * DIGEST_BYTES
     return len(hashes) == expected_bytes and digest_of_blocks(hashes) == entry.digest
 
@@ -274,7 +274,7 @@ def are_hashes_of(hashes: bytes, entry: ManifestEntry) -> bool:
 def _matches(
     folder: Path, root: Path, pattern: str, suffixes: tuple[str, ...]
 ) -> Iterator[tuple[str, Path]]:
-    """Links may lead anywhere inside the folder and nowhere else."""
+    """Yield the files that match a pattern; symbolic links must stay inside the directory."""
     parts = Path(pattern).parts
     try:
         for depth in range(1, len(parts)):  # level by level, so that glob lists nothing outside
@@ -301,7 +301,7 @@ def _resolve_inside(folder: Path, root: Path, path: Path) -> Path:
     target = _resolve(path)
     if not target.is_relative_to(root):
         name = path.relative_to(folder).as_posix()
-        cause = f"{name} is a link to {str(target)!r}, outside the data folder"
+        cause = f"{name} is a link to {str(target)!r}, outside the data directory"
         raise DataError(cause, "copy the file, or choose a --data-dir that holds both")
     return target
 
@@ -309,9 +309,9 @@ def _resolve_inside(folder: Path, root: Path, path: Path) -> Path:
 def _resolve(path: Path) -> Path:
     try:
         return path.resolve(strict=True)
-    except (OSError, RuntimeError) as error:  # a circle of links is either, by Python's version
-        cause = f"{str(path)!r} is a link that leads nowhere"
-        raise DataError(cause, "mend or remove the link") from error
+    except (OSError, RuntimeError) as error:  # a link loop raises either, by Python version
+        cause = f"{str(path)!r} is a broken link"
+        raise DataError(cause, "fix or remove the link") from error
 
 
 def _name_bytes(item: tuple[str, Path]) -> bytes:
@@ -321,7 +321,7 @@ def _name_bytes(item: tuple[str, Path]) -> bytes:
 def _layout(
     file: BinaryIO, name: str, size_bytes: int, token_bytes: int
 ) -> tuple[np.dtype[np.integer], int, int]:
-    """(type, where the numbers begin, how many)."""
+    """Return the dtype, byte offset and count of a file's tokens."""
     dtype, offset, count = BIN_TYPES[token_bytes], 0, size_bytes // token_bytes
     if name.endswith(".npy"):
         dtype, offset, count = _read_npy_header(file, name, token_bytes)
@@ -336,7 +336,7 @@ def _layout(
 def _read_npy_header(
     file: BinaryIO, name: str, token_bytes: int
 ) -> tuple[np.dtype[np.integer], int, int]:
-    """The layout that a header promises; nothing in the file is ever executed."""
+    """Return the layout that a .npy header declares; nothing is unpickled."""
     try:
         version = np.lib.format.read_magic(file)
         read = {
@@ -357,7 +357,7 @@ def _read_npy_header(
 
 def _wrong_size(name: str, size_bytes: int, expected_bytes: int, token_bytes: int) -> DataError:
     if name.endswith(".npy"):
-        cause = f"{name} has {size_bytes} bytes, its header promises {expected_bytes}"
+        cause = f"{name} has {size_bytes} bytes, its header declares {expected_bytes}"
     else:
         cause = f"{name} has {size_bytes} bytes, not a multiple of {token_bytes}"
     return DataError(cause, "it is cut short or damaged: copy it again, or check data.token_bytes")
@@ -366,7 +366,7 @@ def _wrong_size(name: str, size_bytes: int, expected_bytes: int, token_bytes: in
 def _check(
     mapped: memoryview, name: str, tokens: Tokens, vocab_size: int, on_progress: Progress
 ) -> bytes:
-    """The digest of all bytes; DataError at the first token that the model has no row for."""
+    """Return a file's digest. Raises DataError at the first out-of-vocabulary token."""
     header_bytes = len(mapped) - tokens.nbytes
     hasher = BlockHasher()
     hasher.update(mapped[:header_bytes])

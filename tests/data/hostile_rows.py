@@ -37,18 +37,18 @@ _WORDS = _TEXT.split(" ")
 
 
 def make_rows(count: int = 400) -> list[tuple[str, str, str]]:
-    """Questions, reasonings and answers."""
-    chance = random.Random(7)
+    """Generate (question, reasoning, answer) rows."""
+    rng = random.Random(7)
 
     def text(most: int) -> str:
-        words = (chance.choice(_WORDS) for _ in range(chance.randrange(most)))
-        return chance.choice(_SNIPPETS) + " ".join(words) + chance.choice(_SNIPPETS)
+        words = (rng.choice(_WORDS) for _ in range(rng.randrange(most)))
+        return rng.choice(_SNIPPETS) + " ".join(words) + rng.choice(_SNIPPETS)
 
     return [(text(40), text(200), text(100)) for _ in range(count)]
 
 
 def digest_of(conversations: Sequence[tuple[Numbers, Numbers]]) -> str:
-    """One hash over token ids and spans."""
+    """Hash the token ids and spans of conversations."""
     arrays = (array.astype("<u4").tobytes() for pair in conversations for array in pair)
     return hash_parts("harmony test", *arrays).hex()
 

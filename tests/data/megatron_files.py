@@ -1,4 +1,4 @@
-"""Small conversations, and what Megatron's own builder makes of them.
+"""Small conversations, and the digests of Megatron's own indexed datasets of them.
 
 pip download --no-deps megatron-core && unzip megatron_core-*.whl -d megatron-core
 PYTHONPATH=.:megatron-core python -m tests.data.megatron_files     # a digest for each file
@@ -29,7 +29,7 @@ def make_conversations(folder: Path) -> Conversations:
 
 
 def make_scores(conversations: Conversations) -> list[npt.NDArray[np.float32]]:
-    """None for what is read."""
+    """Return fake teacher logprobs, with NaN for prompt tokens."""
     rows = (conversations[number] for number in range(len(conversations)))
     return [np.where(row < 0, np.nan, -(row % 7) / 3).astype(np.float32) for row in rows]
 
@@ -49,15 +49,15 @@ def _build(megatron: Any, path: Path, dtype: type[np.number], rows: list[npt.NDA
 
 def _print_digests(folder: Path) -> None:
     megatron = import_module("megatron.core.datasets.indexed_dataset")
-    found = make_conversations(folder)
-    rows = [found[number] for number in range(len(found))]
+    conversations = make_conversations(folder)
+    rows = [conversations[number] for number in range(len(conversations))]
     tokens = [np.where(row < 0, ~row, row) for row in rows]
-    spans = [found.dialect.spans_of(row) for row in rows]
+    spans = [conversations.dialect.spans_of(row) for row in rows]
     out = folder / "megatron"
     out.mkdir()
     _build(megatron, out / "conversations_tokens", np.int32, tokens)
     _build(megatron, out / "conversations_spans", np.uint8, spans)
-    _build(megatron, out / "conversations_scores", np.float32, make_scores(found))
+    _build(megatron, out / "conversations_scores", np.float32, make_scores(conversations))
     for name, digest in sorted(digests_of(out).items()):
         print(f'    "{name}": "{digest}",')  # noqa: T201
 

@@ -1,7 +1,7 @@
-"""Prepares a folder and says so after every step: `python -m tests.data.prepare_worker T IN OUT`.
+"""Prepares a dataset in lockstep with a test: `python -m tests.data.prepare_worker T IN OUT`.
 
-It goes on when it is sent a line, or nobody can send one any more. It notes what is done after
-every batch, and batches are small, so that there are many moments at which it can be killed.
+After each batch it prints its progress and waits for a line or EOF on stdin. Batches are small and
+each is checkpointed, so that there are many moments at which it can be killed.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ SHARD_BYTES = 100_000
 BATCH_BYTES = 150_000
 
 
-class ImpatientClock(ManualClock):
-    """Every look at it is ten seconds later."""
+class FastForwardClock(ManualClock):
+    """A clock that advances ten seconds on every reading."""
 
     def monotonic_s(self) -> float:
         self.advance_ms(10_000)
@@ -32,12 +32,12 @@ def main() -> None:
     module._BATCH_BYTES = BATCH_BYTES
     plan = Plan(find_sources([source]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES)
 
-    def say(done: int) -> None:
+    def report(done: int) -> None:
         sys.stdout.write(f"{done}\n")
         sys.stdout.flush()
         sys.stdin.readline()
 
-    manifest = prepare(plan, out, on_done=say, clock=ImpatientClock())
+    manifest = prepare(plan, out, on_done=report, clock=FastForwardClock())
     sys.stdout.write(f"{manifest.digest.hex()}\n")
 
 

@@ -1,4 +1,4 @@
-"""A parquet file like PleIAs/SYNTH's, with what one meets there."""
+"""A parquet file in the format of PleIAs/SYNTH, with its edge cases."""
 
 from __future__ import annotations
 

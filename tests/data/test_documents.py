@@ -1,4 +1,4 @@
-"""Reading documents: pieces follow from the input alone, and from any place one can go on."""
+"""Reading documents: pieces depend only on the input, and reading resumes at any cursor."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def pieces_of(*paths: Path, start: Cursor = Cursor(0, 0), field: str = "text") -
 
 
 def texts_of(pieces: list[Piece]) -> list[str]:
-    """The documents, put together again."""
-    found = [b""]
+    """Reassemble the documents from their pieces."""
+    texts = [b""]
     for piece in pieces:
-        found[-1] += piece.data
+        texts[-1] += piece.data
         if piece.ends_document:
-            found.append(b"")
-    assert found.pop() == b""
-    return [data.decode() for data in found]
+            texts.append(b"")
+    assert texts.pop() == b""
+    return [data.decode() for data in texts]
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ lines = st.text(st.sampled_from("ab ü€\n"), max_size=400)
 
 
 @given(lines)
-def test_pieces_are_the_text_and_whole_characters(text: str) -> None:
+def test_pieces_concatenate_to_the_text_and_split_no_character(text: str) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(documents, "PIECE_BYTES", 8)
         patch.setattr(documents, "_MAX_PIECE_BYTES", 24)
@@ -49,7 +49,7 @@ def test_pieces_are_the_text_and_whole_characters(text: str) -> None:
 
 
 @pytest.mark.usefixtures("small_pieces")
-def test_reading_can_begin_after_any_piece(tmp_path: Path) -> None:
+def test_reading_resumes_after_any_piece(tmp_path: Path) -> None:
     texts = ["ä" * 333, "words and lines\n" * 50, "", "x " * 90]
     (tmp_path / "a.txt").write_text(texts[0])
     (tmp_path / "b.txt").write_text(texts[1])
@@ -70,7 +70,7 @@ def test_reading_can_begin_after_any_piece(tmp_path: Path) -> None:
     assert places > 30
 
 
-def test_a_data_set_is_read_without_its_description_and_what_it_is_measured_on(
+def test_dataset_readme_and_evaluation_splits_are_skipped(
     tmp_path: Path,
 ) -> None:
     names = ["README.md", "data/train-0.jsonl", "data/test-0.jsonl", "data/extra.txt", "cover.png"]
@@ -78,26 +78,26 @@ def test_a_data_set_is_read_without_its_description_and_what_it_is_measured_on(
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("{}")
     for place in (tmp_path, f"file://{tmp_path}"):
-        found = find_sources([place])
-        assert [one.name for one in found.sources] == ["extra.txt", "train-0.jsonl"]
-        assert sorted(found.left_out) == ["README.md", "cover.png", "test-0.jsonl"]
+        listing = find_sources([place])
+        assert [source.name for source in listing.sources] == ["extra.txt", "train-0.jsonl"]
+        assert sorted(listing.left_out) == ["README.md", "cover.png", "test-0.jsonl"]
     (tmp_path / "data" / "train-0.jsonl").unlink()
-    assert "test-0.jsonl" in [one.name for one in find_sources([tmp_path]).sources]
+    assert "test-0.jsonl" in [source.name for source in find_sources([tmp_path]).sources]
     only = tmp_path / "notes"
     only.mkdir()
-    (only / "readme.md").write_text("of somebody")
-    assert [one.name for one in find_sources([only]).sources] == ["readme.md"]
+    (only / "readme.md").write_text("some notes")
+    assert [source.name for source in find_sources([only]).sources] == ["readme.md"]
 
 
-def test_what_a_file_is_called_says_how_it_is_read(tmp_path: Path) -> None:
+def test_file_suffix_selects_the_format(tmp_path: Path) -> None:
     (tmp_path / "c4.json").write_text('{"text": "a web page"}\n')
     assert texts_of(pieces_of(tmp_path / "c4.json")) == ["a web page"]
     (tmp_path / "table.csv").write_text("a,b\n")
-    with pytest.raises(DataError, match=r"table.csv cannot be read as text; make text"):
+    with pytest.raises(DataError, match=r"table.csv cannot be read as text; convert it"):
         find_sources([tmp_path / "table.csv"])
 
 
-def test_files_are_read_in_the_order_given_and_in_folders_in_that_of_names(tmp_path: Path) -> None:
+def test_files_are_read_in_argument_order_then_by_name(tmp_path: Path) -> None:
     for name in ("b.txt", "a/z.txt", "a.txt", "B.txt", "notes.rst"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
@@ -116,7 +116,7 @@ def test_files_are_read_in_the_order_given_and_in_folders_in_that_of_names(tmp_p
         ("[" * 100_000, "not a line of JSON"),
     ],
 )
-def test_a_bad_line_is_named(tmp_path: Path, line: str, message: str) -> None:
+def test_bad_line_is_named(tmp_path: Path, line: str, message: str) -> None:
     (tmp_path / "a.jsonl").write_text('{"text":"a"}\n' + line[:100_000])
     with pytest.raises(DataError, match=r"a\.jsonl before byte") as caught:
         pieces_of(tmp_path / "a.jsonl")
@@ -124,7 +124,7 @@ def test_a_bad_line_is_named(tmp_path: Path, line: str, message: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_the_wrong_column_is_named_with_what_there_is(tmp_path: Path) -> None:
+def test_missing_column_error_lists_the_columns(tmp_path: Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
     pyarrow = pytest.importorskip("pyarrow")
     parquet.write_table(pyarrow.table({"body": ["a"], "n": [1]}), tmp_path / "a.parquet")
@@ -136,7 +136,7 @@ def test_the_wrong_column_is_named_with_what_there_is(tmp_path: Path) -> None:
 
 
 def test_nothing_to_read_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"holds no text; files in a folder end in \.txt"):
+    with pytest.raises(DataError, match=r"holds no text; files in a directory must end in \.txt"):
         find_sources([tmp_path])
     with pytest.raises(StorageError, match="No such file"):
         find_sources([tmp_path / "a.txt"])

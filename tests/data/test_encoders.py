@@ -1,4 +1,4 @@
-"""Chats: only what the model is to say is learned, whatever its template makes of the rest."""
+"""Chat encoding: the completion-only loss mask, with different chat templates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_tokenizer,
 )
 from psyche_p2p.data.prepare.shards import Plan, prepare
-from psyche_p2p.data.tokens import read_about
+from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval
 from tests.data.tokenizers_here import write_tokenizer
@@ -33,7 +33,7 @@ PLAIN = (
 THINKING = PLAIN.replace(
     "{{ m.content }}", "{{ '(so)' if loop.last and m.role == 'assistant' }}{{ m.content }}"
 )
-"""Only the last answer shows its thoughts, as with Qwen3."""
+"""Only the last assistant turn includes its reasoning, as with Qwen3."""
 CHAT = [
     {"role": "user", "content": "Who jumps?"},
     {"role": "assistant", "content": "The fox."},
@@ -43,7 +43,7 @@ CHAT = [
 
 
 def write_chat_model(folder: Path, template: str) -> Path:
-    """A folder with all that a chat needs of a model."""
+    """Write a tokenizer and a chat template; return the path of tokenizer.json."""
     folder.mkdir(exist_ok=True)
     path = write_tokenizer(folder / "tokenizer.json")
     config = {"tokenizer_class": "PreTrainedTokenizerFast", "chat_template": template}
@@ -72,8 +72,10 @@ def write_chats(path: Path, chats: list[Any]) -> Path:
         ),
     ],
 )
-def test_exactly_the_answers_are_learned(tmp_path: Path, template: str, expected: str) -> None:
-    """To the token: from these samples a trainer computes its gradients, and whoever audits it."""
+def test_loss_mask_covers_exactly_the_assistant_turns(
+    tmp_path: Path, template: str, expected: str
+) -> None:
+    """The mask must be exact: trainers and auditors compute gradients from these samples."""
     encoder = load_encoder(write_chat_model(tmp_path / "model", template), None)
     sources = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources
     assert holds_chats(sources, "text")
@@ -89,12 +91,12 @@ def test_exactly_the_answers_are_learned(tmp_path: Path, template: str, expected
 
 
 def read_whole(folder: Path) -> list[int]:
-    """All tokens of a folder, as the only sample of a run."""
+    """Return all tokens of a prepared directory, loaded as a run's only sample."""
     data = DataConfig(
         provider="tokens",
         files=("*.bin",),
         token_bytes=4,
-        sequence_length=read_about(folder).tokens - 1,
+        sequence_length=read_dataset_info(folder).tokens - 1,
         heldout_fraction=0,
     )
     nano = load_run_config(NANO)
@@ -104,7 +106,7 @@ def read_whole(folder: Path) -> list[int]:
     return list(map(int, row))
 
 
-def test_chats_in_parquet_and_from_elsewhere_are_the_same(tmp_path: Path) -> None:
+def test_chats_from_parquet_and_remote_files_give_the_same_tokens(tmp_path: Path) -> None:
     """Through fsspec, which reads `hf://` and the like the same way."""
     pyarrow = pytest.importorskip("pyarrow")
     parquet = pytest.importorskip("pyarrow.parquet")
@@ -113,9 +115,9 @@ def test_chats_in_parquet_and_from_elsewhere_are_the_same(tmp_path: Path) -> Non
     parquet.write_table(
         pyarrow.table({"messages": [CHAT] * 3, "n": [1] * 3}), tmp_path / "a.parquet"
     )
-    there = fsspec.filesystem("memory")
-    there.pipe({"/chats/README": b"no text", "/chats/a.jsonl.gz": gzip.compress(lines)})
-    found = []
+    remote = fsspec.filesystem("memory")
+    remote.pipe({"/chats/README": b"no text", "/chats/a.jsonl.gz": gzip.compress(lines)})
+    digests = []
     places: tuple[Path | str, ...] = (
         tmp_path / "a.jsonl",
         tmp_path / "a.parquet",
@@ -123,13 +125,13 @@ def test_chats_in_parquet_and_from_elsewhere_are_the_same(tmp_path: Path) -> Non
     )
     for number, place in enumerate(places):
         plan = Plan(find_sources([place]).sources, "text", encoder, has_chats=True)
-        found.append(prepare(plan, tmp_path / str(number)).digest)
-    there.rm("/chats", recursive=True)
-    assert found == found[:1] * 3
+        digests.append(prepare(plan, tmp_path / str(number)).digest)
+    remote.rm("/chats", recursive=True)
+    assert digests == digests[:1] * 3
 
 
-ASKED = {"role": "user", "content": "Who jumps?\n\nA fox."}
-ANSWERED = {"role": "assistant", "content": "The fox."}
+USER_TURN = {"role": "user", "content": "Who jumps?\n\nA fox."}
+ASSISTANT_TURN = {"role": "assistant", "content": "The fox."}
 SAMPLE = 128
 
 
@@ -140,11 +142,11 @@ SAMPLE = 128
         {"question": "Who jumps?\n\nA fox.", "answer": "The fox."},
         {"instruction": "Who jumps?", "context": "A fox.", "response": "The fox."},
         {"prompt": "Who jumps?\n\nA fox.", "completion": "The fox."},
-        {"prompt": [ASKED], "completion": [ANSWERED]},
+        {"prompt": [USER_TURN], "completion": [ASSISTANT_TURN]},
         {
             "conversations": [
-                {"from": "human", "value": ASKED["content"]},
-                {"from": "gpt", "value": ANSWERED["content"]},
+                {"from": "human", "value": USER_TURN["content"]},
+                {"from": "gpt", "value": ASSISTANT_TURN["content"]},
             ]
         },
     ],
@@ -153,7 +155,7 @@ def test_questions_and_answers_under_the_usual_keys_are_chats(
     tmp_path: Path, record: dict[str, Any]
 ) -> None:
     encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
-    write_chats(tmp_path / "chat.jsonl", [[ASKED, ANSWERED]])
+    write_chats(tmp_path / "chat.jsonl", [[USER_TURN, ASSISTANT_TURN]])
     (tmp_path / "record.jsonl").write_text(json.dumps(record))
     digests = {
         prepare(
@@ -167,11 +169,13 @@ def test_questions_and_answers_under_the_usual_keys_are_chats(
     assert len(digests) == 1
 
 
-def test_a_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
+def test_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
     encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
-    chats = [[ASKED, ANSWERED | {"content": "x" * size}] for size in (10, 200, 30, 5, 60, 90)]
+    chats = [
+        [USER_TURN, ASSISTANT_TURN | {"content": "x" * size}] for size in (10, 200, 30, 5, 60, 90)
+    ]
     sources = find_sources([write_chats(tmp_path / "a.jsonl", chats)]).sources
-    sizes = [len(encoder.encode([one])) for one in read_pieces(sources, Cursor(0, 0), "text")]
+    sizes = [len(encoder.encode([piece])) for piece in read_pieces(sources, Cursor(0, 0), "text")]
     prepare(Plan(sources, "text", encoder, has_chats=True, sample_tokens=SAMPLE), tmp_path / "out")
     shown = [max(token, ~token) for token in read_whole(tmp_path / "out")]
     begin = encoder._tokenizer.encode("<user>").ids
@@ -182,7 +186,7 @@ def test_a_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
         assert first % SAMPLE == 0 or first % SAMPLE + size <= SAMPLE
 
 
-def test_an_answers_end_is_the_templates_own_token(tmp_path: Path) -> None:
+def test_end_of_turn_token_comes_from_the_template(tmp_path: Path) -> None:
     assert find_answer_end(write_chat_model(tmp_path / "plain", PLAIN)) is None
     marked = PLAIN.replace("</>", "<|endoftext|>")
     path = write_chat_model(tmp_path / "marked", marked)
@@ -192,20 +196,20 @@ def test_an_answers_end_is_the_templates_own_token(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("place", "message"),
     [
-        ("memory://nothing", "'memory://nothing' holds no text; files in a folder end in"),
+        ("memory://nothing", "'memory://nothing' holds no text; files in a directory must end in"),
         (
             "nowhere://x",
             "cannot read 'nowhere://x': Protocol not known: nowhere; check the address",
         ),
     ],
 )
-def test_a_place_without_text_is_named(place: str, message: str) -> None:
+def test_url_without_text_is_named(place: str, message: str) -> None:
     with pytest.raises(DataError) as caught:
         find_sources([place])
     assert message in str(caught.value)
 
 
-def test_chats_that_cannot_be_written_are_refused(tmp_path: Path) -> None:
+def test_chats_that_cannot_be_rendered_are_refused(tmp_path: Path) -> None:
     stubborn = "{{ raise_exception('say system first') }}"
     encoder = load_encoder(write_chat_model(tmp_path / "model", stubborn), None)
     chats = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources

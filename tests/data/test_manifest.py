@@ -1,4 +1,4 @@
-"""Manifests: which file differs, and bytes from others that are no manifest."""
+"""Data manifests: describing differences, and parsing untrusted input."""
 
 from __future__ import annotations
 
@@ -37,37 +37,35 @@ OURS = make_manifest("uint16-le", [("a.bin", b"aa"), ("b.bin", b"bbbb")])
         (replace(OURS, entries=OURS.entries[::-1]), "the files are the same in another order"),
     ],
 )
-def test_the_first_difference_is_named(theirs: Manifest, difference: str) -> None:
-    found = describe_difference(OURS, theirs)
-    assert found.startswith(difference)
-    assert bool(found) == bool(difference) == (OURS.digest != theirs.digest)
+def test_first_difference_is_named(theirs: Manifest, difference: str) -> None:
+    description = describe_difference(OURS, theirs)
+    assert description.startswith(difference)
+    assert bool(description) == bool(difference) == (OURS.digest != theirs.digest)
 
 
 names = st.text(max_size=8).filter(str.isprintable)
 
 
 @given(st.lists(st.tuples(names, st.binary(max_size=5)), max_size=4), names)
-def test_what_is_written_down_can_be_read_again(
-    files: list[tuple[str, bytes]], encoding: str
-) -> None:
+def test_manifest_round_trip(files: list[tuple[str, bytes]], encoding: str) -> None:
     manifest = make_manifest(encoding, files)
     assert decode_manifest(encode_manifest(manifest), "it") == manifest
 
 
 @given(st.binary(max_size=60))
-def test_random_bytes_are_no_manifest(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(DataError, match="it is not a data manifest"):
         decode_manifest(data, "it")
 
 
-def test_a_name_that_would_break_the_line_is_no_name() -> None:
+def test_name_with_a_line_break_is_refused() -> None:
     written = encode_manifest(make_manifest("bytes", [("a\nb", b"")]))
     with pytest.raises(DataError, match="is not a data manifest"):
         decode_manifest(written, "it")
 
 
 @given(st.data())
-def test_a_changed_byte_is_noticed(data: st.DataObject) -> None:
+def test_changed_byte_is_noticed(data: st.DataObject) -> None:
     written = bytearray(encode_manifest(OURS))
     at = data.draw(st.integers(0, len(written) - 1))
     written[at] ^= data.draw(st.integers(1, 127))

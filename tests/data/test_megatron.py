@@ -15,12 +15,12 @@ MEGATRON_CORE = {
     "conversations_tokens.bin": "9e9967c31d34604c96e808c97d2c9567613c9e523c9e79b094f6bc520318e3f2",
     "conversations_tokens.idx": "e6b2bc66050c9f785a8f3065a91b5562894ae1ca21cf2d6fc96e522f081bac5d",
 }
-"""What megatron-core 0.16.1 gives: `python -m tests.data.megatron_files`."""
+"""The digests from megatron-core 0.16.1: `python -m tests.data.megatron_files`."""
 
 
 def test_every_byte_is_that_of_megatrons_own_builder(tmp_path: Path) -> None:
     conversations = make_conversations(tmp_path)
     write_megatron(conversations, tmp_path / "megatron", lambda _: None)
     write_megatron_scores(make_scores(conversations), tmp_path / "scores", lambda _: None)
-    found = digests_of(tmp_path / "megatron") | digests_of(tmp_path / "scores")
-    assert found == MEGATRON_CORE
+    digests = digests_of(tmp_path / "megatron") | digests_of(tmp_path / "scores")
+    assert digests == MEGATRON_CORE

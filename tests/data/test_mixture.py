@@ -1,4 +1,4 @@
-"""Mixtures: the shares are exact at any moment, nothing is seen twice before all was seen once."""
+"""Data mixtures: exact proportions in every cycle, and no repeats within a pass."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def test_every_cycle_has_exactly_the_weights(weights: list[int], seed: int) -> N
         counts = Counter(part for part, _ in cycle)
         assert [counts[part] for part in range(len(weights))] == weights
     for part, weight in enumerate(weights):
-        within = sorted(index for one, index in places if one == part)
+        within = sorted(index for owner, index in places if owner == part)
         assert within == list(range(3 * weight))
 
 
 @given(weights, st.data())
-def test_the_longest_prefix_ends_where_a_part_does(weights: list[int], data: st.DataObject) -> None:
+def test_longest_prefix_ends_where_a_part_does(weights: list[int], data: st.DataObject) -> None:
     counts = [data.draw(st.integers(0, 30)) for _ in weights]
     mixing = Mixing(weights, 3)
     length = mixing.longest_prefix(counts)
@@ -68,7 +68,7 @@ def run_config(*parts: DataPartConfig, manifest: str = "") -> RunConfig:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Which part and which slot a token is from can be read off it."""
+    """Two corpora whose token values identify their part and slot."""
     for number, name in enumerate(("low", "high")):
         (tmp_path / name).mkdir()
         slots = np.repeat(np.arange(number * 128, number * 128 + 100), 8)
@@ -101,7 +101,7 @@ def test_held_out_samples_come_in_the_same_shares(folder: Path) -> None:
     assert samples.heldout_samples(99, 5).shape == (0, 9)
 
 
-def test_the_manifest_names_every_file_of_every_part(folder: Path) -> None:
+def test_manifest_names_every_file_of_every_part(folder: Path) -> None:
     manifest = load_samples(run_config(LOW, HIGH), folder).manifest
     assert [entry.name for entry in manifest.entries] == ["low/low/a.bin", "high/high/a.bin"]
     assert manifest.encoding == "mixture (low uint16-le, high uint16-le)"
@@ -121,7 +121,7 @@ def test_pinning_covers_every_part(folder: Path) -> None:
         load_samples(pinned, folder)
 
 
-def test_what_is_wrong_with_a_part_is_said_with_its_name(folder: Path) -> None:
+def test_error_in_a_part_names_the_part(folder: Path) -> None:
     missing = part("far", 1, provider="tokens", files=("far/*.bin",))
     with pytest.raises(DataError, match=r"far: no file below .* is called"):
         load_samples(run_config(LOW, missing), folder)

@@ -1,4 +1,4 @@
-"""Preprocessed parquet: masks and packed rows mean what they say, everything else is refused."""
+"""Pre-tokenized parquet: loss masks, packed sequences, and malformed input."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def all_rows(folder: Path) -> list[list[int]]:
     return sorted(samples.train_samples(BatchInterval(0, count)).tolist())
 
 
-def test_a_row_is_a_sample_padded_and_masked(tmp_path: Path) -> None:
+def test_row_is_a_sample_padded_and_masked(tmp_path: Path) -> None:
     inputs = [[1, 2, 3, 4, 5], [6, 7, 8], [9, 10, 11, 12]]
     labels = [[1, 2, 3, 4, 5], [IGNORED, IGNORED, 8], [9, 10, IGNORED, 12]]
     write(tmp_path / "a.parquet", {"inputs": inputs, "labels": labels})
@@ -98,7 +98,7 @@ def test_held_out_rows_are_never_trained_on(tmp_path: Path) -> None:
         assert {int(row[0]) for row in trained} == set(range(100)) - heldout
 
 
-def test_the_manifest_is_of_the_files(tmp_path: Path) -> None:
+def test_manifest_depends_on_file_content(tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", {"inputs": [[1, 2, 3], [4, 5, 6]]})
     first = load_samples(run_config(), tmp_path).manifest
     assert (first.encoding, first.entries[0].name) == ("parquet-rows", "a.parquet")
@@ -113,8 +113,8 @@ def test_the_manifest_is_of_the_files(tmp_path: Path) -> None:
         ({"inputs": [[1, 256]]}, "a.parquet row 0 has token 256 at position 1, the model's"),
         ({"inputs": [[1, -1]]}, "a.parquet row 0 has token -1 at position 1"),
         ({"inputs": [[1, 2], [1] * 6]}, "a.parquet row 1: a sequence of 6 tokens, a sample of"),
-        ({"inputs": [[1, 2], None]}, "a.parquet has rows with nothing in them"),
-        ({"inputs": [[1, None]]}, "a.parquet has rows with nothing in them"),
+        ({"inputs": [[1, 2], None]}, "a.parquet has null values"),
+        ({"inputs": [[1, None]]}, "a.parquet has null values"),
         ({"inputs": [[1, 2]], "labels": [[1]]}, "row 0: 1 labels for 2 inputs"),
         ({"inputs": [[1, 2]], "labels": [[2, 3]]}, "label 2 at 0 is neither the input 1 nor -100"),
         ({"inputs": [[1, 2]], "sequence_lengths": [[1, 2]]}, r"\[1, 2\] do not fit into 2 inputs"),
@@ -140,19 +140,19 @@ def test_columns_of_another_type_are_named(tmp_path: Path, kind: Any) -> None:
     values = [1.0, 2.0] if kind == pyarrow.float32() else [[1.0], [2.0]]
     table = pyarrow.table({"inputs": pyarrow.array(values, kind)})
     parquet.write_table(table, tmp_path / "a.parquet")
-    with pytest.raises(DataError, match=r"column inputs holds .*float.*, not lists of whole"):
+    with pytest.raises(DataError, match=r"column inputs holds .*float.*, not lists of integers"):
         all_rows(tmp_path)
 
 
 @pytest.mark.parametrize("data", [b"", b"PAR1", b"PAR1" + bytes(100) + b"PAR1", bytes(1000)])
-def test_a_file_that_is_no_parquet_is_named(tmp_path: Path, data: bytes) -> None:
+def test_file_that_is_no_parquet_is_named(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "a.parquet").write_bytes(data)
     with pytest.raises(DataError, match=r"a.parquet (cannot be read as parquet|is empty)"):
         all_rows(tmp_path)
 
 
 @pytest.mark.parametrize("position", [0.02, 0.3, 0.6, 0.9])
-def test_a_truncated_file_is_named(tmp_path: Path, position: float) -> None:
+def test_truncated_file_is_named(tmp_path: Path, position: float) -> None:
     write(tmp_path / "a.parquet", {"inputs": [[n % 256, 1, 2] for n in range(1000)]})
     data = (tmp_path / "a.parquet").read_bytes()
     (tmp_path / "a.parquet").write_bytes(data[: int(len(data) * position)])
@@ -160,7 +160,7 @@ def test_a_truncated_file_is_named(tmp_path: Path, position: float) -> None:
         all_rows(tmp_path)
 
 
-def test_a_file_can_be_described(tmp_path: Path) -> None:
+def test_file_can_be_described(tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", {"inputs": [[1, 2], [3]]})
     described = describe_parquet(tmp_path / "a.parquet")
     assert described["rows"] == 2

@@ -1,4 +1,4 @@
-"""Preparing tokens: one result whatever happens on the way, and damage is named."""
+"""Dataset preparation: the same output despite interruptions, and errors that name the damage."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare import shards as module
 from psyche_p2p.data.prepare.documents import Piece, find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder, load_encoder
-from psyche_p2p.data.prepare.shards import NOTE, Plan, prepare
-from psyche_p2p.data.tokens import find_bad_shards, read_about, read_manifest
+from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Plan, prepare
+from psyche_p2p.data.tokens import find_bad_shards, read_dataset_info, read_manifest
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BatchInterval
-from tests.data.prepare_worker import BATCH_BYTES, SHARD_BYTES, ImpatientClock
+from tests.data.prepare_worker import BATCH_BYTES, SHARD_BYTES, FastForwardClock
 from tests.data.tokenizers_here import TEXT, write_tokenizer
 
 NANO = Path(__file__).parents[2] / "configs" / "nano.toml"
@@ -48,12 +48,12 @@ def test_bytes_are_the_text_with_a_zero_after_each_file(tmp_path: Path) -> None:
     manifest = prepare(bytes_plan(tmp_path), tmp_path / "out")
     tokens = np.fromfile(tmp_path / "out" / "shard-00000.bin", dtype="<u2")
     assert bytes(tokens.astype(np.uint8)) == "äb\0\0c\n\0".encode()
-    about = read_about(tmp_path / "out")
-    assert (about.tokens, about.documents, about.text_bytes) == (8, 3, 5)
+    info = read_dataset_info(tmp_path / "out")
+    assert (info.tokens, info.documents, info.text_bytes) == (8, 3, 5)
     assert read_manifest(tmp_path / "out") == manifest
 
 
-def test_a_tokenizer_gives_what_it_gives_alone(tmp_path: Path) -> None:
+def test_shards_match_the_tokenizers_own_output(tmp_path: Path) -> None:
     path = write_tokenizer(tmp_path / "tokenizer.json")
     folder = write_texts(tmp_path / "texts", copies=40)
     encoder = load_encoder(path, None)
@@ -68,7 +68,7 @@ def test_a_tokenizer_gives_what_it_gives_alone(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "tokenizer.json").read_bytes() == path.read_bytes()
 
 
-def test_what_is_prepared_can_be_trained_on_under_the_same_manifest(tmp_path: Path) -> None:
+def test_prepared_shards_load_with_the_same_manifest(tmp_path: Path) -> None:
     folder = write_texts(tmp_path / "texts", copies=300)
     manifest = prepare(bytes_plan(folder, shard_bytes=30_000), tmp_path / "out")
     assert len(manifest.entries) > 3
@@ -85,7 +85,7 @@ def test_what_is_prepared_can_be_trained_on_under_the_same_manifest(tmp_path: Pa
 
 
 class StoppingEncoder(ByteEncoder):
-    """Fails after so many batches, as a full disk or an interruption would."""
+    """An encoder that raises KeyboardInterrupt after a number of batches."""
 
     def __init__(self, batches: int) -> None:
         self.left = batches
@@ -98,7 +98,7 @@ class StoppingEncoder(ByteEncoder):
 
 
 @pytest.mark.parametrize("shard_bytes", [70_000, 64 << 10, 1 << 20])
-def test_an_interruption_anywhere_changes_nothing(
+def test_interruption_anywhere_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shard_bytes: int
 ) -> None:
     monkeypatch.setattr(module, "_BATCH_BYTES", 100_000)
@@ -111,7 +111,7 @@ def test_an_interruption_anywhere_changes_nothing(
                 find_sources([folder]).sources, "text", StoppingEncoder(batches), shard_bytes
             )
             try:
-                manifest = prepare(stopping, out, clock=ImpatientClock())
+                manifest = prepare(stopping, out, clock=FastForwardClock())
                 break
             except KeyboardInterrupt:
                 batches += 1
@@ -122,7 +122,7 @@ def test_an_interruption_anywhere_changes_nothing(
         assert list(find_bad_shards(out, manifest, lambda _: None)) == []
 
 
-def test_killed_at_any_moment_it_goes_on_and_the_manifest_is_the_same(tmp_path: Path) -> None:
+def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     tokenizer = write_tokenizer(tmp_path / "tokenizer.json")
     folder = write_texts(tmp_path / "texts", count=24, copies=1400)
     command = [sys.executable, "-m", "tests.data.prepare_worker", str(tokenizer), str(folder)]
@@ -136,7 +136,7 @@ def test_killed_at_any_moment_it_goes_on_and_the_manifest_is_the_same(tmp_path: 
     began_at: list[int] = []
     kills = 0
     while True:
-        # the first time until something has surely been noted: each line is said before its note
+        # a line is printed before its checkpoint, so the first run waits until one surely exists
         wait_for = lines_before_kill.randint(1, 3) if kills else 3
         with subprocess.Popen(
             [*command, str(tmp_path / "out")],
@@ -148,24 +148,24 @@ def test_killed_at_any_moment_it_goes_on_and_the_manifest_is_the_same(tmp_path: 
         ) as worker:
             assert worker.stdin is not None
             assert worker.stdout is not None
-            said: list[str] = []
-            while len(said) < wait_for and len((said or [""])[-1]) < 20:
-                said.append(worker.stdout.readline())
+            lines: list[str] = []
+            while len(lines) < wait_for and len((lines or [""])[-1]) < 20:
+                lines.append(worker.stdout.readline())
                 worker.stdin.write("\n")
-            if kills < 6 and len(said[-1]) < 20:
+            if kills < 6 and len(lines[-1]) < 20:
                 time.sleep(lines_before_kill.random() / 100)  # at any moment of the next step
                 worker.send_signal(signal.SIGKILL)
                 kills += 1
-                began_at.append(int(said[0]))
+                began_at.append(int(lines[0]))
                 continue
             worker.stdin.close()
-            said += list(worker.stdout)
+            lines += list(worker.stdout)
         assert worker.returncode == 0
         break
     assert kills >= 3, f"seed {seed}"
     assert began_at == sorted(began_at), f"seed {seed}"
-    assert began_at[-1] >= BATCH_BYTES  # it did go on, and not begin again
-    assert said[-1].strip() == whole.digest.hex(), f"seed {seed}"
+    assert began_at[-1] >= BATCH_BYTES  # it resumed rather than restarted
+    assert lines[-1].strip() == whole.digest.hex(), f"seed {seed}"
     assert list(find_bad_shards(tmp_path / "out", whole, lambda _: None)) == []
 
 
@@ -174,12 +174,12 @@ def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, 
     folder, out = write_texts(tmp_path / "texts", copies=1500), tmp_path / "out"
     plan = Plan(find_sources([folder]).sources, "text", StoppingEncoder(3), 150_000)
     with pytest.raises(KeyboardInterrupt):
-        prepare(plan, out, clock=ImpatientClock())
-    assert (out / NOTE).exists()
+        prepare(plan, out, clock=FastForwardClock())
+    assert (out / PREPARE_CHECKPOINT).exists()
     return folder, out
 
 
-def test_a_damaged_shard_is_named_before_going_on(
+def test_damaged_shard_is_named_before_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, out = interrupted(tmp_path, monkeypatch)
@@ -199,7 +199,7 @@ def test_a_damaged_shard_is_named_before_going_on(
     assert again == prepare(plan, tmp_path / "fresh")
 
 
-def test_a_half_written_part_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_half_written_part_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, out = interrupted(tmp_path, monkeypatch)
     (part,) = out.glob("*.part")
     part.write_bytes(part.read_bytes()[:10])
@@ -211,22 +211,22 @@ def test_other_input_or_settings_are_not_mixed_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, out = interrupted(tmp_path, monkeypatch)
-    with pytest.raises(DataError, match="was begun with other files"):
+    with pytest.raises(DataError, match="was started with other files"):
         prepare(bytes_plan(folder, shard_bytes=160_000), out)
     (folder / "1.txt").write_text("changed")
-    with pytest.raises(DataError, match="was begun with other files"):
+    with pytest.raises(DataError, match="was started with other files"):
         prepare(bytes_plan(folder, shard_bytes=150_000), out)
     finished = tmp_path / "finished"
     first = prepare(bytes_plan(folder), finished)
     assert prepare(bytes_plan(folder), finished) == first
-    with pytest.raises(DataError, match="holds tokens of something else"):
+    with pytest.raises(DataError, match="was prepared from other inputs"):
         prepare(bytes_plan(folder / "0.txt"), finished)
-    (out / NOTE).write_text("{")
+    (out / PREPARE_CHECKPOINT).write_text("{")
     with pytest.raises(DataError, match="is damaged; choose another --out"):
         prepare(bytes_plan(folder), out)
 
 
-def test_two_at_once_are_refused(tmp_path: Path) -> None:
+def test_concurrent_preparation_is_refused(tmp_path: Path) -> None:
     folder = write_texts(tmp_path / "texts", count=1, copies=10)
     with (
         module._locked(tmp_path / "out"),
@@ -258,7 +258,7 @@ def test_tokenizers_and_separators_that_do_not_fit_are_refused(tmp_path: Path) -
         load_encoder(tmp_path / "none.json", None)
 
 
-def test_nothing_is_made_of_no_text(tmp_path: Path) -> None:
+def test_empty_input_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text("\n")
     with pytest.raises(DataError, match="the input holds no text"):
         prepare(bytes_plan(tmp_path / "a.jsonl"), tmp_path / "out")

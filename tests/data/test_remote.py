@@ -1,4 +1,4 @@
-"""Tokens over HTTP, from real sockets: fetched once, checked, and from another if not right."""
+"""Tokens over HTTP on real sockets: lazy download, verification, and mirror failover."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from tests.data.web_server import Behaviour, Request, WebServer
 
 NANO = Path(__file__).parents[2] / "configs" / "nano.toml"
 VOCAB = 256
-PATIENT_S, HASTY_S = 30.0, 0.25
+LONG_TIMEOUT_S, SHORT_TIMEOUT_S = 30.0, 0.25
 Serve = Callable[..., WebServer]
 
 
 @pytest.fixture
 def corpus(tmp_path: Path) -> Path:
-    """Four shards of three blocks each, the last one short."""
+    """Four shards of three chunks each, the last one short."""
     text = np.random.default_rng(5).integers(32, 127, 5 * BLOCK_BYTES + 999, dtype=np.uint8)
     (tmp_path / "text.txt").write_bytes(text.tobytes())
     folder = tmp_path / "corpus"
@@ -67,17 +67,19 @@ def pinned(corpus: Path) -> str:
                         3 * BLOCK_BYTES), corpus).digest.hex()  # fmt: skip
 
 
-def mirrors_of(*servers: WebServer, answer_s: float = PATIENT_S) -> tuple[Mirrors, list[float]]:
+def mirrors_of(
+    *servers: WebServer, timeout_s: float = LONG_TIMEOUT_S
+) -> tuple[Mirrors, list[float]]:
     pauses: list[float] = []
     policy = HostPolicy((), tuple(server.host for server in servers))
-    return Mirrors([server.address for server in servers], policy, answer_s, pauses.append), pauses
+    return Mirrors([server.address for server in servers], policy, timeout_s, pauses.append), pauses
 
 
 def opened(corpus: Path, cache: Path, mirrors: Mirrors) -> RemoteTokens:
     return open_remote_tokens(cache, mirrors, DataPlace(manifest=pinned(corpus)), VOCAB)[1]
 
 
-def test_only_what_is_read_is_fetched_and_only_once(
+def test_chunks_are_fetched_on_demand_and_only_once(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
     server, whole = serve(), everything(corpus)
@@ -103,7 +105,7 @@ def test_only_what_is_read_is_fetched_and_only_once(
     mirrors.close()
 
 
-def test_a_damaged_cache_is_mended_and_a_copied_folder_is_a_full_cache(
+def test_damaged_cache_is_repaired_and_a_copy_needs_no_download(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
     server, whole = serve(), everything(corpus)
@@ -132,11 +134,11 @@ def truncate(request: Request) -> None:
     request.answer(request.part[:-1], length=len(request.part))
 
 
-def truncate_without_saying(request: Request) -> None:
+def truncate_without_length(request: Request) -> None:
     request.answer(request.part[:-1], length=None)
 
 
-def promise_more(request: Request) -> None:
+def declare_more(request: Request) -> None:
     request.answer(request.part, length=1 << 40)
 
 
@@ -159,7 +161,7 @@ def send_of_another_file(request: Request) -> None:
     request.answer(request.part, Content_Range=f"bytes {first}-{stop - 1}/123456")
 
 
-def send_it_unsaid(request: Request) -> None:
+def send_malformed_range(request: Request) -> None:
     request.answer(request.part, Content_Range="bytes everything")
 
 
@@ -193,29 +195,29 @@ def be_slow(request: Request) -> None:
 
 ALL_FAULTS = [
     (truncate, "it broke off after 65535 of 65536 bytes"),
-    (truncate_without_saying, "it broke off after 65535 of 65536 bytes"),
-    (promise_more, "it promises 1099511627776 bytes, at most 65536"),
+    (truncate_without_length, "it broke off after 65535 of 65536 bytes"),
+    (declare_more, "it declares 1099511627776 bytes, at most 65536"),
     (send_more, "it sends more than the 65536 bytes"),
     (send_wrong_bytes, "its bytes have another hash"),
     (send_another_part, "it sends bytes 1 to 65536, asked for 0 to 65535"),
     (send_of_another_file, "its file has 123456 bytes, the manifest says 196608"),
-    (send_it_unsaid, "it does not say which part"),
-    (ignore_ranges, "it promises 196608 bytes, at most 65536"),
+    (send_malformed_range, "it sends no valid Content-Range"),
+    (ignore_ranges, "it declares 196608 bytes, at most 65536"),
     (compress, "it sends the file compressed"),
     (redirect_to_a_file, "it redirects to file:///etc/passwd"),
     (redirect_for_ever, "it redirects more than 4 times"),
     (forbid, "status 403"),
     (be_overloaded, "status 503"),
-    (be_slow, "no whole answer within 0.25 s"),
+    (be_slow, "no complete response within 0.25 s"),
     (Request.hang_up, "Remote end closed connection"),
 ]
 
 
-TEMPORARY = (truncate, truncate_without_saying, be_overloaded, be_slow, Request.hang_up)
+TEMPORARY = (truncate, truncate_without_length, be_overloaded, be_slow, Request.hang_up)
 
 
 def with_hashes(corpus: Path, cache: Path) -> Path:
-    """A cache in which only the tokens are missing."""
+    """Create a cache that has the manifest and the chunk hashes, but no tokens."""
     cache.mkdir()
     for path in [corpus / "manifest.txt", *corpus.glob("*.blocks")]:
         (cache / path.name).write_bytes(path.read_bytes())
@@ -223,7 +225,7 @@ def with_hashes(corpus: Path, cache: Path) -> Path:
 
 
 def only_for_shards(fault: Behaviour) -> Behaviour:
-    """The manifest and the hashes are right, so that the fault meets the ranges."""
+    """Apply a fault only to range requests; the manifest and the hashes are served correctly."""
 
     def behave(request: Request) -> None:
         if request.span:
@@ -235,7 +237,7 @@ def only_for_shards(fault: Behaviour) -> Behaviour:
 
 
 @pytest.mark.parametrize(("fault", "reason"), ALL_FAULTS)
-def test_a_bad_mirror_is_named_with_the_reason_and_the_next_one_is_asked(
+def test_bad_mirror_is_logged_and_the_next_is_tried(
     corpus: Path,
     tmp_path: Path,
     serve: Serve,
@@ -243,38 +245,42 @@ def test_a_bad_mirror_is_named_with_the_reason_and_the_next_one_is_asked(
     reason: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """In the log; as a warning if the mirror lies, and not only fails."""
+    """Lasting failures are logged as warnings, transient ones at debug level."""
     caplog.set_level(logging.DEBUG, "psyche_p2p")
     bad, good = serve(fault), serve()
-    mirrors, pauses = mirrors_of(bad, good, answer_s=HASTY_S if fault is be_slow else PATIENT_S)
+    mirrors, pauses = mirrors_of(
+        bad, good, timeout_s=SHORT_TIMEOUT_S if fault is be_slow else LONG_TIMEOUT_S
+    )
     tokens = opened(corpus, with_hashes(corpus, tmp_path / "cache"), mirrors)
     assert tokens[0:9].tolist() == everything(corpus)[:9].tolist()
     assert bad.asked[0] == good.asked[0] == "shard-00000.bin"
-    assert pauses == [] or fault is be_slow  # where the honest one may be slow too, if we are busy
+    assert pauses == [] or fault is be_slow  # under load the good mirror may time out too
     assert reason in str([record.__dict__ for record in caplog.records])
     mirrors.close()
 
 
 @pytest.mark.parametrize(("fault", "reason"), ALL_FAULTS)
-def test_where_no_mirror_is_right_all_reasons_are_given(
+def test_error_lists_the_reasons_if_every_mirror_fails(
     corpus: Path, tmp_path: Path, serve: Serve, fault: Behaviour, reason: str
 ) -> None:
     bad = serve(fault)
-    mirrors, pauses = mirrors_of(bad, answer_s=HASTY_S if fault is be_slow else PATIENT_S)
+    mirrors, pauses = mirrors_of(
+        bad, timeout_s=SHORT_TIMEOUT_S if fault is be_slow else LONG_TIMEOUT_S
+    )
     tokens = opened(corpus, with_hashes(corpus, tmp_path / "cache"), mirrors)
     with pytest.raises(PsycheError) as caught:
         tokens[0:9]
-    said = str(caught.value)
-    assert said.startswith(f"no mirror gives shard-00000.bin at byte 0 ({bad.address}: ")
-    assert reason in said
-    assert "\n" not in said
+    message = str(caught.value)
+    assert message.startswith(f"no mirror gives shard-00000.bin at byte 0 ({bad.address}: ")
+    assert reason in message
+    assert "\n" not in message
     is_temporary = fault in TEMPORARY
     assert isinstance(caught.value, Unavailable if is_temporary else DataError)
     assert pauses == ([0.5, 1.0, 2.0, 4.0, 8.0] if is_temporary else [])
     mirrors.close()
 
 
-def test_a_mirror_that_recovers_is_used_after_a_pause(
+def test_mirror_that_recovers_is_used_after_a_pause(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
     server = serve()
@@ -285,7 +291,9 @@ def test_a_mirror_that_recovers_is_used_after_a_pause(
         if len(pauses) == 2:
             server.behaviour = Request.answer_honestly
 
-    mirrors = Mirrors([server.address], HostPolicy.trusting(server.address), PATIENT_S, recover)
+    mirrors = Mirrors(
+        [server.address], HostPolicy.trusting(server.address), LONG_TIMEOUT_S, recover
+    )
     tokens = opened(corpus, tmp_path / "cache", mirrors)
     server.behaviour = be_overloaded
     assert tokens[0:9].tolist() == everything(corpus)[:9].tolist()
@@ -293,7 +301,7 @@ def test_a_mirror_that_recovers_is_used_after_a_pause(
     mirrors.close()
 
 
-def test_a_mirror_that_failed_once_is_tried_again_before_one_that_is_slow(
+def test_mirror_that_failed_once_is_tried_again_before_one_that_is_slow(
     corpus: Path, tmp_path: Path, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fast, slow = serve(), serve()
@@ -304,13 +312,13 @@ def test_a_mirror_that_failed_once_is_tried_again_before_one_that_is_slow(
     assert len(tokens[:2]) == 2
     mirrors._records[1].seconds = 60.0
     fast.behaviour = Request.answer_honestly
-    monkeypatch.setattr(web, "_GRUDGE_S", 0.0)
+    monkeypatch.setattr(web, "_FAILURE_PENALTY_S", 0.0)
     assert len(tokens[per_block : per_block + 2]) == 2
     assert (len(fast.asked), len(slow.asked)) == (2, 1)
     mirrors.close()
 
 
-def test_a_liar_is_not_asked_again_for_that_file(
+def test_mirror_with_bad_data_is_not_asked_for_that_file_again(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
     bad, good = serve(send_wrong_bytes), serve()
@@ -324,9 +332,7 @@ def test_a_liar_is_not_asked_again_for_that_file(
     mirrors.close()
 
 
-def test_a_server_that_closes_after_every_answer_is_honest(
-    corpus: Path, tmp_path: Path, serve: Serve
-) -> None:
+def test_server_without_keep_alive_is_accepted(corpus: Path, tmp_path: Path, serve: Serve) -> None:
     def close(request: Request) -> None:
         request.answer(request.part, length=None)
 
@@ -337,7 +343,7 @@ def test_a_server_that_closes_after_every_answer_is_honest(
     mirrors.close()
 
 
-def test_an_honest_redirection_is_followed(corpus: Path, tmp_path: Path, serve: Serve) -> None:
+def test_honest_redirection_is_followed(corpus: Path, tmp_path: Path, serve: Serve) -> None:
     good = serve()
 
     def elsewhere(request: Request) -> None:
@@ -371,20 +377,20 @@ def test_another_corpus_is_refused_and_the_next_mirror_asked(
 @pytest.mark.parametrize(
     ("name", "size", "message"),
     [
-        ("../a.bin", 2, "no .bin file of theirs"),
-        ("/etc/a.bin", 2, "no .bin file of theirs"),
-        ("a/../../b.bin", 2, "no .bin file of theirs"),
-        ("./a.bin", 2, "no .bin file of theirs"),
-        ("a//b.bin", 2, "no .bin file of theirs"),
+        ("../a.bin", 2, "not a relative .bin path"),
+        ("/etc/a.bin", 2, "not a relative .bin path"),
+        ("a/../../b.bin", 2, "not a relative .bin path"),
+        ("./a.bin", 2, "not a relative .bin path"),
+        ("a//b.bin", 2, "not a relative .bin path"),
         ("a/" * 5000 + "b.bin", 2, "5001 files and directories for 2 bytes"),
         ("a.bin", 1 << 70, "more bytes than any disk holds"),
-        ("manifest.txt", 2, "no .bin file of theirs"),
+        ("manifest.txt", 2, "not a relative .bin path"),
         ("a.bin", 3, "a.bin has 3 bytes, not a multiple of 2"),
         ("a.bin", 0, "a.bin has 0 bytes"),
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_a_manifest_cannot_lead_out_of_the_folder(
+def test_hostile_manifest_is_refused_before_any_write(
     tmp_path: Path, serve: Serve, name: str, size: int, message: str
 ) -> None:
     other = tmp_path / "other"
@@ -400,7 +406,7 @@ def test_a_manifest_cannot_lead_out_of_the_folder(
     mirrors.close()
 
 
-def test_a_token_beyond_the_vocabulary_is_named(corpus: Path, tmp_path: Path, serve: Serve) -> None:
+def test_token_beyond_the_vocabulary_is_named(corpus: Path, tmp_path: Path, serve: Serve) -> None:
     mirrors, _ = mirrors_of(serve())
     _, tokens = open_remote_tokens(
         tmp_path / "cache", mirrors, DataPlace(manifest=pinned(corpus)), 50
@@ -410,7 +416,9 @@ def test_a_token_beyond_the_vocabulary_is_named(corpus: Path, tmp_path: Path, se
     mirrors.close()
 
 
-def test_a_file_of_the_user_is_never_cut(corpus: Path, tmp_path: Path, serve: Serve) -> None:
+def test_larger_existing_file_is_never_truncated(
+    corpus: Path, tmp_path: Path, serve: Serve
+) -> None:
     mirrors, _ = mirrors_of(serve())
     (tmp_path / "cache").mkdir()
     (tmp_path / "cache" / "shard-00000.bin").write_bytes(bytes(4 * BLOCK_BYTES))
@@ -419,10 +427,10 @@ def test_a_file_of_the_user_is_never_cut(corpus: Path, tmp_path: Path, serve: Se
     mirrors.close()
 
 
-def test_other_tokens_of_the_user_are_left_alone(
+def test_directory_with_another_dataset_is_not_modified(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
-    """They have the same names."""
+    """Both datasets have the same file names."""
     (tmp_path / "mine.txt").write_text("a text of my own " * 9000)
     own = tmp_path / "own"
     plan = Plan(find_sources([tmp_path / "mine.txt"]).sources, "text", ByteEncoder())
@@ -506,10 +514,10 @@ def test_private_mirror_of_a_run_is_not_contacted(corpus: Path, serve: Serve) ->
     assert server.asked == []
 
 
-def test_what_peers_give_is_soon_here_as_a_whole(
+def test_data_from_peers_is_downloaded_in_full_in_the_background(
     corpus: Path, tmp_path: Path, serve: Serve
 ) -> None:
-    """So that whoever has it may leave the run."""
+    """The peers that serve the data can then leave the run."""
     address = serve().address
     data = run_config(address, pinned(corpus)).data
     own = data.model_copy(update={"provider": "tokens", "files": ("shard-*.bin",), "mirrors": ()})
@@ -517,6 +525,6 @@ def test_what_peers_give_is_soon_here_as_a_whole(
     load_samples(config, downloads=Downloads(tmp_path, peers=(address,)))
     for thread in threading.enumerate():
         if thread.name == "rest of the data":
-            thread.join(PATIENT_S)
+            thread.join(LONG_TIMEOUT_S)
     for path in corpus.glob("shard-*.bin"):
         assert (tmp_path / path.name).read_bytes() == path.read_bytes()

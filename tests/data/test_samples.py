@@ -32,7 +32,7 @@ def starts(samples: np.ndarray) -> list[int]:
     return [int(row[0]) for row in samples]
 
 
-def test_a_sample_is_a_window_and_the_token_after_it() -> None:
+def test_sample_is_a_window_and_the_token_after_it() -> None:
     rows = counting_samples().train_samples(BatchInterval(0, 5))
     assert rows.shape == (5, LENGTH + 1)
     for row in rows:
@@ -40,14 +40,14 @@ def test_a_sample_is_a_window_and_the_token_after_it() -> None:
         assert list(row) == list(range(row[0], row[0] + LENGTH + 1))
 
 
-def test_a_sample_may_begin_with_what_the_model_expects_first() -> None:
+def test_bos_token_replaces_the_first_token_of_a_sample() -> None:
     plain, begun = (
         TokenSamples(
-            Manifest("test", ()), TOKENS, config().model_copy(update={"bos_token_id": one})
+            Manifest("test", ()), TOKENS, config().model_copy(update={"bos_token_id": bos})
         )
-        for one in (0, 7)
+        for bos in (0, 7)
     )
-    before, after = (one.train_samples(BatchInterval(0, 5)) for one in (plain, begun))
+    before, after = (source.train_samples(BatchInterval(0, 5)) for source in (plain, begun))
     assert (after[:, 0] == 7).all()
     assert (after[:, 1:] == before[:, 1:]).all()
 
@@ -76,12 +76,12 @@ def test_nothing_held_out_is_an_empty_array() -> None:
     assert counting_samples(0.0).heldout_samples(0, 10).shape == (0, LENGTH + 1)
 
 
-def test_a_corpus_that_is_too_small_is_refused() -> None:
+def test_corpus_that_is_too_small_is_refused() -> None:
     with pytest.raises(DataError, match="9 tokens are too few for samples of 8"):
         TokenSamples(Manifest("test", ()), np.arange(9), config())
 
 
-def test_the_manifest_notices_every_change() -> None:
+def test_manifest_notices_every_change() -> None:
     files = [("a.py", b"one"), ("b.py", b"two")]
     changed = [
         files[::-1],
@@ -94,7 +94,7 @@ def test_the_manifest_notices_every_change() -> None:
     assert make_manifest("bytes", files).digest != make_manifest("words", files).digest
 
 
-def test_the_standard_library_is_the_same_text_twice() -> None:
+def test_standard_library_corpus_is_reproducible() -> None:
     manifest, text = load_stdlib()
     assert len(text) == manifest.size_bytes + len(manifest.entries)
     assert manifest.size_bytes > 4_000_000
@@ -126,24 +126,24 @@ def test_seeds_and_labels_give_different_orders() -> None:
     assert len(orders) == 6
 
 
-def test_neighbours_are_scattered() -> None:
+def test_adjacent_indices_are_scattered() -> None:
     permutation = Permutation(10_000, 7, "test")
     steps = [abs(permutation[index + 1] - permutation[index]) for index in range(500)]
     # the mean distance of two random indices is a third of the size, give or take 5%
     assert 2900 < sum(steps) / len(steps) < 3800
 
 
-def test_a_huge_size_costs_nothing() -> None:
+def test_huge_permutation_is_computed_lazily() -> None:
     permutation = Permutation(2**50 + 3, 1, "test")
     assert len({permutation[index] for index in range(100)}) == 100
 
 
 @pytest.mark.parametrize("index", [-1, 10])
-def test_an_index_outside_is_refused(index: int) -> None:
+def test_index_outside_is_refused(index: int) -> None:
     with pytest.raises(IndexError):
         Permutation(10, 1, "test")[index]
 
 
-def test_an_empty_permutation_is_refused() -> None:
+def test_empty_permutation_is_refused() -> None:
     with pytest.raises(ValueError):
         Permutation(0, 1, "test")

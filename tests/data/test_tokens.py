@@ -1,4 +1,4 @@
-"""Token files: one order for all, checked to the last token, every defect one line with a cure."""
+"""Token files: canonical order, full validation, and one-line errors with a hint."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_both_formats_hold_the_same_tokens(tmp_path: Path, dtype: str, token_byt
     assert tokens == [1, 2, 255, 0, 7]
 
 
-def test_the_manifest_hashes_every_byte(tmp_path: Path) -> None:
+def test_manifest_hashes_every_byte(tmp_path: Path) -> None:
     data = write_bin(tmp_path / "a.bin", list(range(200)) * 500)
     np.save(tmp_path / "b.npy", np.arange(200, dtype="<u2"))
     manifest, _ = open_token_files(tmp_path, ["*"], 2, VOCAB)
@@ -85,7 +85,7 @@ def test_the_manifest_hashes_every_byte(tmp_path: Path) -> None:
     st.integers(0, 60),
     st.integers(0, 60),
 )
-def test_a_span_is_what_it_is_in_one_array(parts: list[list[int]], start: int, stop: int) -> None:
+def test_joined_tokens_slice_like_one_array(parts: list[list[int]], start: int, stop: int) -> None:
     joined = JoinedTokens([np.array(part, dtype=np.uint16) for part in parts])
     whole = [token for part in parts for token in part]
     assert len(joined) == len(whole)
@@ -104,7 +104,7 @@ def test_samples_cross_files_and_never_mix_with_the_held_out(tmp_path: Path) -> 
     assert sorted(row[0] for row in rows) == list(range(0, 104, 4))
 
 
-def test_a_token_beyond_the_vocabulary_is_found_wherever_it_is(
+def test_token_beyond_the_vocabulary_is_found_wherever_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(token_file, "_BLOCK_BYTES", 64)
@@ -122,18 +122,16 @@ def test_a_token_beyond_the_vocabulary_is_found_wherever_it_is(
 
 
 @pytest.mark.parametrize("vocab_size", [256, 151_936])
-def test_tokens_of_4_bytes_are_not_taken_for_twice_as_many_of_2(
-    tmp_path: Path, vocab_size: int
-) -> None:
-    """Which a model with more than 65,536 embeddings may have as well."""
+def test_four_byte_tokens_read_as_two_byte_are_refused(tmp_path: Path, vocab_size: int) -> None:
+    """With more than 65,536 embeddings, every 2-byte half is a valid token."""
     ids = np.random.default_rng(0).integers(0, min(vocab_size, 1 << 16), 1000)
     (tmp_path / "a.bin").write_bytes(ids.astype("<u2").tobytes())
     _, tokens = open_token_files(tmp_path, ["*"], 2, vocab_size)
     assert tokens[0:1000].tolist() == ids.tolist()
     wide = np.random.default_rng(0).integers(0, vocab_size, 1000, np.uint32)
     wide[::3] |= READ_ONLY
-    for one in (wide, wide & (READ_ONLY - 1)):
-        (tmp_path / "a.bin").write_bytes(one.astype("<u4").tobytes())
+    for stored in (wide, wide & (READ_ONLY - 1)):
+        (tmp_path / "a.bin").write_bytes(stored.astype("<u4").tobytes())
         assert len(open_token_files(tmp_path, ["*"], 4, vocab_size)[1]) == 1000
         with pytest.raises(DataError, match=r"data\.token_bytes"):
             open_token_files(tmp_path, ["*"], 2, vocab_size)
@@ -190,20 +188,20 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
         (write("a.npy", b"\x93NUMPY\x01\x00\xff\xff{"), "*.npy", "a.npy is not a .npy file"),
         (write("a.npy", b"\x93NUMPY\x09\x00" + bytes(99)), "*.npy", "a.npy is not a .npy file"),
         (write("a.npy", b"ab"), "*.npy", "a.npy is not a .npy file"),
-        (make_truncated, "*.npy", "a.npy has 326 bytes, its header promises 328"),
+        (make_truncated, "*.npy", "a.npy has 326 bytes, its header declares 328"),
         (save(np.arange(4, dtype="<u4")), "*.npy", "holds <u4, the run's tokens are 2-byte"),
         (save(np.arange(4, dtype=">u2")), "*.npy", "holds >u2"),
         (save(np.arange(4, dtype="<f2")), "*.npy", "holds <f2"),
         (save(np.array([{"a": 1}], dtype=object)), "*.npy", r"holds \|O"),
         (save(np.zeros((2, 2), dtype="<u2")), "*.npy", "has 2 dimensions"),
-        (make_escape, "*.bin", "a.bin is a link to .* outside the data folder; copy the file"),
-        (make_folder_escape, "sub/*.bin", "sub is a link to .* outside the data folder"),
-        (make_circle, "*.bin", "a.bin' is a link that leads nowhere"),
-        (make_dangling, "*.bin", "a.bin' is a link that leads nowhere"),
+        (make_escape, "*.bin", "a.bin is a link to .* outside the data directory; copy the file"),
+        (make_folder_escape, "sub/*.bin", "sub is a link to .* outside the data directory"),
+        (make_circle, "*.bin", "a.bin' is a broken link"),
+        (make_dangling, "*.bin", "a.bin' is a broken link"),
         (make_pipe, "*.bin", "is not a regular file"),
     ],
 )
-def test_bad_input_is_one_line_with_a_cure(
+def test_bad_input_gives_one_line_with_a_hint(
     tmp_path: Path, make: Callable[[Path], object], pattern: str, message: str
 ) -> None:
     folder = tmp_path / "data"
@@ -215,24 +213,24 @@ def test_bad_input_is_one_line_with_a_cure(
     assert "\n" not in str(caught.value)
 
 
-def test_a_link_inside_the_folder_is_followed(tmp_path: Path) -> None:
+def test_link_inside_the_directory_is_followed(tmp_path: Path) -> None:
     write_bin(tmp_path / "store" / "real.bin", [1, 2])
     (tmp_path / "a.bin").symlink_to("store/real.bin")
     assert opened(tmp_path, "*.bin") == (["a.bin"], [1, 2])
 
 
 @pytest.mark.parametrize("name", [b"\xff.bin", b"a\nb.bin", "a\u202eb.bin".encode()])
-def test_a_name_that_cannot_be_printed_is_refused(tmp_path: Path, name: bytes) -> None:
+def test_name_that_cannot_be_printed_is_refused(tmp_path: Path, name: bytes) -> None:
     Path(os.fsdecode(os.fsencode(tmp_path) + b"/" + name)).write_bytes(b"ab")
     with pytest.raises(DataError, match="cannot be printed; rename the file") as caught:
         opened(tmp_path, "*.bin")
     assert str(caught.value).isprintable()
 
 
-def test_a_missing_folder_and_a_missing_option_say_so(tmp_path: Path) -> None:
+def test_missing_directory_and_missing_option_are_reported(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="does not exist; correct --data-dir"):
         load_samples(run_config(), tmp_path / "nowhere")
-    with pytest.raises(DataError, match="say where they are with --data-dir"):
+    with pytest.raises(DataError, match="give their directory with --data-dir"):
         load_samples(run_config())
 
 
@@ -244,14 +242,14 @@ def test_another_manifest_than_the_runs_is_refused(tmp_path: Path) -> None:
         load_samples(run_config(manifest="ab" * 32), tmp_path)
 
 
-def test_the_built_in_text_needs_a_vocabulary_of_bytes() -> None:
+def test_built_in_text_needs_a_vocabulary_of_bytes() -> None:
     config = load_run_config(NANO)
     model = config.model.model_copy(update={"vocab_size": 255})
     with pytest.raises(DataError, match=r"raise model\.vocab_size"):
         load_samples(config.model_copy(update={"model": model}))
 
 
-def test_a_large_file_is_mapped_and_not_read_into_memory(tmp_path: Path) -> None:
+def test_large_file_is_mapped_and_not_read_into_memory(tmp_path: Path) -> None:
     path = tmp_path / "a.bin"
     with path.open("wb") as file:
         file.truncate(256 << 20)  # a hole: 128 million times token 0

@@ -1,4 +1,4 @@
-"""A small tokenizer made on the spot: no download, the same every time."""
+"""A small, deterministic tokenizer that is trained locally instead of downloaded."""
 
 from __future__ import annotations
 

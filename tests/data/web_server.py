@@ -1,4 +1,4 @@
-"""A web server on a real socket that serves a folder, and misbehaves on purpose."""
+"""A web server on a real socket that serves a directory, with injectable faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _RANGE = re.compile(r"bytes=(\d+)-(\d+)")
 
 
 class Request:
-    """One question, and the ways to answer it."""
+    """One HTTP request, with methods for correct and faulty responses."""
 
     def __init__(
         self, handler: BaseHTTPRequestHandler, folder: Path, over: threading.Event
@@ -34,7 +34,7 @@ class Request:
     def answer(
         self, body: bytes, status: int = 0, *, length: int | None = -1, **headers: str
     ) -> None:
-        """Send a body; what is not said about it is what an honest server would say."""
+        """Send a response; headers that are not given get their correct values."""
         handler = self._handler
         handler.send_response(status or (206 if self.span else 200))
         if self.span and not status:
@@ -59,7 +59,7 @@ class Request:
             self.answer(b"", 404)
 
     def send_slowly(self, body: bytes) -> None:
-        """A byte, and then nothing until the test is over."""
+        """Send one byte of the body, then stall until the server is closed."""
         self._handler.send_response(206)
         first, stop = self.span or (0, len(self.data))
         self._handler.send_header("Content-Range", f"bytes {first}-{stop - 1}/{len(self.data)}")
@@ -78,7 +78,7 @@ Behaviour = Callable[[Request], None]
 
 
 class WebServer:
-    """Serves a folder until it is closed; every question is noted."""
+    """Serves a directory until it is closed, and records every requested path."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class WebServer:
             def do_GET(self) -> None:
                 request = Request(self, folder, served._over)
                 served.asked.append(request.name)
-                with suppress(ConnectionError):  # whoever asked may have seen enough
+                with suppress(ConnectionError):  # the client may disconnect early
                     served.behaviour(request)
 
             def log_message(self, *_: object) -> None:

@@ -1,13 +1,12 @@
-"""Text, JSON lines or parquet in pieces, from any place that an earlier run had reached.
+"""Resumable reading of text, JSON lines and parquet files in pieces.
 
-A piece ends after a line's end where it can, and where it ends follows from the input alone, never
-from when it was read: whoever prepares the same files gets the same pieces, and of the same pieces
-the same tokens. A chat is one piece, whose text only a model's template can write.
+A piece ends at a line break where possible. Its boundaries depend only on the input, not on when
+reading was interrupted, so the same files always give the same pieces and tokens. A chat is one
+piece, rendered later by the model's chat template. Question-and-answer records under the common
+keys are chats too.
 
-Records of a question and an answer, under any of the usual keys, are chats as well.
-
-Files are here or wherever `fsspec` reads: `hf://datasets/OWNER/NAME` is a data set of the Hugging
-Face hub. They may be compressed.
+Files may be compressed, and may be local or at any `fsspec` URL: `hf://datasets/OWNER/NAME` is a
+dataset on the Hugging Face hub.
 """
 
 from __future__ import annotations
@@ -38,9 +37,9 @@ _TEXT_SUFFIXES = (".txt", ".text", ".md")
 _PARQUET_SUFFIX = ".parquet"
 _NO_TEXT = (".csv", ".tsv", ".pdf", ".epub", ".docx", ".zip", ".tar", ".arrow")
 _ENDINGS = (*_TEXT_SUFFIXES, ".jsonl", ".ndjson", _PARQUET_SUFFIX)
-"""What is read of a folder. A .json there is more often somebody's settings than lines of JSON."""
+"""Suffixes read from a directory. A .json file there is more often settings than JSON lines."""
 TEXT_FIELD, _CHAT_FIELD = "text", "messages"
-_SHARED_CHATS = "conversations"
+_SHAREGPT_FIELD = "conversations"
 _PAIRS = (
     ("instruction", "output"),
     ("instruction", "response"),
@@ -49,8 +48,8 @@ _PAIRS = (
     ("question", "answer"),
 )
 """Keys of a question and its answer."""
-_BESIDE = ("input", "context")
-"""What an `instruction` may be about."""
+_CONTEXT_KEYS = ("input", "context")
+"""Keys of the optional context of an `instruction`."""
 _SPEAKERS = {"human": "user", "gpt": "assistant"}
 _NO_FIELD = (
     "say which key holds the text (data prepare --field), or write lines like "
@@ -59,19 +58,21 @@ _NO_FIELD = (
 _DESCRIPTION = "readme.md"
 _TRAINING = re.compile(r"\btrain\b", re.IGNORECASE)
 _OTHER_SPLIT = re.compile(r"\b(test|val|valid|validation|dev|eval)\b", re.IGNORECASE)
-"""Parts of a data set that are there to measure a model on, if another part is called `train`."""
+"""Names of evaluation splits, which are skipped if there is a `train` split."""
 
 
 class Cursor(NamedTuple):
-    """Where reading goes on: an input, and a byte in it or a row of a parquet file."""
+    """A resume position: an input file, and a byte offset in it (for parquet, a row)."""
 
     input: int
     position: int
 
 
 class Piece(NamedTuple):
-    """Some UTF-8 text; `after` is where the next piece begins, or None inside a document that can
-    only be read from its beginning. Of a chat, `data` is the list of its messages as JSON."""
+    """A part of a document as UTF-8, or a whole chat as a JSON list of messages.
+
+    `after` is the position of the next piece, or None if reading cannot resume there.
+    """
 
     data: bytes
     ends_document: bool
@@ -81,13 +82,13 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One input file, and what it was when preparing began."""
+    """An input file, with its size and modification stamp when preparation began."""
 
     path: str
     size_bytes: int
     changed: str
     files: Any
-    """The file system of fsspec that has it."""
+    """The fsspec file system that holds it."""
 
     @property
     def name(self) -> str:
@@ -98,44 +99,43 @@ class Source:
         return _suffix_of(self.path)
 
     def open(self) -> BinaryIO:
-        """Unpacked, if it is compressed."""
+        """Open the file, decompressing it if needed."""
         file: BinaryIO = self.files.open(self.path, "rb", compression="infer")
         return file
 
 
-class Found(NamedTuple):
-    """What there is to read, and the names of files that were passed over."""
+class SourceListing(NamedTuple):
+    """The input files to read, and the names of the skipped files."""
 
     sources: list[Source]
     left_out: list[str]
 
 
-def find_sources(places: Sequence[str | Path], endings: Sequence[str] = _ENDINGS) -> Found:
-    """The files given, and those below the folders given in the order of their names' bytes.
+def find_sources(places: Sequence[str | Path], endings: Sequence[str] = _ENDINGS) -> SourceListing:
+    """List the given files, and those below the given directories in byte order of name.
 
-    Of a data set that also has parts for measuring only the training part is taken, and not its
-    description.
+    A dataset's README is skipped, and so are its evaluation splits if it has a training split.
     """
     sources: list[Source] = []
     left_out: list[str] = []
     for place in places:
-        is_folder, found = (_find_elsewhere if "://" in str(place) else _find_here)(str(place))
-        if not is_folder and found[0].suffix in _NO_TEXT:
-            cure = "make text, JSON lines or parquet of it"
-            raise DataError(f"{found[0].name} cannot be read as text", cure)
-        chosen = _choose(found, endings) if is_folder else found
+        is_folder, files = (_find_remote if "://" in str(place) else _find_local)(str(place))
+        if not is_folder and files[0].suffix in _NO_TEXT:
+            cure = "convert it to text, JSON lines or parquet"
+            raise DataError(f"{files[0].name} cannot be read as text", cure)
+        chosen = _choose(files, endings) if is_folder else files
         if not chosen:
-            cure = f"files in a folder end in {' '.join(endings)}"
+            cure = f"files in a directory must end in {' '.join(endings)}"
             raise DataError(f"{str(place)!r} holds no text", cure)
         sources += chosen
-        left_out += [one.name for one in found if one not in chosen]
-    return Found(sources, left_out)
+        left_out += [source.name for source in files if source not in chosen]
+    return SourceListing(sources, left_out)
 
 
 def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterator[Piece]:
-    """All pieces from a cursor on; `field` is the JSON key or parquet column that holds text.
+    """Yield all pieces from a cursor on; `field` is the JSON key or parquet column of the text.
 
-    Records without the usual field may have `messages`: a chat.
+    A record without the default field may be a chat, with `messages`.
     """
     for number in range(start.input, len(sources)):
         position = start.position if number == start.input else 0
@@ -152,12 +152,12 @@ def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterato
 
 
 def holds_chats(sources: Sequence[Source], field: str) -> bool:
-    """Whether the first record is a chat; the others then have to be, too."""
+    """Return True if the first record is a chat; all others must then be chats too."""
     return any(piece.is_chat for piece in islice(read_pieces(sources, Cursor(0, 0), field), 1))
 
 
 def split_text(data: bytes) -> Iterator[bytes]:
-    """A document in pieces of at least 64 KiB, cut after a line's end or a space where possible."""
+    """Split a document into pieces of at least 64 KiB, at a line break or space if possible."""
     start = 0
     while len(data) - start > PIECE_BYTES:
         end = _cut(data, start)
@@ -166,8 +166,8 @@ def split_text(data: bytes) -> Iterator[bytes]:
     yield data[start:]
 
 
-def _find_here(place: str) -> tuple[bool, list[Source]]:
-    """Whether it is a folder, and all files there."""
+def _find_local(place: str) -> tuple[bool, list[Source]]:
+    """Return whether a local path is a directory, and the files at or below it."""
     path = Path(place)
     try:
         is_folder = path.is_dir()
@@ -182,40 +182,40 @@ def _find_here(place: str) -> tuple[bool, list[Source]]:
 
 
 def _files_below(folder: Path) -> list[Path]:
-    found = [path.relative_to(folder) for path in folder.rglob("*") if path.is_file()]
-    shown = (path for path in found if not _is_hidden(path.parts))
+    paths = [path.relative_to(folder) for path in folder.rglob("*") if path.is_file()]
+    shown = (path for path in paths if not _is_hidden(path.parts))
     return [folder / path for path in sorted(shown, key=lambda path: path.as_posix().encode())]
 
 
 def _is_hidden(parts: Sequence[str]) -> bool:
-    """Whether a file is one that programs keep for themselves, or in such a folder."""
+    """Return True if any component of a path starts with a dot."""
     return any(part.startswith(".") for part in parts)
 
 
-def _find_elsewhere(place: str) -> tuple[bool, list[Source]]:
-    """The same of an address."""
+def _find_remote(place: str) -> tuple[bool, list[Source]]:
+    """Return whether an fsspec URL is a directory, and the files at or below it."""
     with _reading_from(place):
         files, path = fsspec.url_to_fs(place)
-        found = files.find(path, detail=True)
-        return path not in found, [
-            Source(name, int(found[name]["size"] or 0), str(files.ukey(name)), files)
-            for name in sorted(found, key=str.encode)
+        listing = files.find(path, detail=True)
+        return path not in listing, [
+            Source(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
+            for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
         ]
 
 
-def _choose(found: Sequence[Source], endings: Sequence[str]) -> list[Source]:
-    """Which files of a folder are text to learn from."""
-    text = [one for one in found if one.suffix in endings]
-    text = [one for one in text if one.name.lower() != _DESCRIPTION] or text
-    parts = [_split_of(one.path) for one in text]
+def _choose(files: Sequence[Source], endings: Sequence[str]) -> list[Source]:
+    """Select the training text among a directory's files."""
+    text = [source for source in files if source.suffix in endings]
+    text = [source for source in text if source.name.lower() != _DESCRIPTION] or text
+    parts = [_split_of(source.path) for source in text]
     if "train" not in parts:
         return text
-    return [one for one, part in zip(text, parts, strict=True) if part != "other"]
+    return [source for source, part in zip(text, parts, strict=True) if part != "other"]
 
 
 def _split_of(path: str) -> str:
-    """Which part of a data set a file seems to be, by its name and its folder's."""
+    """Guess a file's dataset split from its name and its parent directory's."""
     name = "/".join(PurePosixPath(path).parts[-2:]).replace("_", "-")
     if _TRAINING.search(name):
         return "train"
@@ -223,7 +223,7 @@ def _split_of(path: str) -> str:
 
 
 def _suffix_of(name: str) -> str:
-    """What kind of file it is, compressed or not."""
+    """Return a file's suffix, ignoring a compression suffix."""
     path = PurePosixPath(name)
     return path.with_suffix("").suffix if infer_compression(name) else path.suffix
 
@@ -244,19 +244,19 @@ def _reading(source: Source) -> Iterator[None]:
 
 @contextmanager
 def _reading_from(place: str) -> Iterator[None]:
-    """Each of fsspec's file systems raises what its own network library does."""
+    """Translate errors of fsspec's file systems, which can be of any type, to DataError."""
     try:
         yield
     except PsycheError:
         raise
     except Exception as error:
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        cure = "check the address and the network; a data set with a licence needs `hf auth login`"
+        cure = "check the address and the network; a gated dataset needs `hf auth login`"
         raise DataError(f"cannot read {place!r}: {reason[:200]}", cure) from error
 
 
 def _text_pieces(file: BinaryIO, number: int) -> Iterator[Piece]:
-    """A text file is one document."""
+    """Yield the pieces of a text file, which is one document."""
     position, data, start = file.tell(), b"", 0
     while more := file.read(_MAX_PIECE_BYTES):
         data, start = data[start:] + more, 0
@@ -277,11 +277,11 @@ def _json_pieces(file: BinaryIO, name: str, number: int, field: str) -> Iterator
 
 
 def _read_record(line: bytes, place: str, field: str) -> Any:
-    """What the field of a line's record has."""
+    """Parse a JSON line and return its text or chat."""
     try:
         record = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise DataError(f"{place}: not a line of JSON", "mend or remove the line") from error
+        raise DataError(f"{place}: not a line of JSON", "fix or remove the line") from error
     if not isinstance(record, dict):
         return None
     keys = _choose_keys(record, field)
@@ -291,20 +291,20 @@ def _read_record(line: bytes, place: str, field: str) -> Any:
     return _read_value(record, keys)
 
 
-def _choose_keys(there: Collection[str], wanted: str) -> tuple[str, ...]:
-    """The keys of a record that hold its text, or its chat; none if there are none."""
-    if wanted in there:
+def _choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
+    """Return the keys that hold a record's text or chat; empty if there are none."""
+    if wanted in available:
         return (wanted,)
-    chats = ((_CHAT_FIELD,), (_SHARED_CHATS,), *_PAIRS) if wanted == TEXT_FIELD else ()
-    found = next((keys for keys in chats if all(key in there for key in keys)), ())
-    beside = next((key for key in _BESIDE if key in there), "")
-    return (*found, beside) if found in _PAIRS[:2] and beside else found
+    chats = ((_CHAT_FIELD,), (_SHAREGPT_FIELD,), *_PAIRS) if wanted == TEXT_FIELD else ()
+    chat_keys = next((keys for keys in chats if all(key in available for key in keys)), ())
+    context = next((key for key in _CONTEXT_KEYS if key in available), "")
+    return (*chat_keys, context) if chat_keys in _PAIRS[:2] and context else chat_keys
 
 
 def _read_value(record: Mapping[str, Any], keys: Sequence[str]) -> Any:
-    """Text, or a chat as a list of messages."""
-    if keys == (_SHARED_CHATS,) and isinstance(record[_SHARED_CHATS], list):
-        return [_read_turn(one) for one in record[_SHARED_CHATS]]
+    """Return a record's text, or its chat as a list of messages."""
+    if keys == (_SHAREGPT_FIELD,) and isinstance(record[_SHAREGPT_FIELD], list):
+        return [_read_turn(turn) for turn in record[_SHAREGPT_FIELD]]
     if len(keys) == 1:
         return record[keys[0]]
     question, answer, *more = (record[key] for key in keys)
@@ -312,8 +312,8 @@ def _read_value(record: Mapping[str, Any], keys: Sequence[str]) -> Any:
         return None
     if isinstance(question, list) and isinstance(answer, list):  # both are messages
         return [*question, *answer]
-    asked = "\n\n".join(str(one) for one in (question, *more) if one)
-    return [{"role": "user", "content": asked}, {"role": "assistant", "content": str(answer)}]
+    prompt = "\n\n".join(str(text) for text in (question, *more) if text)
+    return [{"role": "user", "content": prompt}, {"role": "assistant", "content": str(answer)}]
 
 
 def _read_turn(turn: Any) -> Any:
@@ -326,7 +326,9 @@ def _read_turn(turn: Any) -> Any:
 def _value_pieces(value: Any, field: str, place: str, after: Cursor) -> Iterator[Piece]:
     if isinstance(value, str):
         yield from _document_pieces(value.encode(errors="surrogatepass"), after)
-    elif isinstance(value, list) and all(isinstance(one, dict) and "role" in one for one in value):
+    elif isinstance(value, list) and all(
+        isinstance(turn, dict) and "role" in turn for turn in value
+    ):
         yield Piece(json.dumps(value).encode(), ends_document=True, after=after, is_chat=True)
     else:
         raise DataError(f"{place}: {field!r} is not text", _NO_FIELD)
@@ -345,7 +347,7 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Ite
 
 
 def _parquet_values(file: BinaryIO, name: str, first_row: int, field: str) -> Iterator[list[Any]]:
-    """The text or chats of all rows from one on; row groups before it are not read."""
+    """Yield batches of texts or chats from `first_row` on, skipping earlier row groups."""
     with parquet_errors(name):
         parquet = require_library("pyarrow.parquet", "data", "parquet")
         with parquet.ParquetFile(file) as table:
@@ -365,17 +367,17 @@ def _parquet_values(file: BinaryIO, name: str, first_row: int, field: str) -> It
 def _require_text_columns(schema: Any, name: str, field: str) -> tuple[str, ...]:
     types = require_library("pyarrow.types", "data", "parquet")
     columns = {column.name: column.type for column in schema}
-    found = _choose_keys(columns, field)
+    keys = _choose_keys(columns, field)
     kinds = (types.is_string, types.is_large_string, types.is_list, types.is_large_list)
-    if not found or not all(any(is_kind(columns[key]) for is_kind in kinds) for key in found):
+    if not keys or not all(any(is_kind(columns[key]) for is_kind in kinds) for key in keys):
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
         cause = f"{name} has no column {field!r} of text, but {listed}"
         raise DataError(cause[:300], _NO_FIELD)
-    return found
+    return keys
 
 
 def _document_pieces(data: bytes, after: Cursor) -> Iterator[Piece]:
-    """A document in memory: where it can be gone on from is only its end."""
+    """Yield the pieces of an in-memory document; reading can resume only at its end."""
     held = b""
     for part in split_text(data):
         if held:
@@ -385,12 +387,12 @@ def _document_pieces(data: bytes, after: Cursor) -> Iterator[Piece]:
 
 
 def _cut(data: bytes, start: int) -> int:
-    """Where to end a piece that begins at `start`: after the next line, word, or character."""
+    """Return the end of the piece at `start`: after the next line, word or character."""
     end = start + _MAX_PIECE_BYTES
     for end_of in (b"\n", b" "):
-        found = data.find(end_of, start + PIECE_BYTES, end)
-        if found >= 0:
-            return found + 1
+        position = data.find(end_of, start + PIECE_BYTES, end)
+        if position >= 0:
+            return position + 1
     if end >= len(data):
         return len(data)
     while data[end] & 0xC0 == 0x80 and end > start + PIECE_BYTES:

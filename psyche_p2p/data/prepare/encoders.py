@@ -1,7 +1,6 @@
-"""Pieces of text to tokens: a byte each, or by a model's own tokenizer.
+"""Encoders from text to token ids: one token per byte, or a model's tokenizer.
 
-Of a chat only the answers are to be learned. Everything else in it is there as `~token`, which a
-trainer reads and does not predict.
+Chats get a completion-only loss mask: all but the assistant's turns is stored as `~token`.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_companions
+from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import (
     NAMED_TOKENS,
     SPECIAL_TOKENS,
@@ -39,7 +38,7 @@ Ids = npt.NDArray[np.int64]
 
 
 class Encoder(Protocol):
-    """Makes tokens of pieces; the separator, if there is one, follows every document."""
+    """A tokenizer of pieces; the separator, if there is one, follows every document."""
 
     @property
     def vocab_size(self) -> int: ...
@@ -49,17 +48,17 @@ class Encoder(Protocol):
 
     @property
     def digest(self) -> bytes:
-        """What decides the tokens of a text: the same digest, the same tokens."""
+        """A hash of everything that determines the tokens of a text."""
 
     @property
     def source(self) -> bytes:
-        """The tokenizer's own file, for whoever gets the tokens; empty if there is none."""
+        """The tokenizer.json to store with the dataset; empty if there is none."""
 
     def encode(self, pieces: Sequence[Piece]) -> Ids: ...
 
 
 class ByteEncoder:
-    """A token a byte, a zero byte after every document: what `builtin` does too."""
+    """One token per byte, with a zero byte after every document, like the built-in corpus."""
 
     vocab_size = _BYTE_VALUES
     separator = "\\0"
@@ -78,7 +77,7 @@ class ByteEncoder:
 
 
 class TokenizerEncoder:
-    """A `tokenizer.json` of Hugging Face, run by their library on all cores."""
+    """A Hugging Face `tokenizer.json`, run by the `tokenizers` library on all cores."""
 
     def __init__(
         self, tokenizer: Any, source: bytes, separator: str, template: ChatTemplate
@@ -97,7 +96,7 @@ class TokenizerEncoder:
         return np.concatenate(self.encode_apart(pieces))
 
     def encode_apart(self, pieces: Sequence[Piece]) -> list[Ids]:
-        """The same in parts, of which each chat is one."""
+        """Encode pieces into separate arrays: one per chat or run of text."""
         parts: list[Ids] = [np.empty(0, np.int64)]
         for is_chat, group in groupby(pieces, key=lambda piece: piece.is_chat):
             encode = self._encode_chats if is_chat else self._encode_text
@@ -113,7 +112,7 @@ class TokenizerEncoder:
         yield np.fromiter(chain.from_iterable(parts), np.int64, count=sum(map(len, parts)))
 
     def _encode_chats(self, pieces: Sequence[Piece]) -> Iterator[Ids]:
-        """The template says where a chat ends, so no separator follows."""
+        """Encode chats with their loss mask; the template ends each, so no separator follows."""
         chats = [chat for piece in pieces for chat in self._template.write(json.loads(piece.data))]
         texts = [chat.text for chat in chats]
         encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
@@ -127,51 +126,52 @@ class TokenizerEncoder:
 
 
 class Chat(NamedTuple):
-    """A conversation as the model reads it, and from where to where it is the model's own words."""
+    """A rendered conversation, and the character spans of the assistant's turns."""
 
     text: str
     answers: tuple[tuple[int, int], ...]
 
 
 class ChatTemplate:
-    """How a model wants conversations written: the template in its folder, run in a sandbox."""
+    """The chat template in a model's directory, rendered in a sandbox."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     @property
     def digest(self) -> bytes:
-        """Changes with the files that a template may be in."""
+        """A hash of the files that may hold the template."""
         paths = [self._folder / name for name in _TEMPLATE_FILES]
         return hash_parts("chat template", *(path.read_bytes() for path in paths if path.exists()))
 
     def write(self, messages: list[dict[str, Any]]) -> Iterator[Chat]:
-        """The conversation up to its last answer.
+        """Render a conversation up to its last assistant turn.
 
-        Some templates write an earlier answer otherwise than the last one (without its thoughts).
-        Each answer is then the end of a text of its own, as the model will meet it.
+        Some templates render earlier turns differently from the last (without their reasoning).
+        Each such
+        turn then ends its own `Chat`, so that training matches inference.
         """
         done = ""
         answers: list[tuple[int, int]] = []
         for number, message in enumerate(messages):
             if message["role"] != "assistant":
                 continue
-            asked = self._render(messages[:number], add_generation_prompt=True)
+            prompt = self._render(messages[:number], add_generation_prompt=True)
             answered = self._render(messages[: number + 1], add_generation_prompt=False)
             if not answered.startswith(done):
                 yield Chat(done, tuple(answers))
                 answers = []
-            answers.append((_count_same(asked, answered), len(answered)))
+            answers.append((_common_prefix_length(prompt, answered), len(answered)))
             done = answered
         if done:
             yield Chat(done, tuple(answers))
 
     def ask(self, messages: list[dict[str, Any]]) -> str:
-        """What a model reads that is to answer the last of these."""
+        """Render messages followed by the generation prompt."""
         return self._render(messages, add_generation_prompt=True)
 
     def answer(self, words: str, answer: str) -> str:
-        """A whole conversation of one question."""
+        """Render a complete single-turn conversation."""
         messages = [{"role": "user", "content": words}, {"role": "assistant", "content": answer}]
         return self._render(messages, add_generation_prompt=False)
 
@@ -191,7 +191,7 @@ class ChatTemplate:
     @cached_property
     def _source(self) -> tuple[str, dict[str, Any]]:
         """The template and the special tokens that it can name, found as transformers does."""
-        files = read_companions(self._folder)
+        files = read_tokenizer_files(self._folder)
         settings, legacy = (
             read_settings(files, name) for name in (TOKENIZER_SETTINGS, SPECIAL_TOKENS)
         )
@@ -210,29 +210,33 @@ class ChatTemplate:
 
 
 def load_encoder(path: Path, separator: str | None) -> TokenizerEncoder:
-    """The tokenizer in a file; `separator` is chosen among the usual ones if None."""
+    """Load a tokenizer.json as an encoder; a `separator` of None is auto-detected."""
     tokenizer = load_tokenizer(path)
     chosen = _choose_separator(tokenizer, path.parent, separator)
     return TokenizerEncoder(tokenizer, path.read_bytes(), chosen, ChatTemplate(path.parent))
 
 
-def find_first_token(path: Path) -> int:
-    """What a model expects before any text; 0 if its tokenizer adds nothing, or more than one."""
+def find_bos_token(path: Path) -> int:
+    """Return the tokenizer's BOS token; 0 if it prepends no token or more than one."""
     ids = load_tokenizer(path).encode("").ids
     return int(ids[0]) if len(ids) == 1 else 0
 
 
 def find_answer_end(path: Path) -> int | None:
-    """The special token that a model's chat template puts after an answer; None without one."""
+    """Return the special token that the chat template puts after an assistant turn, or None."""
     tokenizer, words = load_tokenizer(path), "yes"
     _, _, rest = ChatTemplate(path.parent).answer("no?", words).rpartition(words)
-    special = (one for one, token in tokenizer.get_added_tokens_decoder().items() if token.special)
+    special = (
+        token_id
+        for token_id, token in tokenizer.get_added_tokens_decoder().items()
+        if token.special
+    )
     after = tokenizer.encode(rest, add_special_tokens=False).ids
     return next(iter(set(after[:1]).intersection(special)), None)
 
 
 def load_tokenizer(path: Path) -> Any:
-    """A `tokenizers.Tokenizer` that neither cuts nor pads."""
+    """Load a `tokenizers.Tokenizer` with truncation and padding disabled."""
     import tokenizers  # only commands that deal with text need it
 
     try:
@@ -242,7 +246,7 @@ def load_tokenizer(path: Path) -> Any:
     try:
         json.loads(source)
         tokenizer = tokenizers.Tokenizer.from_str(source.decode())
-    except Exception as error:  # the library raises nothing more exact
+    except Exception as error:  # tokenizers raises plain Exception
         cause = f"{str(path)!r} is not a tokenizer: {str(error)[:120]}"
         raise DataError(cause, "give a model's tokenizer.json") from error
     tokenizer.no_truncation()
@@ -250,10 +254,10 @@ def load_tokenizer(path: Path) -> Any:
     return tokenizer
 
 
-def _count_same(one: str, other: str) -> int:
-    """How many characters two texts begin with alike."""
-    pairs = enumerate(zip(one, other, strict=False))
-    return next((at for at, (a, b) in pairs if a != b), min(len(one), len(other)))
+def _common_prefix_length(first: str, other: str) -> int:
+    """Return the length of the common prefix of two strings."""
+    pairs = enumerate(zip(first, other, strict=False))
+    return next((at for at, (a, b) in pairs if a != b), min(len(first), len(other)))
 
 
 def _largest_id(tokenizer: Any) -> int:
@@ -262,7 +266,7 @@ def _largest_id(tokenizer: Any) -> int:
 
 def _choose_separator(tokenizer: Any, folder: Path, wanted: str | None) -> str:
     if wanted is None:
-        names = (*_KNOWN_SEPARATORS, _read_end(folder))
+        names = (*_KNOWN_SEPARATORS, _read_eos_token(folder))
         known = [name for name in names if tokenizer.token_to_id(name) is not None]
         if not known:
             cause = "the tokenizer has none of the usual tokens for the end of a document"
@@ -274,8 +278,8 @@ def _choose_separator(tokenizer: Any, folder: Path, wanted: str | None) -> str:
     return wanted
 
 
-def _read_end(folder: Path) -> str:
-    """What the model's own settings call the end of a text."""
+def _read_eos_token(folder: Path) -> str:
+    """Return the EOS token named in the tokenizer settings, or ''."""
     try:
         end = json.loads((folder / TOKENIZER_SETTINGS).read_bytes()).get("eos_token")
     except (OSError, ValueError, AttributeError):

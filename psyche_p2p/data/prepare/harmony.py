@@ -1,12 +1,12 @@
 """Harmony, the conversation format of GPT-OSS, as exact token ids.
 
     <|start|>system<|message|>... Reasoning: medium ...<|end|>
-    <|start|>user<|message|>...<|end|><|start|>assistant        the prompt: read, never predicted
+    <|start|>user<|message|>...<|end|><|start|>assistant        the prompt, masked from the loss
     <|channel|>analysis<|message|>...<|end|>                    the reasoning
     <|start|>assistant<|channel|>final<|message|>...<|return|>  the answer
 
 A model that is to write this format has to predict its control tokens, so they belong to the spans.
-Text never becomes a control token, whatever it says.
+Text is never encoded as a control token, even if it spells one.
 
 The vocabulary is OpenAI's o200k_base (github.com/openai/tiktoken, MIT License, Copyright (c) 2022
 OpenAI, Shantanu Jain): all tokens' lengths, a byte each, then their bytes.
@@ -34,14 +34,14 @@ Thirds = npt.NDArray[np.float64]
 
 VOCAB_SIZE = 201_088
 TEXT_TOKENS = 199_998
-"""Text is made of the tokens below this one."""
+"""The number of text tokens; higher ids are control tokens."""
 RETURN, CHANNEL, START, END, MESSAGE = 200_002, 200_005, 200_006, 200_007, 200_008
 MODES: dict[Mode, int] = {"low": 4465, "medium": 14093, "high": 1932}
-"""The token after `Reasoning:`, which is how a prompt says for how long to think."""
+"""The token after `Reasoning:` in the system prompt, for each reasoning effort."""
 READ, REASONING, ANSWER = range(3)
 """The spans of a conversation."""
 MEASURED = 2048
-"""How many conversations `Dialect.find_thirds` needs to know what is usual."""
+"""The number of conversations that `Dialect.find_thirds` is calibrated on."""
 
 _NAMES = {
     "<|startoftext|>": TEXT_TOKENS,
@@ -75,7 +75,7 @@ _WORDS = "|".join(
 
 
 class HarmonyEncoder:
-    """Makes conversations of pieces that hold a question, a reasoning and an answer as JSON."""
+    """Encoder of pieces that hold a question, a reasoning and an answer as a JSON list."""
 
     vocab_size = VOCAB_SIZE
     separator = "<|return|>"
@@ -89,15 +89,15 @@ class HarmonyEncoder:
         return _tokenizer_file()
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
-        """All conversations, one after the other; prompts are there as `~token`."""
+        """Return the concatenated conversations, with prompts masked as `~token`."""
         texts = [text for piece in pieces for text in json.loads(piece.data)]
-        ids = [np.array(one, np.int64) for one in _encode_all(texts)]
+        ids = [np.array(text_ids, np.int64) for text_ids in _encode_all(texts)]
         parts = [join_conversation(*ids[at : at + 3]) for at in range(0, len(ids), 3)]
         return np.concatenate(parts) if parts else np.empty(0, np.int64)
 
 
 def join_conversation(question: Ids, reasoning: Ids, answer: Ids) -> Ids:
-    """A conversation of texts that are tokens already; its prompt is there as `~token`."""
+    """Assemble a conversation from tokenized texts, with its prompt masked as `~token`."""
     before, after, think, conclude = _frame()
     return np.concatenate(
         (~before, ~question, ~after, think, reasoning, conclude, answer, [RETURN])
@@ -106,55 +106,55 @@ def join_conversation(question: Ids, reasoning: Ids, answer: Ids) -> Ids:
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """How a model writes the format: in GPT-OSS's numbers, or in those of a smaller vocabulary."""
+    """The Harmony control sequences, in GPT-OSS's token ids or those of a reduced vocabulary."""
 
     think: Ids
-    """Begins a reasoning."""
+    """The tokens that open the reasoning."""
     conclude: Ids
-    """Ends it, and begins the answer."""
+    """The tokens that close the reasoning and open the answer."""
     stop: int
     modes: Mapping[Mode, int]
     mode_place: int
-    """Where in a prompt the mode is."""
+    """The position of the reasoning effort token in a prompt."""
     first_control: int
 
     def spans_of(self, conversation: Ids) -> npt.NDArray[np.uint8]:
-        """To which span each token belongs: READ, REASONING or ANSWER."""
+        """Return the span of each token: READ, REASONING or ANSWER."""
         spans = np.where(conversation < 0, READ, REASONING).astype(np.uint8)
         spans[np.cumsum(conversation == self.conclude[1]) > 0] = ANSWER  # a predicted <|start|>
         return spans
 
     def prompt_of(self, conversation: Ids, mode: Mode) -> Ids:
-        """What a model is given to have it think for so long; no longer as `~token`."""
+        """Return a conversation's unmasked prompt, set to the reasoning effort `mode`."""
         prompt = ~conversation[conversation < 0]
         prompt[self.mode_place] = self.modes[mode]
         return prompt
 
     def find_thirds(self, conversations: Iterable[Ids]) -> Thirds:
-        """Up to which length a reasoning is `low`, and up to which `medium`: a third is each."""
-        lengths = [self._measure(one) for one in conversations]
+        """Return the tertiles of reasoning length, which separate `low`, `medium` and `high`."""
+        lengths = [self._measure(conversation) for conversation in conversations]
         thirds: Thirds = np.quantile(lengths or [0], (1 / 3, 2 / 3))
         return thirds
 
     def with_own_mode(self, conversation: Ids, thirds: Thirds) -> Ids:
-        """The same, asked for as long a reasoning as it has."""
+        """Return the conversation with the reasoning effort that matches its reasoning's length."""
         mode = list(MODES)[int(np.searchsorted(thirds, self._measure(conversation)))]
-        asked: Ids = conversation.copy()
-        asked[self.mode_place] = ~self.modes[mode]
-        return asked
+        updated: Ids = conversation.copy()
+        updated[self.mode_place] = ~self.modes[mode]
+        return updated
 
     def is_whole(self, reply: Ids) -> bool:
-        """Whether a reply is one reasoning and one answer, and has come to its end."""
+        """Return True if a rollout has exactly one reasoning and one answer, and is terminated."""
         controls = np.flatnonzero(reply >= self.first_control)
         frame = np.concatenate((self.think, self.conclude, [self.stop]))
         if len(controls) != np.count_nonzero(frame >= self.first_control):
             return False
         turn = controls[2]
-        found = (reply[: len(self.think)], reply[turn : turn + len(self.conclude)], reply[-1:])
-        return np.array_equal(np.concatenate(found), frame)
+        actual = (reply[: len(self.think)], reply[turn : turn + len(self.conclude)], reply[-1:])
+        return np.array_equal(np.concatenate(actual), frame)
 
     def renumbered(self, used: Ids) -> Dialect:
-        """The same for a vocabulary of these tokens alone, in rising order."""
+        """Return the dialect for a vocabulary reduced to the sorted token ids `used`."""
         return Dialect(
             think=np.searchsorted(used, self.think),
             conclude=np.searchsorted(used, self.conclude),
@@ -165,13 +165,13 @@ class Dialect:
         )
 
     def _measure(self, conversation: Ids) -> int:
-        """The length of its reasoning."""
+        """Return the length of a conversation's reasoning."""
         return int(np.count_nonzero(self.spans_of(conversation) == REASONING))
 
 
 @cache
 def gpt_oss_dialect() -> Dialect:
-    """GPT-OSS's own numbers."""
+    """Return the dialect in GPT-OSS's token ids."""
     before, _, think, conclude = _frame()
     place = int(np.flatnonzero(before == MODES["medium"])[0])
     return Dialect(think, conclude, RETURN, MODES, place, TEXT_TOKENS)
@@ -179,7 +179,7 @@ def gpt_oss_dialect() -> Dialect:
 
 @cache
 def load_vocabulary() -> Any:
-    """The `tokenizers.Tokenizer` of GPT-OSS, which takes seconds to make."""
+    """Build GPT-OSS's `tokenizers.Tokenizer`, which takes seconds."""
     from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, pre_tokenizers
 
     letters = _byte_letters()
@@ -224,7 +224,7 @@ def _packed_vocabulary() -> bytes:
 
 
 def _byte_letters() -> dict[int, str]:
-    """By which letter byte-level vocabularies write each byte: itself, if it is printable."""
+    """Return byte-level BPE's character for each unprintable byte; others stand for themselves."""
     printable = {*range(33, 127), *range(161, 173), *range(174, 256)}
     others = (byte for byte in range(256) if byte not in printable)
     return {byte: chr(256 + number) for number, byte in enumerate(others)}
@@ -232,7 +232,7 @@ def _byte_letters() -> dict[int, str]:
 
 @cache
 def _frame() -> tuple[Ids, Ids, Ids, Ids]:
-    """What stands before the question, after it, before the reasoning and before the answer."""
+    """Return the fixed tokens around the question and before the reasoning and the answer."""
     texts = ("system", _SYSTEM, "user", "assistant", "analysis", "final")
     system, rules, user, assistant, analysis, final = _encode_all(texts)
     frame = (

@@ -1,12 +1,12 @@
-"""Conversations as Megatron's indexed datasets, for those who train with it.
+"""Export of conversations as Megatron indexed datasets.
 
     conversations_tokens.bin, .idx   int32: token ids
-    conversations_spans.bin, .idx    uint8, in the same order: 0 read, 1 reasoning, 2 answer
-    conversations_scores.bin, .idx   float32, in the same order, in a folder of their own: how
-                                     likely a teacher finds each token, as a logarithm, or NaN
+    conversations_spans.bin, .idx    uint8, in the same order: 0 prompt, 1 reasoning, 2 answer
+    conversations_scores.bin, .idx   float32, in the same order, in a separate directory: the
+                                     teacher's logprob of each token, or NaN
 
-Megatron's own `GPTDataset` reads the tokens and would learn the prompts, too: a loader of one's own
-has to mask what the spans mark as read, and to read the scores.
+Megatron's own `GPTDataset` reads the tokens and would train on the prompts too. A custom loader has
+to mask span 0 and read the scores.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _SPANS: np.dtype[np.number] = np.dtype("u1")
 _SCORES: np.dtype[np.number] = np.dtype("<f4")
 _CODES = {_SPANS: 1, _IDS: 4, _SCORES: 7}
 OnDone = Callable[[int], None]
-"""Told how many bytes of tokens, or of scores, are written."""
+"""A progress callback; it receives the total bytes of tokens or scores written so far."""
 
 
 def write_megatron(conversations: Conversations, folder: Path, on_done: OnDone) -> None:
-    """Make the folder; it is there whole, or not at all."""
+    """Write the token and span datasets to a new directory, atomically."""
     numbers = range(len(conversations))
     spans_of = conversations.dialect.spans_of
     with new_folder(folder) as partial:
@@ -46,7 +46,7 @@ def write_megatron(conversations: Conversations, folder: Path, on_done: OnDone) 
 def write_megatron_scores(
     scores: Iterable[npt.NDArray[np.float32]], folder: Path, on_done: OnDone
 ) -> None:
-    """Make a folder of what a teacher thinks of each conversation, in their order."""
+    """Write the teacher logprobs of each conversation, in order, to a new directory."""
     with new_folder(folder) as partial:
         _write(partial / "conversations_scores", _SCORES, scores, on_done)
 
@@ -57,7 +57,7 @@ def _write(
     rows: Iterable[npt.NDArray[np.number]],
     on_done: OnDone,
 ) -> None:
-    """Each row is a sequence, and a document of its own."""
+    """Write one indexed dataset; each row is one sequence and one document."""
     lengths, total = [], 0
     with path.with_suffix(".bin").open("wb") as file:
         for row in rows:

@@ -1,10 +1,9 @@
-"""Text to shards of tokens: the same files on every machine, and after any number of interruptions.
+"""Resumable tokenization into shards, with the same output on any machine and after any crash.
 
-What is done is noted every two seconds: how far the input was read, how far the output was written.
-Whoever starts again goes on from there. The note is written after the tokens are on disk, so a
-crash at any moment loses at most what came after it. A shard grows under another name
-(`shard-00007.bin.part`) until it is whole and its block hashes are beside it; what is beyond the
-last noted length is thrown away on resuming.
+The input and output positions are checkpointed every two seconds, and a restart resumes from them.
+The checkpoint is written after the tokens are on disk, so a crash loses only the work since. A
+shard is named `shard-00007.bin.part` until it is complete and its chunk hashes are written; on
+resuming, it is truncated to the checkpointed length.
 """
 
 from __future__ import annotations
@@ -43,8 +42,8 @@ from psyche_p2p.data.prepare.documents import (
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
-    ABOUT,
     BIN_TYPES,
+    DATASET_INFO,
     MANIFEST,
     READ_ONLY,
     TOKENIZER,
@@ -53,7 +52,7 @@ from psyche_p2p.data.tokens import (
     describe_skipped,
     encoding_of,
     find_bad_shards,
-    read_about,
+    read_dataset_info,
     read_manifest,
     write_corpus,
 )
@@ -62,15 +61,15 @@ from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.hashing import hash_parts
 
 DEFAULT_SHARD_BYTES = 128 << 20
-NOTE = "prepare.json"
+PREPARE_CHECKPOINT = "prepare.json"
 MEGATRON = "megatron"
-"""A copy of the tokens as Megatron stores them, in a folder beside them."""
+"""The subdirectory of the optional Megatron export."""
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _READ_BYTES = 4 << 20
 _START_OVER = "choose another --out, or start over with --again"
 OnDone = Callable[[int], None]
-"""Told how many bytes of the input are done, of `Plan.size_bytes`."""
+"""A progress callback; it receives the input bytes done so far, out of `Plan.size_bytes`."""
 Reader = Callable[[Sequence[Source], Cursor, str], Iterator[Piece]]
 
 
@@ -80,15 +79,15 @@ class Batch:
 
     pieces: list[Piece]
     tokens: list[Ids]
-    """Those of each chat, or of all the text."""
+    """One array per chat, or a single array for all the text."""
     after: Cursor
     skipped: Sequence[tuple[str, str]] = ()
-    """What is wrong with each row that gave no tokens, and where it is."""
+    """The reason and location of each skipped row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to make of what."""
+    """The inputs and settings of a dataset preparation."""
 
     sources: list[Source]
     field: str
@@ -97,16 +96,17 @@ class Plan:
     has_chats: bool = False
     read: Reader = read_pieces
     left_out: Sequence[str] = ()
-    """Names of files beside the sources that are not read."""
+    """Names of the skipped files in the input directories."""
     make_batches: Callable[[Plan, Cursor], Iterator[Batch]] | None = None
-    """For pieces that are rows, some of which are skipped."""
+    """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
-    """Of chats: no sample of so many tokens begins in the middle of one that fits into it.
-    Longer rows are skipped."""
+    """If set, chats are padded so that none that fits a sample of this length spans two.
+    Longer SYNTH rows are skipped.
+    """
 
     @property
     def token_bytes(self) -> int:
-        """Only 4 bytes have room for tokens that are read and not predicted."""
+        """Bytes per token; only 4 bytes have room for the loss-mask bit."""
         return 2 if self.encoder.vocab_size <= 1 << 16 and not self.has_chats else 4
 
     @property
@@ -115,7 +115,7 @@ class Plan:
 
     @property
     def fingerprint(self) -> str:
-        """Changes with anything that could change the tokens or where they are."""
+        """A hash of every input and setting that could change the shards."""
         files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
         settings = [self.encoder.digest, self.field.encode(), str(self.shard_bytes).encode()]
         settings += [str(self.sample_tokens).encode()] if self.sample_tokens else []
@@ -129,15 +129,15 @@ def plan_preparation(
     field: str = TEXT_FIELD,
     shard_bytes: int = DEFAULT_SHARD_BYTES,
 ) -> Plan:
-    """What to make of the text or chats in these places."""
-    found = find_sources(places)
-    has_chats = holds_chats(found.sources, field)
-    return Plan(found.sources, field, encoder, shard_bytes, has_chats, left_out=found.left_out)
+    """Plan the tokenization of the text or chats at these paths or URLs."""
+    listing = find_sources(places)
+    has_chats = holds_chats(listing.sources, field)
+    return Plan(listing.sources, field, encoder, shard_bytes, has_chats, left_out=listing.left_out)
 
 
 @dataclass(slots=True)
-class Note:
-    """How far preparing has come; everything before the cursor is in the shards."""
+class PrepareCheckpoint:
+    """The saved progress of a preparation; everything before the cursor is in the shards."""
 
     fingerprint: str
     cursor: Cursor = Cursor(0, 0)  # noqa: RUF009 -- a tuple, which cannot change
@@ -158,30 +158,30 @@ def prepare(
     on_done: OnDone = lambda _: None,
     clock: Clock | None = None,
 ) -> Manifest:
-    """Make the folder's tokens, or what is missing of them, and say what they are.
+    """Tokenize a plan's inputs into `folder`, resuming earlier work, and return the manifest.
 
-    With `again`, what an earlier run left there is removed first.
+    With `again`, the output of an earlier preparation is removed first.
     """
     with _locked(folder):
         if again:
             _start_over(folder)
         if (folder / MANIFEST).exists():
             return _finished(plan, folder)
-        note = _read_note(folder, plan.fingerprint)
-        entries = [ManifestEntry(name, size, bytes.fromhex(d)) for name, size, d in note.shards]
+        progress = _read_checkpoint(folder, plan.fingerprint)
+        entries = [ManifestEntry(name, size, bytes.fromhex(d)) for name, size, d in progress.shards]
         _require_intact(folder, Manifest("", tuple(entries)))
         writer = ShardWriter(folder, plan.shard_bytes, entries)
         try:
-            writer.resume(note.part_bytes)
-            _write_all(plan, folder, note, writer, on_done, clock or SystemClock())
+            writer.resume(progress.part_bytes)
+            _write_all(plan, folder, progress, writer, on_done, clock or SystemClock())
             writer.finish_shard()
         finally:
             writer.close()
-        return _finish(plan, folder, note, entries)
+        return _finish(plan, folder, progress, entries)
 
 
 class ShardWriter:
-    """Appends bytes to a folder's shards. Every failure of the disk is a StorageError."""
+    """Appends bytes to a directory's shards. Every disk failure is a StorageError."""
 
     def __init__(self, folder: Path, shard_bytes: int, entries: list[ManifestEntry]) -> None:
         self.entries = entries
@@ -190,21 +190,21 @@ class ShardWriter:
         self._file: BinaryIO | None = None
         self._hasher = BlockHasher()
         self.part_bytes = 0
-        """The length of the shard that is not whole yet."""
+        """The length of the incomplete shard."""
 
     def resume(self, part_bytes: int) -> None:
-        """Go on after the first `part_bytes` of the shard that was being written."""
+        """Reopen the incomplete shard and truncate it to `part_bytes`."""
         if part_bytes == 0:
             return
         part, whole = self._part_path(), self._whole_path()
         try:
-            if not part.exists() and whole.exists():  # stopped between the name and the note of it
+            if not part.exists() and whole.exists():  # renamed, but not yet checkpointed
                 whole.replace(part)
             self._file = part.open("r+b")
             self._rehash(self._file, part_bytes)
             self._file.truncate(part_bytes)
         except OSError as error:
-            raise storage_error("cannot go on with the shard", part, error) from error
+            raise storage_error("cannot resume the shard", part, error) from error
         self.part_bytes = part_bytes
 
     def write(self, data: bytes) -> None:
@@ -217,7 +217,7 @@ class ShardWriter:
                 self.finish_shard()
 
     def save(self) -> None:
-        """Have on disk what was written: a note of `part_bytes` is true from now on."""
+        """Flush and fsync the open shard, so that `part_bytes` can be checkpointed."""
         if self._file is not None:
             try:
                 self._file.flush()
@@ -226,7 +226,7 @@ class ShardWriter:
                 raise storage_error("cannot write", self._part_path(), error) from error
 
     def finish_shard(self) -> None:
-        """Give the open shard, if there is one, its name and its hashes."""
+        """Write the open shard's chunk hashes and give it its final name; no-op without one."""
         if self._file is None:
             return
         self.save()
@@ -272,9 +272,9 @@ class ShardWriter:
 
 
 def _start_over(folder: Path) -> None:
-    """Remove everything that preparing writes, the manifest first, and nothing else."""
+    """Remove the files that preparation writes, the manifest first, and nothing else."""
     shards = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
-    patterns = (MANIFEST, NOTE, ABOUT, TOKENIZER, *shards)
+    patterns = (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *shards)
     try:
         for path in [path for pattern in patterns for path in folder.glob(pattern)]:
             path.unlink()
@@ -285,35 +285,39 @@ def _start_over(folder: Path) -> None:
 
 
 def _write_all(
-    plan: Plan, folder: Path, note: Note, writer: ShardWriter, on_done: OnDone, clock: Clock
+    plan: Plan,
+    folder: Path,
+    progress: PrepareCheckpoint,
+    writer: ShardWriter,
+    on_done: OnDone,
+    clock: Clock,
 ) -> None:
     before = [0]
     for source in plan.sources:
         before.append(before[-1] + source.size_bytes)
     saved_s = clock.monotonic_s()
-    on_done(before[note.cursor.input] + note.cursor.position)
-    for batch in _encoded(plan, note.cursor):
-        tokens = _join(batch.tokens, note.tokens, plan.sample_tokens)
+    on_done(before[progress.cursor.input] + progress.cursor.position)
+    for batch in _encoded(plan, progress.cursor):
+        tokens = _join(batch.tokens, progress.tokens, plan.sample_tokens)
         ids = np.where(tokens < 0, without_prediction(tokens), tokens)
         writer.write(_pack(ids, tokens < 0, plan.token_bytes))
-        note.cursor = batch.after
-        note.tokens += len(tokens)
-        note.documents += sum(piece.ends_document for piece in batch.pieces)
-        note.text_bytes += sum(len(piece.data) for piece in batch.pieces)
-        note.highest_token = max(note.highest_token, int(ids.max(initial=0)))
+        progress.cursor = batch.after
+        progress.tokens += len(tokens)
+        progress.documents += sum(piece.ends_document for piece in batch.pieces)
+        progress.text_bytes += sum(len(piece.data) for piece in batch.pieces)
+        progress.highest_token = max(progress.highest_token, int(ids.max(initial=0)))
         for reason, place in batch.skipped:
-            count, first = note.skipped.get(reason, (0, place))
-            note.skipped[reason] = (count + 1, first)
-        end = before[min(note.cursor.input + 1, len(plan.sources))]
-        on_done(min(before[note.cursor.input] + note.cursor.position, end))
+            count, first = progress.skipped.get(reason, (0, place))
+            progress.skipped[reason] = (count + 1, first)
+        end = before[min(progress.cursor.input + 1, len(plan.sources))]
+        on_done(min(before[progress.cursor.input] + progress.cursor.position, end))
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
-            _save(folder, note, writer)
+            _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
 
 
 def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
-    """The parts one after the other, after so many tokens; with padding before those that would not
-    fit into the rest of a sample."""
+    """Concatenate parts at token offset `begun`, padding before any that overflows its sample."""
     joined, at = [np.empty(0, np.int64)], begun
     for part in parts:
         room = -at % sample_tokens if sample_tokens else 0
@@ -326,7 +330,7 @@ def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
 
 
 def _pack(ids: Ids, is_read_only: npt.NDArray[np.bool_], token_bytes: int) -> bytes:
-    """Tokens as a file has them."""
+    """Serialize token ids and their loss mask."""
     if is_read_only.any():
         if token_bytes < 4:
             raise DataError("there are chats among the text", "prepare chats and text apart")
@@ -334,15 +338,17 @@ def _pack(ids: Ids, is_read_only: npt.NDArray[np.bool_], token_bytes: int) -> by
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
 
-def _save(folder: Path, note: Note, writer: ShardWriter) -> None:
+def _save(folder: Path, progress: PrepareCheckpoint, writer: ShardWriter) -> None:
     writer.save()
-    note.part_bytes = writer.part_bytes
-    note.shards = [(one.name, one.size_bytes, one.digest.hex()) for one in writer.entries]
-    write_atomically(folder / NOTE, json.dumps(asdict(note)).encode())
+    progress.part_bytes = writer.part_bytes
+    progress.shards = [
+        (entry.name, entry.size_bytes, entry.digest.hex()) for entry in writer.entries
+    ]
+    write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(asdict(progress)).encode())
 
 
 def _encoded(plan: Plan, start: Cursor) -> Iterator[Batch]:
-    """The batches in order; one is encoded while the one before it is written."""
+    """Yield the batches in order, encoding the next while the caller writes the current one."""
     batches = (plan.make_batches or _make_batches)(plan, start)
     with ThreadPoolExecutor(1) as worker:
         ahead = worker.submit(next, batches, None)
@@ -358,7 +364,7 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
 
 
 def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Cursor]]:
-    """Pieces to be encoded together, and where the next ones begin."""
+    """Group pieces into batches, each with the cursor after it."""
     pieces: list[Piece] = []
     size_bytes = 0
     for piece in plan.read(plan.sources, start, plan.field):
@@ -393,53 +399,59 @@ def _name_bad_text(plan: Plan, pieces: list[Piece], cursor: Cursor) -> str:
     return "the text is not UTF-8"
 
 
-def _finish(plan: Plan, folder: Path, note: Note, entries: list[ManifestEntry]) -> Manifest:
+def _finish(
+    plan: Plan, folder: Path, progress: PrepareCheckpoint, entries: list[ManifestEntry]
+) -> Manifest:
     if not entries:
-        cause = "; ".join(["the input holds no text", *describe_skipped(note.skipped)])
+        cause = "; ".join(["the input holds no text", *describe_skipped(progress.skipped)])
         raise DataError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
-    about = DatasetInfo(
-        tokens=note.tokens,
-        documents=note.documents,
-        text_bytes=note.text_bytes,
+    info = DatasetInfo(
+        tokens=progress.tokens,
+        documents=progress.documents,
+        text_bytes=progress.text_bytes,
         token_bytes=plan.token_bytes,
         vocab_size=plan.encoder.vocab_size,
-        highest_token=note.highest_token,
+        highest_token=progress.highest_token,
         separator=plan.encoder.separator,
         encoder=plan.encoder.digest.hex(),
         fingerprint=plan.fingerprint,
-        skipped=note.skipped,
+        skipped=progress.skipped,
     )
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)
-    write_corpus(folder, manifest, about)
-    (folder / NOTE).unlink(missing_ok=True)
+    write_corpus(folder, manifest, info)
+    (folder / PREPARE_CHECKPOINT).unlink(missing_ok=True)
     return manifest
 
 
 def _finished(plan: Plan, folder: Path) -> Manifest:
-    if read_about(folder).fingerprint != plan.fingerprint:
-        raise DataError(f"{str(folder)!r} holds tokens of something else", _START_OVER)
+    if read_dataset_info(folder).fingerprint != plan.fingerprint:
+        raise DataError(f"{str(folder)!r} was prepared from other inputs or settings", _START_OVER)
     return read_manifest(folder)
 
 
-def _read_note(folder: Path, fingerprint: str) -> Note:
-    path = folder / NOTE
+def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
+    path = folder / PREPARE_CHECKPOINT
     try:
         values = json.loads(path.read_bytes())
-        note = Note(**values)
-        note.cursor = Cursor(*note.cursor)
-        note.shards = [(str(name), int(size), str(digest)) for name, size, digest in note.shards]
+        progress = PrepareCheckpoint(**values)
+        progress.cursor = Cursor(*progress.cursor)
+        progress.shards = [
+            (str(name), int(size), str(digest)) for name, size, digest in progress.shards
+        ]
     except FileNotFoundError:
-        return Note(fingerprint)
+        return PrepareCheckpoint(fingerprint)
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     except (ValueError, TypeError) as error:
         raise DataError(f"{str(path)!r} is damaged", _START_OVER) from error
-    if note.fingerprint != fingerprint:
-        cause = f"{str(folder)!r} was begun with other files, or with another tokenizer or settings"
+    if progress.fingerprint != fingerprint:
+        cause = (
+            f"{str(folder)!r} was started with other files, or with another tokenizer or settings"
+        )
         raise DataError(cause, _START_OVER)
-    return note
+    return progress
 
 
 def _require_intact(folder: Path, manifest: Manifest) -> None:
@@ -449,7 +461,7 @@ def _require_intact(folder: Path, manifest: Manifest) -> None:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """One process at a time; the kernel lets go when it dies."""
+    """Lock a directory for this process; the kernel releases the lock if it dies."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)

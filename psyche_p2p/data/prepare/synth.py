@@ -1,8 +1,8 @@
-"""Rows of PleIAs/SYNTH (huggingface.co/datasets/PleIAs/SYNTH): a question, a reasoning, an answer.
+"""Reader for PleIAs/SYNTH (huggingface.co/datasets/PleIAs/SYNTH): question, reasoning, answer.
 
-A row in which one of them is missing is skipped, and so is one that is longer than a run's sample:
-the next sample would begin in the middle of it. Of an exercise in reading (`rag`), the sources are
-in a column of their own, and belong to the question.
+A row is skipped if it lacks one of the three, or is longer than a run's sample, because the next
+sample would start in its middle. The sources of a `rag` exercise are in a separate column and are
+appended to the question.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ _LONG = "that are longer than a sample"
 
 
 def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
-    """Conversations of the rows in these places."""
-    found = find_sources(places, (".parquet",))
+    """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
+    listing = find_sources(places, (".parquet",))
     return Plan(
-        found.sources,
+        listing.sources,
         "",
         HarmonyEncoder(),
         shard_bytes,
         read=read_synth,
-        left_out=found.left_out,
+        left_out=listing.left_out,
         make_batches=_make_batches,
     )
 
 
 def read_synth(sources: Sequence[Source], start: Cursor, _field: str) -> Iterator[Piece]:
-    """A piece for every row from a cursor on, as `HarmonyEncoder` takes it; empty if a text is."""
+    """Yield one `HarmonyEncoder` piece per row from a cursor on; empty for an incomplete row."""
     for number in range(start.input, len(sources)):
         first = start.position if number == start.input else 0
         for row, values in _rows(sources[number], first):
@@ -59,14 +59,16 @@ def read_synth(sources: Sequence[Source], start: Cursor, _field: str) -> Iterato
 
 
 def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
-    """Prompts say for how long to think by how long the reasoning is. What is long is measured by
-    the first rows, so that it is the same wherever preparing goes on."""
+    """Yield batches whose prompts have the reasoning effort that matches their reasoning's length.
+
+    The thresholds come from the dataset's first rows, so they do not depend on where work resumes.
+    """
     dialect, begin = gpt_oss_dialect(), Cursor(0, 0)
     first = list(islice(plan.read(plan.sources, begin, plan.field), MEASURED))
     thirds = dialect.find_thirds(_make_batch(plan, first, begin).tokens)
     for rows, after in group_pieces(plan, start):
         batch = _make_batch(plan, rows, after)
-        yield replace(batch, tokens=[dialect.with_own_mode(one, thirds) for one in batch.tokens])
+        yield replace(batch, tokens=[dialect.with_own_mode(ids, thirds) for ids in batch.tokens])
 
 
 def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
@@ -92,7 +94,7 @@ def _place_of(row: Piece, plan: Plan) -> str:
 
 
 def _rows(source: Source, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
-    """Rows from `first` on, and their numbers."""
+    """Yield (row number, values) from row `first` on."""
     with parquet_errors(source.name), source.open() as content:
         parquet = require_library("pyarrow.parquet", "data", "parquet")
         with parquet.ParquetFile(content) as file:

@@ -43,7 +43,7 @@ def render_template(
         TemplateFailed: The template raised an error or exceeded a limit.
     """
     request = {"template": template, "messages": messages, "variables": variables}
-    reply = _shared_worker().ask(json.dumps(request).encode())
+    reply = _shared_worker().call(json.dumps(request).encode())
     if "error" in reply:
         raise TemplateFailed(reply["error"])
     return str(reply["text"])
@@ -56,7 +56,7 @@ class _Worker:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
 
-    def ask(self, request: bytes) -> dict[str, str]:
+    def call(self, request: bytes) -> dict[str, str]:
         with self._lock:
             self._process = process = self._process or subprocess.Popen(
                 [sys.executable, "-m", __name__],

@@ -22,12 +22,12 @@ from tests.data.web_server import Request, WebServer
 DATA = bytes(range(256)) * 8
 
 
-def open_mirror(address: str, answer_s: float = web.ANSWER_S) -> Mirror:
-    return Mirror(address, HostPolicy.trusting(address), answer_s)
+def open_mirror(address: str, timeout_s: float = web.RESPONSE_TIMEOUT_S) -> Mirror:
+    return Mirror(address, HostPolicy.trusting(address), timeout_s)
 
 
 def write_certificate(path: Path) -> Path:
-    """A certificate for 127.0.0.1 that nobody vouches for, with its key."""
+    """Write a self-signed certificate for 127.0.0.1, with its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "mirror")])
     now = datetime.now(timezone.utc)
@@ -68,7 +68,7 @@ def server(tmp_path: Path, certificate: Path) -> Iterator[WebServer]:
     server.close()
 
 
-def test_a_certificate_that_nobody_vouches_for_is_refused(server: WebServer) -> None:
+def test_self_signed_certificate_is_refused(server: WebServer) -> None:
     mirror = open_mirror(server.address)
     with pytest.raises(MirrorFailed, match="certificate verify failed"):
         mirror.get_range("a.bin", 0, 10, len(DATA))
@@ -77,7 +77,7 @@ def test_a_certificate_that_nobody_vouches_for_is_refused(server: WebServer) -> 
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_a_trusted_certificate_is_for_one_host(
+def test_trusted_certificate_is_for_one_host(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch, host: str
 ) -> None:
     context = ssl.create_default_context(cafile=str(certificate))
@@ -93,7 +93,7 @@ def test_a_trusted_certificate_is_for_one_host(
     mirror.close()
 
 
-def test_a_way_back_to_http_is_not_taken(
+def test_redirect_from_https_to_http_is_refused(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context = ssl.create_default_context(cafile=str(certificate))
@@ -110,14 +110,16 @@ def test_a_way_back_to_http_is_not_taken(
     mirror.close()
 
 
-def test_a_slow_server_meets_the_deadline_over_tls_too(
+def test_slow_server_meets_the_deadline_over_tls_too(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context = ssl.create_default_context(cafile=str(certificate))
     monkeypatch.setattr(web, "_trusted", lambda: context)
     server.behaviour = lambda request: request.send_slowly(request.part)
-    mirror = open_mirror(server.address, answer_s=0.5)
-    with pytest.raises(MirrorFailed, match=r"no whole answer within 0\.5 s|timed out") as caught:
+    mirror = open_mirror(server.address, timeout_s=0.5)
+    with pytest.raises(
+        MirrorFailed, match=r"no complete response within 0\.5 s|timed out"
+    ) as caught:
         mirror.get_range("a.bin", 0, 10, len(DATA))
     assert not caught.value.is_lasting
     mirror.close()
