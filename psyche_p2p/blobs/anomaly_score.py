@@ -1,11 +1,12 @@
-"""Whose votes look least like work: a cheap hint at whose to do again first, and no proof.
+"""Anomaly scores of sign updates: a cheap hint at which peer to audit first, not a proof.
 
-Noise agrees with the others' votes in half of the cases, and honest work in more. Copies have the
-same votes as somebody else, idlers hardly any. Idlers, and whoever pushes the model somewhere, say
-far more often than others what they said a round before. Whoever trains on the batch of another
-agrees with that one more than anybody else does. Where all memory has just ended there is little to
-say, but for whoever says it late. Who trains on old or wrong data cannot be told by this
-(docs/experiments.md).
+- Noise agrees with other updates half the time; honest updates agree more.
+- A copy has the same positions as another update, and an idle peer has hardly any.
+- Idle and poisoning peers repeat their previous round's update far more than others.
+- A peer that trains on another's batch agrees unusually well with that peer.
+- Just after an optimizer reset updates are sparse, unless they are replayed from earlier.
+
+Training on stale or wrong data is not detected.
 """
 
 from __future__ import annotations
@@ -27,108 +28,118 @@ from psyche_p2p.ids import PeerId
 _Pair: TypeAlias = tuple[PeerId, PeerId]
 _Round: TypeAlias = Mapping[PeerId, Update[SignSource]]
 _ALL = 1000
-"""Shares are in thousandths, so that everybody finds the same."""
+"""Fractions are integers in thousandths, so that all peers compute the same score."""
 _SURE = 50
-"""Where hardly anybody disagrees, less of it means nothing."""
-_LOUD = 3
-"""How many times as much as is usual in a round honest trainers may say."""
+"""Additive smoothing: differences between very small rates mean nothing."""
+_MAX_DENSITY_RATIO = 3
+"""Density that an honest update may have, relative to the round's median."""
 
 
 def most_anomalous_peer(rounds: Iterable[_Round], suspects: frozenset[PeerId]) -> PeerId | None:
-    """Which of these trainers did; None if nothing of them is known.
+    """Return the suspect with the highest anomaly score, or None if none has an update.
 
-    Author and copier are equally odd. Then it is one or the other, from window to window.
+    A copied update gives its author and the copier the same score, so ties are broken by a hash
+    that differs per window.
     """
-    seen = _Seen()
+    statistics = _Statistics()
     for updates in rounds:
-        seen.add(updates)
-    lot = repr(sorted(seen.counts.items())).encode()
+        statistics.add(updates)
+    salt = repr(sorted(statistics.counts.items())).encode()
     return max(
-        suspects & seen.counts.keys(),
-        key=lambda peer: (seen.compute_oddness(peer), hash_parts("odd", peer.encode(), lot)),
+        suspects & statistics.counts.keys(),
+        key=lambda peer: (statistics.compute_score(peer), hash_parts("odd", peer.encode(), salt)),
         default=None,
     )
 
 
-class _Seen:
-    """Sums over some rounds."""
+class _Statistics:
+    """Statistics of sign updates, summed over rounds."""
 
     def __init__(self) -> None:
         self.counts: Counter[PeerId] = Counter()
-        """Of everybody's votes."""
+        """Signs per peer."""
         self._places: Counter[PeerId] = Counter()
-        """On how many parameters they could have voted."""
+        """Parameters that each peer could have updated."""
         self._common: Counter[_Pair] = Counter()
         self._same: Counter[_Pair] = Counter()
         self._nearest: Counter[PeerId] = Counter()
-        """How often they disagreed with whoever they agreed with most, round by round."""
+        """Each peer's disagreement with its closest peer, summed over rounds."""
         self._usual = 0
-        """How often any two did."""
+        """The median pairwise disagreement, summed over rounds."""
         self._repeated: Counter[PeerId] = Counter()
         self._last: _Round = {}
         self._excess: Counter[PeerId] = Counter()
-        """By how much they were too loud in a round, at most."""
-        self._loudest: Counter[PeerId] = Counter()
+        """Each peer's largest excess density in any round."""
+        self._max_density: Counter[PeerId] = Counter()
 
     def add(self, updates: _Round) -> None:
-        """Take in a round."""
+        """Add a round."""
         places = {peer: place for place, peer in enumerate(updates)}
         common_pp2, repeated = _compare(updates, self._last)
         counts = {peer: int(common_pp2[place, place, 0]) for peer, place in places.items()}
         self.counts.update(counts)
         self._repeated.update(repeated)
-        self._places.update({peer: one.layout.size for peer, one in updates.items()})
-        discord = {}
+        self._places.update({peer: update.layout.size for peer, update in updates.items()})
+        disagreement = {}
         for pair in combinations(sorted(updates), 2):
             first, second = sorted(places[peer] for peer in pair)
             common, same = common_pp2[first, second].tolist()
-            discord[pair] = _share(common - same, common)
+            disagreement[pair] = _share(common - same, common)
             for key in (pair, pair[::-1]):
                 self._common[key] += common
                 self._same[key] += same
-        if discord:
-            self._usual += _SURE + median_low(discord.values())
+        if disagreement:
+            self._usual += _SURE + median_low(disagreement.values())
             for peer in updates:
-                nearest = min(one for pair, one in discord.items() if peer in pair)
+                nearest = min(rate for pair, rate in disagreement.items() if peer in pair)
                 self._nearest[peer] += _SURE + nearest
         self._last = updates
-        speech = {
-            peer: _measure_speech(counts[peer], update.layout.size)
+        density = {
+            peer: _measure_density(counts[peer], update.layout.size)
             for peer, update in updates.items()
         }
-        usual = median_low(speech.values()) if speech else 0
-        for peer, loudness in speech.items():
-            self._excess[peer] = max(self._excess[peer], loudness - _LOUD * usual)
-            self._loudest[peer] = max(self._loudest[peer], loudness)
+        usual = median_low(density.values()) if density else 0
+        for peer, peer_density in density.items():
+            self._excess[peer] = max(self._excess[peer], peer_density - _MAX_DENSITY_RATIO * usual)
+            self._max_density[peer] = max(self._max_density[peer], peer_density)
 
-    def compute_oddness(self, peer: PeerId) -> int:
-        """The largest of six shares, each of which is small for honest work."""
-        others, own = [one for one in self.counts if one != peer], self.counts[peer]
-        agreement = [_share(self._same[peer, one], self._common[peer, one]) for one in others]
-        likeness = [_share(self._common[peer, one], min(own, self.counts[one])) for one in others]
-        speech = {one: _measure_speech(self.counts[one], self._places[one]) for one in self.counts}
-        again = {one: _SURE + _share(self._repeated[one], n) for one, n in self.counts.items()}
+    def compute_score(self, peer: PeerId) -> int:
+        """Return the largest of six fractions, each of which is small for honest training."""
+        others, own = [other for other in self.counts if other != peer], self.counts[peer]
+        agreement = [_share(self._same[peer, other], self._common[peer, other]) for other in others]
+        likeness = [
+            _share(self._common[peer, other], min(own, self.counts[other])) for other in others
+        ]
+        density = {
+            other: _measure_density(self.counts[other], self._places[other])
+            for other in self.counts
+        }
+        again = {
+            other: _SURE + _share(self._repeated[other], n) for other, n in self.counts.items()
+        }
         return max(
             _ALL - median_low(agreement or [_ALL]),
             *likeness,
             _ALL - _share(self._nearest[peer], self._usual) ** 2 // _ALL,
             _ALL - _share(median_low(again.values()), again[peer]),
-            _ALL - _share(speech[peer], median_low(speech.values())),
-            _share(self._excess[peer], self._loudest[peer]),
+            _ALL - _share(density[peer], median_low(density.values())),
+            _share(self._excess[peer], self._max_density[peer]),
         )
 
 
 def _compare(now: _Round, before: _Round) -> tuple[NDArray[np.int64], Counter[PeerId]]:
-    """How many votes peers have in common, and how many of these alike.
+    """Count shared positions and equal signs.
 
-    First each with itself and those after it; then each with its own of the round before.
+    Returns the upper triangle of pairwise counts, and each peer's overlap with its previous round.
     """
     again = [peer for peer in now if peer in before]
-    said = [*now.values(), *(before[peer] for peer in again)]
-    layouts = {one.layout.size: one.layout for one in said}
+    updates = [*now.values(), *(before[peer] for peer in again)]
+    layouts = {update.layout.size: update.layout for update in updates}
     common_pp2, repeated = np.zeros((len(now), len(now), 2), np.int64), Counter[PeerId]()
-    for _, said_pn in read_together(layouts, [(one.layout.size, one.votes) for one in said]):
-        new_p2w, old_p2w = np.split(pack_signs(said_pn), [len(now)])
+    for _, signs_pn in read_together(
+        layouts, [(update.layout.size, update.signs) for update in updates]
+    ):
+        new_p2w, old_p2w = np.split(pack_signs(signs_pn), [len(now)])
         old = dict(zip(again, old_p2w, strict=True))
         for place, peer in enumerate(now):
             common_pp2[place, place:] += count_common(new_p2w[place], new_p2w[place:])
@@ -137,9 +148,9 @@ def _compare(now: _Round, before: _Round) -> tuple[NDArray[np.int64], Counter[Pe
     return common_pp2, repeated
 
 
-def _measure_speech(votes: int, places: int) -> int:
-    """Votes on a million parameters."""
-    return 1_000_000 * votes // places
+def _measure_density(signs: int, places: int) -> int:
+    """Return the signs per million parameters."""
+    return 1_000_000 * signs // places
 
 
 def _share(part: int, whole: int) -> int:

@@ -1,8 +1,7 @@
-"""Reads every blob back, and turns what the disk has spoilt into blobs to be fetched again.
+"""Scrub a store: verify every blob, and turn corrupted ones into partial blobs to refetch.
 
-A damaged blob keeps its good chunks: it becomes a partial blob that lacks only the bad ones, so a
-flipped bit costs a mebibyte of network, not the whole blob. Where its manifest is gone too, nothing
-about it can be trusted and it is deleted.
+A corrupted blob keeps its good chunks, so a flipped bit costs 1 MiB of traffic, not the whole blob.
+If its manifest is lost too, nothing can be verified and it is deleted.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ _WRITABLE = 0o644
 
 @dataclass(frozen=True, slots=True)
 class DamagedBlob:
-    """A blob that is no longer what its name says."""
+    """A blob whose bytes no longer match its hash."""
 
     blob_hash: BlobHash
     manifest: ChunkManifest | None
-    """None if that was lost too: the blob was deleted."""
+    """None if the manifest was lost too, and the blob deleted."""
     missing: tuple[int, ...]
     """The chunks to fetch again; the others were kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreReport:
-    """What a check of a store found."""
+    """The result of `check_store`."""
 
     blobs: int
     size_bytes: int
@@ -46,7 +45,7 @@ class StoreReport:
 def check_store(
     store: BlobStore, on_progress: Callable[[int], None] = lambda _: None
 ) -> StoreReport:
-    """Check every blob; `on_progress` is told the bytes of each blob checked."""
+    """Verify every blob, calling `on_progress` with the size of each."""
     blobs = size_bytes = 0
     damaged = []
     for blob_hash, status in list(store.folders.list_blobs()):
@@ -61,15 +60,15 @@ def check_store(
 
 
 def check_blob(store: BlobStore, blob_hash: BlobHash) -> DamagedBlob | None:
-    """Read one blob back; if it is damaged, take it out of service and say what to fetch again."""
-    if _is_sound(store, blob_hash) or not store.has(blob_hash):
+    """Verify one blob; if it is corrupted, stop serving it and return the chunks to refetch."""
+    if _is_intact(store, blob_hash) or not store.has(blob_hash):
         return None
     manifest = read_manifest(store.folders.manifest(blob_hash), blob_hash)
     if manifest is None:
         store.remove(blob_hash)
         finding = DamagedBlob(blob_hash, None, ())
     else:
-        missing = _take_apart(store, manifest)
+        missing = _demote_to_partial(store, manifest)
         if missing is None:
             return None
         finding = DamagedBlob(blob_hash, manifest, missing)
@@ -77,8 +76,8 @@ def check_blob(store: BlobStore, blob_hash: BlobHash) -> DamagedBlob | None:
     return finding
 
 
-def _is_sound(store: BlobStore, blob_hash: BlobHash) -> bool:
-    """Read, not mapped: a sector that cannot be read is an error then, and not a signal."""
+def _is_intact(store: BlobStore, blob_hash: BlobHash) -> bool:
+    """Hash the file without mmap, so that a bad sector raises an error and not SIGBUS."""
     try:
         with store.folders.blob(blob_hash).open("rb", buffering=0) as file:
             manifest = compute_manifest(iter(lambda: file.read(CHUNK_BYTES), b""))
@@ -87,8 +86,8 @@ def _is_sound(store: BlobStore, blob_hash: BlobHash) -> bool:
     return compute_blob_hash(manifest) == blob_hash
 
 
-def _take_apart(store: BlobStore, manifest: ChunkManifest) -> tuple[int, ...] | None:
-    """Make a damaged blob a partial one: the chunks it lacks, or None if it is gone meanwhile."""
+def _demote_to_partial(store: BlobStore, manifest: ChunkManifest) -> tuple[int, ...] | None:
+    """Make a corrupted blob partial; return its missing chunks, or None if it is gone."""
     blob_hash = compute_blob_hash(manifest)
     partial = open_partial(store.folders.partial(blob_hash), manifest, wait=True)
     with partial:
@@ -105,7 +104,7 @@ def _take_apart(store: BlobStore, manifest: ChunkManifest) -> tuple[int, ...] | 
 
 
 def _move_into(store: BlobStore, partial: PartialBlob) -> bool:
-    """Move the blob's file there, every chunk marked as one to check; False if it is gone."""
+    """Move the blob's file into `partial`, with all chunks to be checked; False if it is gone."""
     path = store.folders.blob(partial.blob_hash)
     with hold_lock(store.folders.lock_file):
         if not path.exists():
@@ -119,7 +118,7 @@ def _move_into(store: BlobStore, partial: PartialBlob) -> bool:
 
 
 def _sweep(store: BlobStore) -> None:
-    """Remove what killed processes left: manifests without blobs, folders of finished blobs."""
+    """Remove leftovers of killed processes: orphan manifests, and partials of complete blobs."""
     with hold_lock(store.folders.lock_file):
         for path in store.folders.list_orphan_manifests():
             path.unlink(missing_ok=True)

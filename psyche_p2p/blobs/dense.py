@@ -1,6 +1,6 @@
-"""Whole tensors as blobs: teacher targets, parameters, checkpoint shards.
+"""Dense tensors as blobs: teacher targets, weights and checkpoint shards.
 
-Every tensor is one section of its own name: little-endian values, row by row.
+Each tensor is one section of the same name: little-endian, row-major.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def seal_dense(
     tokens: int = 0,
     loss: float = 0.0,
 ) -> SealedBlob:
-    """A blob of whole tensors, in the order of their names; nothing is copied."""
+    """Seal tensors as a blob, sorted by name and without copying them."""
     ordered = {name: np.ascontiguousarray(tensors[name]) for name in sorted(tensors)}
     entries = tuple(
         TensorEntry(name, array.shape, _require_dtype(name, array))
@@ -49,7 +49,7 @@ def seal_dense(
 
 
 def read_dense(view: BlobView) -> dict[str, Tensor]:
-    """The tensors of a blob from anywhere, without copying; a BlobError if they do not fit."""
+    """Return views of an untrusted blob's tensors; raise BlobError if the layout is invalid."""
     for problem in check_dense_layout(view.header):
         raise BlobError(problem)
     return {
@@ -59,7 +59,7 @@ def read_dense(view: BlobView) -> dict[str, Tensor]:
 
 
 def check_dense_layout(header: BlobHeader) -> Iterator[str]:
-    """What is wrong with the tensors and sections, from the header alone."""
+    """Yield the mismatches between a header's tensors and its sections."""
     names = [entry.name for entry in header.tensors]
     if names != sorted(names) or names != [section.name for section in header.sections]:
         yield "the sections are not the tensors, sorted by name"
@@ -80,7 +80,7 @@ def check_dense_layout(header: BlobHeader) -> Iterator[str]:
 
 
 def check_finite(name: str, array: Tensor) -> Iterator[str]:
-    """Say so if a tensor holds a NaN or an infinity; looks at a little at a time."""
+    """Yield a problem if the tensor holds a NaN or an infinity; scans in chunks."""
     if array.dtype.kind != "f":
         return
     flat = array.reshape(-1)

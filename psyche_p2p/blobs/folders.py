@@ -1,10 +1,10 @@
-"""Where a store keeps things, and the file locks under which several processes share it.
+"""The directory layout of a blob store, and the file locks that let processes share it.
 
     lock                     held while blobs appear, disappear, or are pinned
     blobs/4f/4f1c...         complete blobs, never changed in place
     blobs/4f/4f1c....manifest
-    partial/4f1c.../         a blob on its way: `manifest`, `data`, and `have`, a bit for each chunk
-    pins/00000000000000000012/4f1c...    round 12 holds this blob
+    partial/4f1c.../         a partial blob: `manifest`, `data`, and `have`, a bit for each chunk
+    pins/00000000000000000012/4f1c...    round 12 pins this blob
 
 Names are the hexadecimal digits of 32-byte hashes and the decimal digits of rounds: nothing that
 came from outside ever becomes part of a path.
@@ -37,7 +37,7 @@ class StoreFolders:
         self.pins = root / "pins"
 
     def create(self) -> None:
-        """Make what is missing; a StorageError if that cannot be done."""
+        """Create missing directories, or raise StorageError."""
         try:
             for folder in (self.blobs, self.partials, self.pins):
                 folder.mkdir(parents=True, exist_ok=True)
@@ -64,36 +64,36 @@ class StoreFolders:
         return self.pins / f"{round_index:0{_ROUND_DIGITS}}"
 
     def list_blobs(self) -> Iterator[tuple[BlobHash, os.stat_result]]:
-        """Every complete blob with its file's size and times, in the order of the hashes."""
+        """Yield every complete blob with its file status, sorted by hash."""
         for first_byte in range(256):
             yield from _list_with_status(self.blobs / f"{first_byte:02x}")
 
     def list_partials(self) -> Iterator[tuple[BlobHash, os.stat_result]]:
-        """Every blob on its way."""
+        """Yield every partial blob with its directory's status."""
         return _list_with_status(self.partials)
 
     def list_orphan_manifests(self) -> list[Path]:
-        """Manifests whose blob is gone: left by a process that was killed at the wrong moment."""
+        """List manifests without a blob, left by a killed process."""
         manifests = self.blobs.glob(f"*/*{_MANIFEST_SUFFIX}")
         return [path for path in manifests if not path.with_suffix("").exists()]
 
     def list_pins(self) -> Iterator[tuple[RoundIndex, Path]]:
-        """Every round that holds blobs, with the folder that names them."""
+        """Yield every round that pins blobs, with its pin directory."""
         for folder in sorted(self.pins.iterdir()):
             if len(folder.name) == _ROUND_DIGITS and folder.name.isdecimal():
                 yield RoundIndex(int(folder.name)), folder
 
     def pinned(self) -> dict[BlobHash, RoundIndex]:
-        """Every blob that at least one round holds, and the last that does."""
+        """Map every pinned blob to the last round that pins it."""
         return {
-            found: round_index
+            blob_hash: round_index
             for round_index, folder in self.list_pins()
-            for found in _list_hashes(folder)
+            for blob_hash in _list_hashes(folder)
         }
 
 
 def parse_hash(text: str) -> BlobHash | None:
-    """The hash that a name spells; None for any other name."""
+    """Parse a file name as a blob hash; return None for any other name."""
     if len(text) != 2 * DIGEST_BYTES or text != text.lower():
         return None
     try:
@@ -104,7 +104,7 @@ def parse_hash(text: str) -> BlobHash | None:
 
 @contextmanager
 def hold_lock(path: Path) -> Iterator[None]:
-    """Hold a file's lock against every other process and thread; freed even by kill -9."""
+    """Hold an exclusive lock against other processes and threads; released even by SIGKILL."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
     except OSError as error:
@@ -117,10 +117,10 @@ def hold_lock(path: Path) -> Iterator[None]:
 
 
 def lock_folder(path: Path, *, wait: bool) -> int | None:
-    """The locked descriptor of a folder, made if need be; None if another has it and not `wait`.
+    """Create and lock a directory; return its descriptor, or None if busy and not `wait`.
 
-    The folder may be removed by its last owner while we wait for the lock. Then we hold the lock of
-    something that no longer has a name, and begin again.
+    The previous owner may remove the directory during the wait. The lock is then on an unlinked
+    inode, so the attempt is repeated.
     """
     while True:
         path.mkdir(exist_ok=True)
@@ -136,7 +136,7 @@ def lock_folder(path: Path, *, wait: bool) -> int | None:
 
 
 def is_locked(path: Path) -> bool:
-    """Whether some process is at work in a folder."""
+    """Return whether a process holds the directory's lock."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
     except FileNotFoundError:
@@ -157,7 +157,7 @@ def unlock(descriptor: int) -> None:
 
 
 def _take_lock(descriptor: int, wait: bool) -> bool:
-    """Lock an open file or folder, or close it."""
+    """Lock a descriptor, or close it and return False if it is busy."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -188,7 +188,7 @@ def _read_status(path: str) -> os.stat_result | None:
 
 
 def _list_hashes(folder: Path) -> list[BlobHash]:
-    """The hashes that are names in a folder; plain strings, for stores of many thousands."""
+    """List the hashes in a directory, avoiding `Path` objects for speed in large stores."""
     try:
         with os.scandir(folder) as entries:
             names = sorted(entry.name for entry in entries)

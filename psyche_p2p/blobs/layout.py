@@ -1,8 +1,8 @@
-"""The bytes of a blob: a framed header that says what it is, then its sections without gaps.
+"""The blob format: a length-prefixed header, followed by contiguous sections.
 
-Sealing needs the sections first, because the header carries their sizes and their hash. Reading
-trusts nothing: the header must be canonical and the sections must fill the rest exactly. What a
-header has to say follows from its kind (`check_kind`) and from the run's log (`Expectation`).
+Sealing needs the sections first, because the header carries their sizes and hash. Reading trusts
+nothing: the header must be canonical and the sections must fill the rest exactly. The header's
+content is constrained by its kind (`check_kind`) and by the block log (`Expectation`).
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ from psyche_p2p.wire.messages import MAX_DISTRUSTED
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10  # without the tensors of a model; targets have a few of their own
 _ENTRY_BYTES = 64  # of a tensor and its section in a header, beside their names
-_VALUE_BITS = 32  # what an element of a tensor takes at the most
-_VOTE_BITS = 3  # likewise a vote on one, its sign and position together
+_VALUE_BITS = 32  # maximum per tensor element
+_SIGN_BITS = 3  # maximum per parameter of a sign update, positions included
 _UNSEALED = BlobHash(bytes(32))
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """What a blob was made for: the run, the round, and for work on a batch who did which."""
+    """The run and round of a blob and, for work on a batch, the batch and its producer."""
 
     run_id: RunId
     epoch: EpochIndex
@@ -68,9 +68,9 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What the run's log and the commitment say the blob must be; None where anything goes.
+    """The properties that the block log and the commitment require of a blob.
 
-    Nothing has a default: whoever does not care has to say so.
+    None accepts any value. No field has a default, so that callers must skip a check explicitly.
     """
 
     max_bytes: int
@@ -90,10 +90,10 @@ class Expectation:
 
     @property
     def most_header_bytes(self) -> int:
-        """What a header can need at the most that lists these tensors.
+        """The size limit of a header that lists these tensors.
 
-        It is read before it can be compared, and many entries cost seconds: so a liar's may not be
-        much longer than any honest one.
+        A header is parsed before it can be compared, and many entries cost seconds, so a malicious
+        one may not be much longer than an honest one.
         """
         if self.kind is None:
             return max_encoded_bytes(BlobHeader)
@@ -101,23 +101,23 @@ class Expectation:
 
     @property
     def most_bytes(self) -> int:
-        """What a blob of these tensors can need at the most, whatever its codec."""
+        """The size limit of a blob of these tensors, for any codec."""
         if self.tensors is None:
             return self.max_bytes
         elements = sum(math.prod(entry.shape) for entry in self.tensors)
-        bits_each = _VOTE_BITS if self.kind is BlobKind.UPDATE else _VALUE_BITS
+        bits_each = _SIGN_BITS if self.kind is BlobKind.UPDATE else _VALUE_BITS
         return self.most_header_bytes + bits_each * elements // 8
 
     @staticmethod
     def of_anything(max_bytes: int) -> Expectation:
-        """For looking at a blob of which nothing is known but that it should make sense."""
+        """Return an expectation that accepts any well-formed blob up to `max_bytes`."""
         unknown = {field.name: None for field in fields(Expectation) if field.name != "max_bytes"}
         return Expectation(max_bytes=max_bytes, **unknown)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SealedBlob:
-    """A blob ready to be stored: its bytes in pieces, so that large tensors are never joined."""
+    """A blob ready to be stored, in pieces so that large tensors are never concatenated."""
 
     header: BlobHeader
     manifest: ChunkManifest
@@ -128,13 +128,13 @@ class SealedBlob:
         return compute_blob_hash(self.manifest)
 
     def to_bytes(self) -> bytes:
-        """All of it in one string."""
+        """Concatenate the pieces."""
         return b"".join(self.pieces)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BlobView:
-    """A blob in memory or in a mapped file: its header, and its sections without copying them."""
+    """A parsed header and zero-copy access to the sections of a blob in memory or mmap."""
 
     header: BlobHeader
     data: memoryview
@@ -145,7 +145,7 @@ class BlobView:
         return self.data[self.payload_begin :]
 
     def sections(self) -> list[memoryview]:
-        """The bytes of every section, in the header's order."""
+        """Return a view of every section, in header order."""
         views, begin = [], self.payload_begin
         for section in self.header.sections:
             views.append(self.data[begin : begin + section.size_bytes])
@@ -164,13 +164,13 @@ def draft_header(
     codec: CodecParameters | None = None,
     tokens: int = 0,
     loss: float = 0.0,
-    lesson: SignedCommitment | None = None,
+    targets_commitment: SignedCommitment | None = None,
     base_precision: str = "",
     param_round: int = 0,
     is_fresh: bool = False,
     distrusted: tuple[PeerId, ...] = (),
 ) -> BlobHeader:
-    """A header without sections, for `seal_blob` to complete."""
+    """Build a header without sections, for `seal_blob` to complete."""
     return BlobHeader(
         version=PROTOCOL_VERSION,
         kind=kind,
@@ -187,7 +187,7 @@ def draft_header(
         tokens=tokens,
         loss=loss,
         payload_hash=_UNSEALED,
-        lesson=lesson,
+        targets_commitment=targets_commitment,
         base_precision=base_precision,
         param_round=param_round,
         is_fresh=is_fresh,
@@ -209,7 +209,7 @@ def seal_blob(draft: BlobHeader, sections: Sequence[tuple[str, Buffer]]) -> Seal
 
 
 def hash_payload(*sections: Buffer) -> BlobHash:
-    """BLAKE3 of sections one after the other: equal ones from two trainers are copies."""
+    """Return the BLAKE3 of the concatenated sections; equal hashes reveal copied updates."""
     hasher = blake3()
     for section in sections:
         add_to_hash(hasher, section)
@@ -217,18 +217,18 @@ def hash_payload(*sections: Buffer) -> BlobHash:
 
 
 def add_to_hash(hasher: blake3, section: Buffer) -> None:
-    """Hash one section more of a payload."""
+    """Add one section to a payload hash."""
     for begin in range(0, len(section), _HASH_STEP_BYTES):
         hasher.update(section[begin : begin + _HASH_STEP_BYTES])
 
 
 def estimate_header_bytes(tensors: Sequence[TensorEntry]) -> int:
-    """More than tensors and their sections take in a header."""
-    return sum(2 * len(one.name.encode()) + _ENTRY_BYTES for one in tensors)
+    """Return an upper bound on the header bytes of these tensors and their sections."""
+    return sum(2 * len(entry.name.encode()) + _ENTRY_BYTES for entry in tensors)
 
 
 def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHeader)) -> BlobView:
-    """The parts of a blob from anywhere; a BlobError if they do not fit together."""
+    """Parse an untrusted blob's header and section bounds, or raise BlobError."""
     view = memoryview(data).cast("B")
     begin, end = _find_header(view, most_header_bytes)
     try:
@@ -244,9 +244,9 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
 
 
 def check_kind(header: BlobHeader) -> Iterator[str]:
-    """What the header of this kind lacks or should not have."""
+    """Yield the header fields that are missing, forbidden or out of range for its kind."""
     comes_from_batch = header.kind in _FROM_A_BATCH
-    has_codec, has_lesson = header.codec is not None, header.lesson is not None
+    has_codec, has_targets = header.codec is not None, header.targets_commitment is not None
     has_base, has_begun = bool(header.base_precision), header.param_round > 0 or header.is_fresh
     # targets have one in their compact form only
     may_have_codec = has_codec and header.kind is BlobKind.TEACHER_TARGETS
@@ -254,7 +254,7 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         ("batch", header.batch is not None, comes_from_batch),
         ("producer", header.producer is not None, comes_from_batch),
         ("codec", has_codec, may_have_codec),
-        ("lesson", has_lesson, has_lesson and header.kind is BlobKind.UPDATE),
+        ("targets_commitment", has_targets, has_targets and header.kind is BlobKind.UPDATE),
         ("base_precision", has_base, has_base and header.kind is BlobKind.UPDATE),
         ("param_round or is_fresh", has_begun, has_begun and header.kind is BlobKind.UPDATE),
     ):

@@ -1,8 +1,8 @@
-"""The chunk manifest: what makes every mebibyte of a blob checkable on its own.
+"""The chunk manifest, which makes each 1 MiB chunk of a blob verifiable on its own.
 
-A blob's hash is the BLAKE3 of its encoded manifest, and the manifest holds the BLAKE3 of every
-chunk. So whoever knows the hash can take the manifest from one stranger and each chunk from
-another, and tell at once which of them lied.
+A blob's hash is the BLAKE3 of its encoded manifest, which lists the BLAKE3 of every chunk. A peer
+that knows the hash can thus fetch the manifest and each chunk from different untrusted peers, and
+attribute bad data at once.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from psyche_p2p.wire import ChunkManifest, decode, encode, max_encoded_bytes
 CHUNK_BYTES = 1 << 20
 _HASH_BYTES, _SIZE_BYTES = 34, 10  # in a manifest, with what protobuf puts before them
 MAX_BLOB_BYTES = (max_encoded_bytes(ChunkManifest) - _SIZE_BYTES) // _HASH_BYTES * CHUNK_BYTES
-"""What one manifest can describe."""
+"""The largest blob that a manifest can describe."""
 Buffer = bytes | bytearray | memoryview
 
 
 class BlobError(RemoteError):
-    """Bytes from outside that are not an acceptable blob, chunk or manifest."""
+    """Untrusted bytes that are not a valid blob, chunk or manifest."""
 
     exit_code = ExitCode.INVALID
 
 
 def count_chunks(size_bytes: int) -> int:
-    """How many chunks a blob of this size has; the last may be short, none is empty."""
+    """Return the number of chunks in a blob; the last may be short, none is empty."""
     return -(-size_bytes // CHUNK_BYTES)
 
 
 def chunk_length(manifest: ChunkManifest, index: int) -> int:
-    """The size of one chunk: a mebibyte, less for the last."""
+    """Return the size of a chunk: 1 MiB, or less for the last."""
     if not 0 <= index < len(manifest.chunks):
         raise BlobError(f"there is no chunk {index}, the blob has {len(manifest.chunks)}")
     return min(CHUNK_BYTES, manifest.size_bytes - index * CHUNK_BYTES)
 
 
 def is_chunk(manifest: ChunkManifest, index: int, data: Buffer) -> bool:
-    """Whether these bytes are the manifest's chunk at `index`."""
+    """Return whether `data` matches the manifest's chunk at `index`."""
     if len(data) != chunk_length(manifest, index):
         return False
     return hash_bytes(data) == manifest.chunks[index]
 
 
 def compute_manifest(pieces: Iterable[Buffer]) -> ChunkManifest:
-    """The manifest of a blob given as pieces of any size, one chunk in memory at a time."""
+    """Compute the manifest of a blob in pieces of any size, holding one chunk at a time."""
     hashes, size_bytes = [], 0
     for chunk in split_chunks(pieces):
         hashes.append(BlobHash(hash_bytes(chunk)))
@@ -56,15 +56,14 @@ def compute_manifest(pieces: Iterable[Buffer]) -> ChunkManifest:
 
 
 def compute_blob_hash(manifest: ChunkManifest) -> BlobHash:
-    """The hash of the blob that a manifest describes."""
+    """Return the hash of the blob that a manifest describes."""
     return BlobHash(hash_bytes(encode(manifest)))
 
 
 def decode_manifest(data: bytes, blob_hash: BlobHash, max_bytes: int) -> ChunkManifest:
-    """The manifest of `blob_hash` in bytes from anywhere; a BlobError if it is not that.
+    """Decode untrusted bytes as the manifest of `blob_hash`, or raise BlobError.
 
-    `max_bytes` is the largest blob we are ready to hold: a manifest that promises more is refused
-    before a byte of the blob is fetched.
+    A manifest of more than `max_bytes` is rejected before any chunk is fetched.
     """
     if hash_bytes(data) != blob_hash:
         raise BlobError(f"these bytes are not the manifest of blob {short_id(blob_hash)}")
@@ -83,7 +82,7 @@ def decode_manifest(data: bytes, blob_hash: BlobHash, max_bytes: int) -> ChunkMa
 
 
 def split_chunks(pieces: Iterable[Buffer]) -> Iterator[Buffer]:
-    """The same bytes, cut at every mebibyte."""
+    """Regroup pieces of any size into 1 MiB chunks."""
     pending = bytearray()
     for piece in pieces:
         view = memoryview(piece).cast("B")

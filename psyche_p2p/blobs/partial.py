@@ -1,8 +1,8 @@
-"""A blob on its way: chunks arrive in any order, from anyone, and survive a crash.
+"""Partial blobs: chunks arrive in any order, from any peer, and survive a crash.
 
-A chunk is checked against the manifest before it is written, and its bit in `have` is set only
-after it was. A power cut may still keep the bit and lose the chunk, so bits are a list of what to
-check when the blob is opened again, never a proof.
+A chunk is verified against the manifest before it is written, and its bit in `have` is set
+afterwards. A power failure may still keep the bit and lose the chunk, so marked chunks are verified
+again on resume.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _WRITABLE = 0o644
 
 
 class PartialBlob:
-    """One process's hold on a blob on its way; made by `open_partial`, safe to use from threads."""
+    """One process's exclusive, thread-safe handle on a partial blob; see `open_partial`."""
 
     def __init__(self, folder: Path, lock: int, manifest: ChunkManifest) -> None:
         self.folder = folder
@@ -52,11 +52,11 @@ class PartialBlob:
         return self.folder / "data"
 
     def missing(self) -> list[int]:
-        """The chunks that are still to be fetched."""
+        """Return the indices of the chunks still to be fetched."""
         return [index for index in range(len(self.manifest.chunks)) if not self.has(index)]
 
     def write_chunk(self, index: int, data: Buffer) -> None:
-        """Keep a chunk; a BlobError if it is not the manifest's, a StorageError if it won't fit."""
+        """Verify and write a chunk; raise BlobError if it is wrong, StorageError if IO fails."""
         if not is_chunk(self.manifest, index, data):
             raise BlobError(f"not chunk {index} of blob {short_id(self.blob_hash)}")
         try:
@@ -67,7 +67,7 @@ class PartialBlob:
             raise storage_error("cannot write", self.data_path, error) from error
 
     def reserve(self) -> None:
-        """Open or make the data file at its full size, which the store's budget counts from now."""
+        """Open or create the data file at full size, which then counts against the budget."""
         try:
             self._data = os.open(self.data_path, _OPEN_FLAGS, _WRITABLE)
             if os.fstat(self._data).st_size != self.manifest.size_bytes:
@@ -76,7 +76,7 @@ class PartialBlob:
             raise storage_error("cannot make", self.data_path, error) from error
 
     def resume(self) -> None:
-        """Check every chunk that is marked as there; call after `reserve`."""
+        """Verify every chunk that is marked as present; call after `reserve`."""
         try:
             self._write_manifest()
             self._bits = os.open(self.folder / "have", _OPEN_FLAGS, _WRITABLE)
@@ -92,7 +92,7 @@ class PartialBlob:
             raise storage_error("cannot resume", self.folder, error) from error
 
     def seal(self) -> None:
-        """Bring all chunks to the disk, ready to be published under the blob's name."""
+        """Fsync the complete data, ready to be published."""
         if self.missing():
             raise StorageError(
                 f"blob {short_id(self.blob_hash)} still lacks {len(self.missing())} chunks",
@@ -104,18 +104,18 @@ class PartialBlob:
             raise storage_error("cannot write", self.data_path, error) from error
 
     def remove(self) -> None:
-        """Delete what is left of the folder; call with the lock held."""
+        """Delete the directory; call with the lock held."""
         remove_partial_files(self.folder)
 
     def abandon(self) -> None:
-        """Let go of a blob that could not be begun, leaving no trace; one begun earlier stays."""
+        """Close after a failed start, deleting the directory unless it has earlier data."""
         is_begun = self.data_path.exists() and self.data_path.stat().st_size > 0
         if self._lock is not None and not is_begun:
             self.remove()
         self.close()
 
     def close(self) -> None:
-        """Let go of the blob; its chunks stay for whoever opens it next."""
+        """Release the blob; its chunks stay for the next process that opens it."""
         with self._writing:
             for descriptor in (self._data, self._bits):
                 if descriptor >= 0:
@@ -137,7 +137,7 @@ class PartialBlob:
             write_atomically(path, encoded)
 
     def has(self, index: int) -> bool:
-        """Whether a chunk is here."""
+        """Return whether a chunk is present."""
         return bool(self._have[index // 8] >> index % 8 & 1)
 
     def _mark(self, index: int) -> None:
@@ -149,12 +149,12 @@ class PartialBlob:
         try:
             data = os.pread(self._data, length, index * CHUNK_BYTES)
         except OSError:
-            return False  # a sector that cannot be read; writing the chunk again may mend it
+            return False  # a sector that cannot be read; writing the chunk again may repair it
         return is_chunk(self.manifest, index, data)
 
 
 def open_partial(folder: Path, manifest: ChunkManifest, *, wait: bool) -> PartialBlob:
-    """Take a partial blob for this process alone; Unavailable if another has it and not `wait`.
+    """Lock a partial blob; raise Unavailable if another process has it and not `wait`.
 
     The files are not touched before `reserve` and `resume`.
     """
@@ -168,7 +168,7 @@ def open_partial(folder: Path, manifest: ChunkManifest, *, wait: bool) -> Partia
 
 
 def try_remove_partial(folder: Path) -> bool:
-    """Delete a partial blob unless some process is at work on it."""
+    """Delete a partial blob unless it is locked; return whether it was deleted."""
     try:
         lock = lock_folder(folder, wait=False)
         if lock is None:
@@ -183,14 +183,14 @@ def try_remove_partial(folder: Path) -> bool:
 
 
 def remove_partial_files(folder: Path) -> None:
-    """Delete a partial blob's files and folder; the caller holds its lock."""
+    """Delete a partial blob's directory; the caller holds its lock."""
     for path in folder.iterdir():
         path.unlink(missing_ok=True)
     folder.rmdir()
 
 
 def _write_at(descriptor: int, data: memoryview, offset: int) -> None:
-    """Write all of it: a disk that is nearly full takes only a part."""
+    """Write all of `data`, retrying the short writes of a nearly full disk."""
     while data:
         written = os.pwrite(descriptor, data, offset)
         data, offset = data[written:], offset + written

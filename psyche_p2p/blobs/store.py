@@ -1,11 +1,10 @@
-"""The store of blobs on disk: each under its hash, whole or not at all, shared by processes.
+"""A content-addressed blob store on disk, with atomic publication, shared by processes.
 
-Complete blobs are never changed in place. They appear by a rename after every chunk was checked,
-and disappear only when room is needed: first those that no round holds, the oldest before others,
-then those of the earliest rounds, without which past work cannot be audited. What the last rounds
-hold stays, and so does the newest snapshot. If even all that may go would not make enough room
-nothing is touched: a blob that does not fit must not cost us those that did. See `folders.py` for
-the files and docs/design.md, "Blobs", for what each crash leaves behind.
+Complete blobs are immutable. They appear by a rename once every chunk is verified, and are evicted
+only for space: unpinned blobs first, oldest first, then those of the earliest rounds, which can
+then no longer be audited. Blobs of the latest rounds and the newest snapshot stay. If eviction
+cannot free enough space, nothing is evicted. See `folders.py` for the files and
+docs/internals/decisions.md, "Blobs", for what each crash leaves behind.
 """
 
 from __future__ import annotations
@@ -36,19 +35,19 @@ from psyche_p2p.wire import ChunkManifest, encode
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 _READ_ONLY = 0o444
 _NO_LIMIT = 2**63 - 1
-_RESERVE = 8  # one part in so many of a store is for blobs made here, whatever others send
-_SPARE = 64  # where something has to go, one part in so many is freed beyond that
-_OTHERS = 8  # other processes may meanwhile have added this less one times what we did
-_LAST_ROUNDS = 4  # that hold anything: they are being worked at
+_RESERVE = 8  # 1/8 of the budget is reserved for local blobs
+_SPARE = 64  # an eviction frees 1/64 of the budget more than needed
+_OTHERS = 8  # all processes together are assumed to add at most 8 times what this one does
+_LAST_ROUNDS = 4  # the newest rounds with pins are in progress, and never evicted
 _NO_ROUND = -1
 ALWAYS = RoundIndex(10**18)
-"""What this round holds never makes room: no run has so many."""
+"""A pseudo-round whose pins are never evicted."""
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What a store holds, in bytes; a blob on its way counts with its full size."""
+    """A store's disk usage; a partial blob counts at its full size."""
 
     blobs: int
     size_bytes: int
@@ -56,17 +55,17 @@ class Usage:
 
 
 class BlobStore:
-    """The blobs of one run on this machine. Any number of processes may open the same folder."""
+    """The local blobs of one run. Any number of processes may open the same directory."""
 
     def __init__(self, folders: StoreFolders, max_bytes: int) -> None:
         self._folders = folders
         self.max_bytes = max_bytes
         self._counted_bytes, self._added_bytes = max_bytes, 0
-        """What the store held when it was last counted, and what we have added since."""
+        """The usage at the last scan, and the bytes that this process has added since."""
 
     @staticmethod
     def open(root: Path, max_bytes: int) -> BlobStore:
-        """The store in a folder, made if need be, that holds at most `max_bytes`."""
+        """Open or create a store in `root` with a budget of `max_bytes`."""
         folders = StoreFolders(root)
         folders.create()
         return BlobStore(folders, max_bytes)
@@ -76,28 +75,28 @@ class BlobStore:
         return self._folders
 
     def has(self, blob_hash: BlobHash) -> bool:
-        """Whether the whole blob is here."""
+        """Return whether the complete blob is stored."""
         return self._folders.blob(blob_hash).is_file()
 
     def hashes(self) -> list[BlobHash]:
-        """Every complete blob."""
-        return [found for found, _ in self._folders.list_blobs()]
+        """List the complete blobs."""
+        return [blob_hash for blob_hash, _ in self._folders.list_blobs()]
 
     def incomplete(self) -> list[BlobHash]:
-        """Every blob that was begun: fetch them on, or leave them to be evicted."""
-        return [found for found, _ in self._folders.list_partials()]
+        """List the partial blobs, which may be resumed or left to eviction."""
+        return [blob_hash for blob_hash, _ in self._folders.list_partials()]
 
     def usage(self) -> Usage:
-        """How much is held, and how much of that by rounds."""
+        """Measure total and pinned usage."""
         holdings = _list_holdings(self._folders)
         return Usage(
             sum(not holding.is_partial for holding in holdings),
             sum(holding.size_bytes for holding in holdings),
-            sum(one.size_bytes for one in holdings if one.last_round != _NO_ROUND),
+            sum(holding.size_bytes for holding in holdings if holding.last_round != _NO_ROUND),
         )
 
     def add(self, sealed: SealedBlob) -> BlobHash:
-        """Keep a blob made here; waits if another process is writing the same one."""
+        """Store a local blob, waiting if another process is writing the same one."""
         partial = self._open(sealed.manifest, self.max_bytes, wait=True)
         if partial is not None:
             with partial:
@@ -118,7 +117,7 @@ class BlobStore:
         return self._open(manifest, self.max_bytes - self.max_bytes // _RESERVE, wait=False)
 
     def publish(self, partial: PartialBlob) -> BlobHash:
-        """Put a complete blob under its name, from where it is read and served."""
+        """Move a complete blob into place, where it can be read and served."""
         blob_hash = partial.blob_hash
         target = self._folders.blob(blob_hash)
         partial.seal()
@@ -135,7 +134,7 @@ class BlobStore:
         return blob_hash
 
     def read(self, blob_hash: BlobHash) -> memoryview:
-        """The blob, mapped into memory; stays readable even if the blob is evicted meanwhile."""
+        """Memory-map a blob; the view stays valid even if the blob is evicted."""
         path = self._folders.blob(blob_hash)
         try:
             with _opened(path) as descriptor:
@@ -147,7 +146,7 @@ class BlobStore:
             raise storage_error("cannot read", path, error) from error
 
     def manifest(self, blob_hash: BlobHash) -> ChunkManifest:
-        """The manifest of a complete or partial blob; made anew if its file is damaged."""
+        """Return the manifest of a complete or partial blob, rebuilding a corrupted one."""
         for path in (
             self._folders.manifest(blob_hash),
             self._folders.partial(blob_hash) / "manifest",
@@ -158,10 +157,10 @@ class BlobStore:
         return self._rebuild_manifest(blob_hash)
 
     def pin(self, blob_hash: BlobHash, round_index: RoundIndex) -> bool:
-        """Let a round hold a blob, here or still to come; True if the whole blob is here.
+        """Pin a present or future blob for a round; return whether it is complete.
 
-        Holding twice is holding once: after a crash nobody knows how often a count was raised, so
-        the references of a blob are the rounds that name it.
+        Pins are idempotent and named by round, since a reference count could not be recovered after
+        a crash.
         """
         path = self._folders.pin(blob_hash, round_index)
         try:
@@ -173,7 +172,7 @@ class BlobStore:
             raise storage_error("cannot pin", path, error) from error
 
     def unpin(self, blob_hash: BlobHash, round_index: RoundIndex) -> None:
-        """Let go of one blob; it stays until room is needed."""
+        """Remove one pin; the blob stays until space is needed."""
         path = self._folders.pin(blob_hash, round_index)
         try:
             path.unlink(missing_ok=True)
@@ -181,7 +180,7 @@ class BlobStore:
             raise storage_error("cannot unpin", path, error) from error
 
     def release_rounds(self, before: RoundIndex) -> None:
-        """Let go of everything that rounds before this one hold."""
+        """Remove the pins of all rounds before `before`."""
         try:
             with hold_lock(self._folders.lock_file):
                 for round_index, folder in list(self._folders.list_pins()):
@@ -193,12 +192,12 @@ class BlobStore:
             raise storage_error("cannot release rounds in", self._folders.pins, error) from error
 
     def holders(self, blob_hash: BlobHash) -> list[RoundIndex]:
-        """The rounds that hold a blob."""
+        """List the rounds that pin a blob."""
         rounds = [round_index for round_index, _ in self._folders.list_pins()]
         return [index for index in rounds if self._folders.pin(blob_hash, index).exists()]
 
     def remove(self, blob_hash: BlobHash) -> None:
-        """Delete a complete blob, whoever holds it."""
+        """Delete a complete blob, even if it is pinned."""
         with hold_lock(self._folders.lock_file):
             remove_blob(self._folders, blob_hash)
 
@@ -227,7 +226,7 @@ class BlobStore:
         return partial
 
     def _find_room(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
-        """Make room if there may be none: to count what is there takes time once it is much."""
+        """Evict if the budget may be exceeded; scanning a large store is too slow to do always."""
         self._added_bytes += wanted
         if self._counted_bytes + _OTHERS * self._added_bytes > max_bytes:
             self._counted_bytes = wanted + _make_room(self._folders, wanted, max_bytes, keep)
@@ -242,7 +241,7 @@ class BlobStore:
 
 
 def read_manifest(path: Path, blob_hash: BlobHash) -> ChunkManifest | None:
-    """The manifest in a file of the store; None if it is not there or damaged."""
+    """Read a stored manifest; return None if it is missing or corrupted."""
     try:
         return decode_manifest(path.read_bytes(), blob_hash, _NO_LIMIT)
     except (FileNotFoundError, BlobError):
@@ -252,10 +251,10 @@ def read_manifest(path: Path, blob_hash: BlobHash) -> ChunkManifest | None:
 
 
 def damaged_blob(blob_hash: BlobHash) -> StorageError:
-    """What to say of a blob that is no longer what its name says."""
+    """Build the error for a stored blob that no longer matches its hash."""
     return StorageError(
         f"blob {short_id(blob_hash)} on this disk is damaged",
-        "stop the peer, mend its store with `psyche-peer store check`, and start it again",
+        "stop the peer, repair its store with `psyche-peer store check`, and start it again",
     )
 
 
@@ -273,7 +272,7 @@ class _Holding:
     """One complete or partial blob; the order is that of eviction."""
 
     last_round: int
-    """That holds it."""
+    """The last round that pins the blob."""
     modified_ns: int
     blob_hash: BlobHash
     size_bytes: int
@@ -281,20 +280,22 @@ class _Holding:
 
 
 def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHash) -> int:
-    """Evict until `wanted` more bytes fit, and say how many others there are then.
+    """Evict until `wanted` more bytes fit, and return the size of the remaining blobs.
 
-    Call with the store's lock held. `keep` is the blob the room is for: what is there of it already
-    is not counted and not evicted.
+    Call with the store's lock held. `keep`, the blob that needs the space, is neither counted nor
+    evicted.
     """
     holdings = [held for held in _list_holdings(folders) if held.blob_hash != keep]
     held_bytes = sum(holding.size_bytes for holding in holdings)
     excess = held_bytes + wanted - max_bytes
     if excess <= 0:
         return held_bytes
-    rounds = (one.last_round for one in holdings if one.last_round != ALWAYS)
+    rounds = (holding.last_round for holding in holdings if holding.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
     first_kept = max(0, newest + 1 - _LAST_ROUNDS)
-    candidates = sorted(one for one in holdings if _may_go(folders, one, first_kept))
+    candidates = sorted(
+        holding for holding in holdings if _is_evictable(folders, holding, first_kept)
+    )
     if excess > sum(holding.size_bytes for holding in candidates):
         raise _no_room(wanted, max_bytes)
     for holding in candidates:
@@ -302,12 +303,12 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
             break
         if _evict(folders, holding):
             excess -= holding.size_bytes
-    if excess > 0:  # someone has just begun to fetch what we meant to evict
+    if excess > 0:  # another process has just locked a candidate
         raise _no_room(wanted, max_bytes)
     return max_bytes + excess - wanted
 
 
-def _may_go(folders: StoreFolders, holding: _Holding, first_kept: int) -> bool:
+def _is_evictable(folders: StoreFolders, holding: _Holding, first_kept: int) -> bool:
     if holding.last_round >= first_kept:
         return False
     return not holding.is_partial or not is_locked(folders.partial(holding.blob_hash))
@@ -335,18 +336,24 @@ def _list_holdings(folders: StoreFolders) -> list[_Holding]:
     try:
         pinned = folders.pinned()
         complete = [
-            _Holding(pinned.get(found, _NO_ROUND), status.st_mtime_ns, found, status.st_size, False)
-            for found, status in folders.list_blobs()
+            _Holding(
+                pinned.get(blob_hash, _NO_ROUND),
+                status.st_mtime_ns,
+                blob_hash,
+                status.st_size,
+                False,
+            )
+            for blob_hash, status in folders.list_blobs()
         ]
         return complete + [
             _Holding(
-                pinned.get(found, _NO_ROUND),
+                pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
-                found,
-                _partial_size(folders, found),
+                blob_hash,
+                _partial_size(folders, blob_hash),
                 True,
             )
-            for found, status in folders.list_partials()
+            for blob_hash, status in folders.list_partials()
         ]
     except OSError as error:
         raise storage_error("cannot list", folders.root, error) from error

@@ -1,6 +1,6 @@
-"""What is in a blob in numbers, tensor by tensor, and how alike two updates are.
+"""Per-tensor statistics of a blob, and the overlap of two updates.
 
-For people and for `--json`. Everything here reads blobs that `validate_blob` has found sound.
+For display and for `--json`. All functions expect blobs that passed `validate_blob`.
 """
 
 from __future__ import annotations
@@ -30,35 +30,35 @@ _INDEX_SECTIONS = (INDICES, "low", "unary")
 
 @dataclass(frozen=True, slots=True)
 class SignSummary:
-    """The votes on one tensor, or on all."""
+    """Statistics of the signs on one tensor, or on all."""
 
     name: str
     shape: tuple[int, ...]
-    votes: int
+    signs: int
     up: int
     share: float
-    """Of the parameters."""
+    """The fraction of parameters with a sign."""
     bits_each: float
-    """What a vote takes when the tensor's are encoded on their own."""
+    """Bits per sign when the tensor is encoded on its own."""
     bound_ratio: float
-    """The same beside what no code can beat for votes spread evenly."""
+    """The encoded size over the entropy bound for uniformly spread signs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Overlap:
-    """How alike two updates are."""
+    """The overlap of two sign updates."""
 
     common: int
-    """Parameters that both vote on."""
+    """Parameters that both update."""
     same: int
-    """Of those, how many they want to move the same way."""
+    """Common parameters with equal signs."""
     only_first: int
     only_second: int
 
 
 @dataclass(frozen=True, slots=True)
 class DenseSummary:
-    """One whole tensor."""
+    """Statistics of one dense tensor."""
 
     name: str
     shape: tuple[int, ...]
@@ -71,26 +71,26 @@ class DenseSummary:
 
 @dataclass(frozen=True, slots=True)
 class TargetsSummary:
-    """A teacher's targets, in either form."""
+    """Statistics of teacher targets, plain or compact."""
 
     form: str
     samples: int
     positions: int
     top_k: int
     vocab_size: int | None
-    """What the indices are drawn from; a plain blob does not say."""
+    """None for a plain blob, which does not record it."""
     bytes_per_token: float
     bits_per_index: float
     bound_bits_per_index: float | None
-    """What no code can beat for indices spread evenly."""
+    """The entropy bound for uniformly spread indices."""
     least_mass: float
     mean_mass: float
-    """The probability that the logits sent claim, over all tokens."""
+    """The probability mass of the top-k logits, averaged over tokens."""
     mean_logsumexp: float
 
 
 def summarise_targets(view: BlobView) -> TargetsSummary:
-    """A teacher's targets in numbers."""
+    """Summarise a blob of teacher targets."""
     top, codec = read_teacher_targets(view), view.header.codec
     samples, positions, top_k = top.indices.shape
     sizes = {section.name: section.size_bytes for section in view.header.sections}
@@ -114,41 +114,41 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
 
 
 def summarise_update(update: Update) -> list[SignSummary]:
-    """One line for every tensor, in the order of their names."""
+    """Summarise each tensor of an update, sorted by name."""
     return [
-        _summarise_votes(name, update.layout.shapes[name], votes)
-        for name, votes in split_votes(update).items()
+        _summarise_signs(name, update.layout.shapes[name], signs)
+        for name, signs in split_signs(update).items()
     ]
 
 
 def summarise_whole(update: Update) -> SignSummary:
-    """All tensors together."""
-    return _summarise_votes("total", (update.layout.size,), update.votes)
+    """Summarise all tensors of an update together."""
+    return _summarise_signs("total", (update.layout.size,), update.signs)
 
 
 def summarise_dense(view: BlobView) -> list[DenseSummary]:
-    """One line for every tensor; looks at a little at a time."""
+    """Summarise each dense tensor, scanning in chunks."""
     return [_summarise_dense(name, array) for name, array in read_dense(view).items()]
 
 
-def split_votes(update: Update) -> dict[str, SignUpdate]:
-    """Every tensor's votes, with positions in the tensor."""
-    positions, down, found = update.votes.positions, update.votes.down, {}
+def split_signs(update: Update) -> dict[str, SignUpdate]:
+    """Split an update by tensor, with positions relative to each tensor."""
+    positions, down, by_tensor = update.signs.positions, update.signs.down, {}
     for name, part in update.layout.parts.items():
         chosen = slice(*np.searchsorted(positions, (part.start, part.stop)))
-        found[name] = SignUpdate(positions[chosen] - part.start, down[chosen])
-    return found
+        by_tensor[name] = SignUpdate(positions[chosen] - part.start, down[chosen])
+    return by_tensor
 
 
 def compare_updates(first: Update, second: Update) -> dict[str, Overlap]:
-    """For every tensor that both have, how alike the votes are on the parameters that both hold."""
+    """Return the overlap for each shared tensor, on the parameters that both tiers hold."""
     shapes, others = first.layout.shapes, second.layout.shapes
-    left, right = split_votes(first), split_votes(second)
+    left, right = split_signs(first), split_signs(second)
     return {
-        name: _compare_votes(
+        name: _compare_signs(
             *(
-                _keep_common(votes[name], own[name], theirs[name])
-                for votes, own, theirs in ((left, shapes, others), (right, others, shapes))
+                _keep_common(signs[name], own[name], theirs[name])
+                for signs, own, theirs in ((left, shapes, others), (right, others, shapes))
             )
         )
         for name in shapes
@@ -156,30 +156,30 @@ def compare_updates(first: Update, second: Update) -> dict[str, Overlap]:
     }
 
 
-def _summarise_votes(name: str, shape: tuple[int, ...], votes: SignUpdate) -> SignSummary:
-    size, count = math.prod(shape), len(votes)
-    bits = _BITS_PER_BYTE * sum(map(len, encode_signs(votes, size).values()))
-    bound = compute_bound_bits(votes, size)
+def _summarise_signs(name: str, shape: tuple[int, ...], signs: SignUpdate) -> SignSummary:
+    size, count = math.prod(shape), len(signs)
+    bits = _BITS_PER_BYTE * sum(map(len, encode_signs(signs, size).values()))
+    bound = compute_bound_bits(signs, size)
     return SignSummary(
         name=name,
         shape=shape,
-        votes=count,
-        up=count - int(np.count_nonzero(votes.down)),
+        signs=count,
+        up=count - int(np.count_nonzero(signs.down)),
         share=count / size,
         bits_each=bits / count if count else 0.0,
         bound_ratio=bits / bound if bound else 0.0,
     )
 
 
-def _keep_common(votes: SignUpdate, own: tuple[int, ...], theirs: tuple[int, ...]) -> SignUpdate:
-    """The votes on what both hold, with positions that mean the same in both."""
+def _keep_common(signs: SignUpdate, own: tuple[int, ...], theirs: tuple[int, ...]) -> SignUpdate:
+    """Restrict signs to the corner that both shapes hold, with positions in that corner."""
     common = VectorLayout({"": tuple(map(min, own, theirs))})
-    positions, held = map_positions(votes.positions, VectorLayout({"": own}), common)
-    return SignUpdate(positions, votes.down[held])
+    positions, held = map_positions(signs.positions, VectorLayout({"": own}), common)
+    return SignUpdate(positions, signs.down[held])
 
 
-def _compare_votes(first: SignUpdate, second: SignUpdate) -> Overlap:
-    """How alike votes on the same parameters are."""
+def _compare_signs(first: SignUpdate, second: SignUpdate) -> Overlap:
+    """Compute the overlap of two updates in the same layout."""
     _, left, right = np.intersect1d(
         first.positions, second.positions, assume_unique=True, return_indices=True
     )

@@ -1,6 +1,6 @@
-"""Teacher targets: for every token of a batch the teacher's largest logits and its logsumexp.
+"""Teacher targets: the teacher's top-k logits and logsumexp for every token of a batch.
 
-    indices    [samples, tokens, k] rising: the same targets are the same bytes
+    indices    [samples, tokens, k] sorted, so that the encoding is canonical
     logits     [samples, tokens, k] relative to each token's largest, at the run's temperature
     logsumexp  [samples, tokens]    of all logits, relative to the same
 
@@ -9,10 +9,10 @@ compact one, marked by codec parameters, is a bit stream (`codec/top_logits.py`)
 the bytes. A run's configuration says which of them its targets take, and no other is expected. What
 the k logits leave of the probability is one tail bucket, so they may not claim more than all of it.
 
-Where students learn from what the run's model would say, the teacher has it say that, and the plain
-form has one tensor more:
+For on-policy distillation the teacher samples rollouts from the run's model, and the plain form has
+one more tensor:
 
-    answers    [samples, tokens + 1]  what it said after the prompt, which is zeros here
+    answers    [samples, tokens + 1]  the rollouts, with zeros in place of the prompt
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from psyche_p2p.blobs.layout import (
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.codec import TopLogits, decode_top_logits, encode_top_logits, max_top_logits_bytes
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.state.schedule import has_answers
+from psyche_p2p.coordinator.state.schedule import is_on_policy_round
 from psyche_p2p.errors import WireError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry
@@ -56,9 +56,9 @@ _STEP_TOKENS = 1 << 12
 def seal_run_targets(
     config: RunConfig, origin: Origin, top: TopLogits, answers: Tensor | None = None
 ) -> SealedBlob:
-    """The blob of a teacher's targets; arrays are [samples, tokens, k] and [samples, tokens].
+    """Seal targets in the run's form; shapes are [samples, tokens, k] and [samples, tokens].
 
-    `answers`, [samples, tokens + 1], are what they are about, if that is not the data.
+    `answers`, [samples, tokens + 1], are the rollouts that on-policy targets refer to.
     """
     tokens, vocab_size = len(top.indices) * config.data.sequence_length, config.model.vocab_size
     if config.distillation.targets_form == "compact" and answers is None:
@@ -90,13 +90,13 @@ def expect_run_targets(
     max_bytes: int | None = None,
     payload_hash: BlobHash | None = None,
 ) -> Expectation:
-    """What the targets of this origin have to be, for a witness and for the student."""
+    """Return the expectation that witnesses and the student check these targets against."""
     samples = 0 if origin.batch is None else origin.batch.size
     positions = config.distillation.kept_positions(config.data.sequence_length)
     shape = (samples, positions, config.distillation.top_k)
-    are_answers = has_answers(config.distillation, origin.round)
-    codec, entries = None, plain_form(*shape, config.model.vocab_size, are_answers=are_answers)
-    if config.distillation.targets_form == "compact" and not are_answers:
+    is_on_policy = is_on_policy_round(config.distillation, origin.round)
+    codec, entries = None, plain_form(*shape, config.model.vocab_size, is_on_policy=is_on_policy)
+    if config.distillation.targets_form == "compact" and not is_on_policy:
         codec, entries = compact_form(*shape, config.model.vocab_size)
     return Expectation(
         max_bytes=config.network.max_blob_bytes if max_bytes is None else max_bytes,
@@ -126,7 +126,7 @@ def seal_teacher_targets(
     loss: float,
     answers: NDArray[np.unsignedinteger] | None = None,
 ) -> SealedBlob:
-    """The plain blob of a teacher's targets for one batch."""
+    """Seal one batch's teacher targets in the plain form."""
     tensors: dict[str, Tensor] = {INDICES: indices, LOGITS: logits, LOGSUMEXP: logsumexp}
     if answers is not None:
         tensors[ANSWERS] = answers
@@ -143,7 +143,7 @@ def seal_compact_targets(
     tokens: int,
     loss: float,
 ) -> SealedBlob:
-    """The compact blob of a teacher's targets for one batch."""
+    """Seal one batch's teacher targets in the compact form."""
     samples, positions, top_k = indices.shape
     codec, entries = compact_form(samples, positions, top_k, vocab_size)
     header = draft_header(
@@ -158,9 +158,9 @@ def seal_compact_targets(
 
 
 def read_teacher_targets(view: BlobView) -> TopLogits:
-    """The targets in a blob of either form from anywhere; a BlobError if it holds none.
+    """Decode untrusted targets of either form, or raise BlobError.
 
-    Arrays are [samples, tokens, k] and [samples, tokens].
+    Shapes are [samples, tokens, k] and [samples, tokens].
     """
     if view.header.codec is not None:
         return _read_compact(view)
@@ -174,31 +174,31 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
     )
 
 
-def read_answers(view: BlobView) -> NDArray[np.int64]:
-    """What the run's model said, if the targets in a sound blob are about that."""
+def read_rollouts(view: BlobView) -> NDArray[np.int64]:
+    """Return the rollouts in a validated blob of on-policy targets."""
     return read_dense(view)[ANSWERS].astype(np.int64)
 
 
 def compact_form(
     samples: int, positions: int, top_k: int, vocab_size: int
 ) -> tuple[CodecParameters, tuple[TensorEntry, ...]]:
-    """What the header of a compact blob says of it; `chunk_size` is the vocabulary."""
+    """Return the codec and tensor entries of a compact header; `chunk_size` is the vocabulary."""
     codec = CodecParameters(_TRANSFORM, COMPACT, vocab_size, top_k)
     return codec, _entries((samples, positions, top_k), _COMPACT_DTYPES)
 
 
 def plain_form(
-    samples: int, positions: int, top_k: int, vocab_size: int, *, are_answers: bool = False
+    samples: int, positions: int, top_k: int, vocab_size: int, *, is_on_policy: bool = False
 ) -> tuple[TensorEntry, ...]:
-    """What the header of a plain blob says of it."""
+    """Return the tensor entries of a plain header."""
     index_kind = _INDEX_KINDS[vocab_size > 1 << 16]
     entries = _entries((samples, positions, top_k), (index_kind, "float16", "float32"))
     answers = TensorEntry(ANSWERS, (samples, positions + 1), index_kind)
-    return (answers, *entries) if are_answers else entries
+    return (answers, *entries) if is_on_policy else entries
 
 
 def check_compact_targets(view: BlobView, samples: int, vocab_size: int | None) -> Iterator[str]:
-    """What is wrong with the targets in a compact blob; a BlobError if there are none."""
+    """Yield the problems of compact targets; raise BlobError if they cannot be decoded."""
     codec = _require_codec(view.header)
     if vocab_size is not None and codec.chunk_size != vocab_size:
         yield f"a vocabulary of {codec.chunk_size}, the model's has {vocab_size}"
@@ -215,7 +215,7 @@ def check_compact_targets(view: BlobView, samples: int, vocab_size: int | None) 
 def check_teacher_targets(
     tensors: Mapping[str, Tensor], samples: int, vocab_size: int | None
 ) -> Iterator[str]:
-    """What is wrong with plain targets whose layout is sound and whose values are finite."""
+    """Yield the problems of plain targets with a valid layout and finite values."""
     problems = list(_check_plain_layout(tensors))
     yield from problems
     if problems:
@@ -296,7 +296,7 @@ def _read_compact(view: BlobView) -> TopLogits:
 
 
 def _require_codec(header: BlobHeader) -> CodecParameters:
-    """The codec of a compact blob whose numbers fit together and its bytes."""
+    """Return a compact blob's codec, after checking it against the shapes and section sizes."""
     codec = header.codec
     if codec is None or (codec.name, codec.payload) != (_TRANSFORM, COMPACT):
         name = "nothing" if codec is None else f"{codec.name} {codec.payload}"

@@ -1,4 +1,4 @@
-"""Updates as blobs: a trainer's votes on the parameters for one batch."""
+"""Update blobs: a trainer's sign update for one batch."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from psyche_p2p.codec import (
     SignUpdate,
     VectorLayout,
     encode_signs,
-    iterate_votes,
-    join_votes,
+    iterate_signs,
+    join_signs,
 )
 from psyche_p2p.errors import WireError
 from psyche_p2p.ids import PeerId
@@ -27,26 +27,26 @@ _MAX_PARAMETERS = 1 << 40
 
 @dataclass(frozen=True, slots=True)
 class Update(Generic[SignsT_co]):
-    """What an update says."""
+    """A parsed update blob."""
 
     header: BlobHeader
     layout: VectorLayout
-    votes: SignsT_co
+    signs: SignsT_co
 
 
 @dataclass(frozen=True, slots=True)
-class StoredVotes:
-    """An update's votes, decoded a segment at a time whenever somebody goes through them."""
+class StoredSigns:
+    """A sign update in a blob, decoded one segment at a time on each iteration."""
 
     view: BlobView
     size: int
 
     def segments(self) -> Iterator[SignUpdate]:
-        """Also a BlobError where they are not well-formed."""
+        """Yield the segments; raise BlobError on reaching a malformed one."""
         sections = (section.name for section in self.view.header.sections)
         named = dict(zip(sections, self.view.sections(), strict=True))
         try:
-            yield from iterate_votes(named, self.size)
+            yield from iterate_signs(named, self.size)
         except WireError as error:
             raise BlobError(str(error)) from error
 
@@ -54,65 +54,65 @@ class StoredVotes:
 def seal_update(
     origin: Origin,
     layout: VectorLayout,
-    votes: SignUpdate,
+    signs: SignUpdate,
     *,
     tokens: int,
     loss: float,
     distrusted: tuple[PeerId, ...] = (),
-    lesson: SignedCommitment | None = None,
+    targets_commitment: SignedCommitment | None = None,
     base_precision: str = "",
     param_round: int = 0,
     is_fresh: bool = False,
 ) -> SealedBlob:
-    """The blob of an update; the last four are for those who repeat it."""
+    """Seal a sign update as a blob; the last four arguments let auditors re-execute it."""
     header = draft_header(
         BlobKind.UPDATE,
         origin,
         list_tensors(layout.shapes),
         tokens=tokens,
         loss=loss,
-        lesson=lesson,
+        targets_commitment=targets_commitment,
         base_precision=base_precision,
         param_round=param_round,
         is_fresh=is_fresh,
         distrusted=distrusted,
     )
-    return seal_blob(header, list(encode_signs(votes, layout.size).items()))
+    return seal_blob(header, list(encode_signs(signs, layout.size).items()))
 
 
-def open_update(view: BlobView) -> Update[StoredVotes]:
-    """The update in a blob from anywhere; a BlobError if it is none, now or from its votes.
+def open_update(view: BlobView) -> Update[StoredSigns]:
+    """Open an untrusted update lazily; BlobError is raised now or while its signs are read.
 
-    Whether it is the update one wanted is for `validate_blob` to say.
+    Use `validate_blob` to check that it is the expected update.
     """
     layout = _read_layout(view.header)
-    return Update(view.header, layout, StoredVotes(view, layout.size))
+    return Update(view.header, layout, StoredSigns(view, layout.size))
 
 
 def read_update(view: BlobView) -> Update:
-    """The same with all votes in memory."""
+    """Decode a whole update into memory."""
     update = open_update(view)
-    return Update(update.header, update.layout, join_votes(list(update.votes.segments())))
+    return Update(update.header, update.layout, join_signs(list(update.signs.segments())))
 
 
 def check_update(view: BlobView) -> None:
-    """A BlobError if `read_update` would raise one; never has more than a part in memory."""
-    for _ in open_update(view).votes.segments():
+    """Raise BlobError if `read_update` would, holding only one segment in memory."""
+    for _ in open_update(view).signs.segments():
         pass
 
 
-def has_votes(header: BlobHeader) -> bool:
-    """Whether a valid update says anything at all."""
+def has_signs(header: BlobHeader) -> bool:
+    """Return whether a valid update is non-empty."""
     return any(section.name == "down" and section.size_bytes > 0 for section in header.sections)
 
 
 def list_tensors(shapes: Mapping[str, tuple[int, ...]]) -> tuple[TensorEntry, ...]:
-    """How a header lists a model's parameters."""
+    """Return the header entries for a model's parameters."""
     return tuple(TensorEntry(name, shapes[name], _PARAMETER_DTYPE) for name in sorted(shapes))
 
 
 def _read_layout(header: BlobHeader) -> VectorLayout:
-    """The parameters that a header lists; a BlobError if there can be none such."""
+    """Return the layout of the parameters that a header lists, or raise BlobError."""
     layout = VectorLayout.of({entry.name: entry.shape for entry in header.tensors})
     if header.tensors != list_tensors(layout.shapes):
         raise BlobError("the tensors are not float32 parameters, sorted by name, each once")

@@ -1,7 +1,7 @@
-"""Whether a blob from a stranger is the one we were promised: one function, every reason.
+"""Validate an untrusted blob against its expectation.
 
-Cheap checks come first, and each stage runs only if the one before found nothing, so that memory
-and time are spent only on a blob whose header says exactly what the run's log makes us expect.
+Cheap checks come first, and each stage runs only if the previous one passed, so memory and time are
+spent only on a blob whose header matches the block log.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _MAX_DETAIL_CHARACTERS = 400
 
 
 class Flaw(Enum):
-    """What kind of thing is wrong. The values are protocol names (docs/protocol.md)."""
+    """A validation failure's category, as the protocol names it (docs/reference/protocol.md)."""
 
     SIZE = "size"
     LAYOUT = "layout"
@@ -45,23 +45,23 @@ class Flaw(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """One reason why a blob is unacceptable."""
+    """One reason to reject a blob."""
 
     flaw: Flaw
     detail: str
 
     def __str__(self) -> str:
-        """One line, however long a name a stranger chose."""
+        """Format as one line, truncating attacker-chosen text."""
         return f"{self.flaw.value}: {self.detail[:_MAX_DETAIL_CHARACTERS]}"
 
 
 def validate_blob(
     data: Buffer, expected: Expectation, on_tensor: OnTensor = lambda _name, _tensor: None
 ) -> list[Reason]:
-    """Every reason to refuse a blob, or an empty list. Raises nothing, whatever the bytes are.
+    """Return the reasons to reject a blob, or an empty list. Never raises on bad bytes.
 
-    Whoever wants to know more of whole tensors can look at each in `on_tensor`, when it was just
-    read: a large model then comes from the disk only once. It may still turn out to be refused.
+    `on_tensor` sees each dense tensor just after it is read, so that a large model is read from
+    disk only once. The blob may still be rejected afterwards.
     """
     if not 0 < len(data) <= expected.max_bytes:
         cause = f"{len(data)} bytes, 1 to {expected.max_bytes} are allowed"
@@ -85,7 +85,7 @@ def validate_blob(
 
 
 def _read_payload(view: BlobView, on_tensor: OnTensor) -> tuple[BlobHash, list[str]]:
-    """The hash of all sections, and which of them are whole tensors with values that are none."""
+    """Return the payload hash, and a problem for each dense tensor with non-finite values."""
     if any(check_dense_layout(view.header)):
         return hash_payload(view.payload), []
     hasher, problems = blake3(), list[str]()
@@ -98,9 +98,9 @@ def _read_payload(view: BlobView, on_tensor: OnTensor) -> tuple[BlobHash, list[s
 
 def _check_expected(header: BlobHeader, expected: Expectation) -> Iterator[Reason]:
     for name in _COMPARED:
-        wanted, found = getattr(expected, name), getattr(header, name)
-        if wanted is not None and found != wanted:
-            yield Reason(Flaw.UNEXPECTED, f"{name} {_show(found)}, expected {_show(wanted)}")
+        wanted, actual = getattr(expected, name), getattr(header, name)
+        if wanted is not None and actual != wanted:
+            yield Reason(Flaw.UNEXPECTED, f"{name} {_show(actual)}, expected {_show(wanted)}")
     if expected.tensors is not None and header.tensors != expected.tensors:
         difference = _first_difference(header.tensors, expected.tensors)
         yield Reason(Flaw.UNEXPECTED, f"tensors: {difference}")
@@ -122,15 +122,15 @@ def _check_content(view: BlobView, expected: Expectation) -> Iterator[str]:
         yield from check_teacher_targets(read_dense(view), batch.size, expected.vocab_size)
 
 
-def _first_difference(found: tuple[TensorEntry, ...], wanted: tuple[TensorEntry, ...]) -> str:
-    for left, right in zip(found, wanted, strict=False):
+def _first_difference(actual: tuple[TensorEntry, ...], wanted: tuple[TensorEntry, ...]) -> str:
+    for left, right in zip(actual, wanted, strict=False):
         if left != right:
             return f"{_show(left)}, expected {_show(right)}"
-    return f"{len(found)} of them, expected {len(wanted)}"
+    return f"{len(actual)} of them, expected {len(wanted)}"
 
 
 def _show(value: Any) -> str:
-    """A value for one line of a reason, however long a stranger made it."""
+    """Format a value for a reason, truncating attacker-chosen text."""
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, BlobKind):

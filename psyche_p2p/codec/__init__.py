@@ -1,4 +1,4 @@
-"""Votes on parameters and a teacher's logits: to tight bytes and back. No torch, no IO."""
+"""Compact, canonical encodings of sign updates and teacher logits. No torch, no IO."""
 
 from psyche_p2p.codec.signs import (
     BLOCK,
@@ -8,8 +8,8 @@ from psyche_p2p.codec.signs import (
     compute_bound_bits,
     decode_signs,
     encode_signs,
-    iterate_votes,
-    join_votes,
+    iterate_signs,
+    join_signs,
 )
 from psyche_p2p.codec.stripes import Stripe, count_common, pack_signs, read_together
 from psyche_p2p.codec.top_logits import (
@@ -35,8 +35,8 @@ __all__ = [
     "count_common",
     "encode_signs",
     "decode_signs",
-    "iterate_votes",
-    "join_votes",
+    "iterate_signs",
+    "join_signs",
     "compute_bound_bits",
     "TopLogits",
     "encode_top_logits",

@@ -1,4 +1,4 @@
-"""Rice codes for rising integers, split in two streams so that both directions are vectorised.
+"""Rice codes for increasing integers, split in two streams so that both directions are vectorised.
 
 A sorted set is written as its gaps. Of every gap the lowest r bits go to one stream, and the rest,
 in unary, to another (R. F. Rice, "Some practical universal noiseless coding techniques", JPL 79-22,
@@ -17,10 +17,10 @@ Integers = NDArray[np.int64]
 
 
 def compute_rice_parameter(universe: int, size: int) -> int:
-    """The r that codes a random set of `size` out of `universe` in the fewest bits.
+    """Return the optimal Rice parameter r for a random subset of `size` out of `universe`.
 
-    One more low bit pays while the chance that a gap reaches 2**r is above the golden ratio's
-    0.618, which is 2**r < 0.4812 * universe / size; in integers, so that all machines agree.
+    One more low bit pays while P(gap >= 2**r) exceeds the golden ratio's 0.618, that is while 2**r
+    < 0.4812 * universe / size. Integer arithmetic makes all machines agree.
     """
     if size < 1:
         raise ValueError("a set without members is not coded at all")
@@ -31,17 +31,14 @@ def compute_rice_parameter(universe: int, size: int) -> int:
 
 
 def compute_gaps(values: Integers, counts: Integers, spacing: int = 0) -> Integers:
-    """The gaps of several sorted sets in a row: what lies between a value and the one before it.
-
-    Every set counts from `spacing` more than the last.
-    """
+    """Return the gaps of concatenated sorted sets; set i starts at i * `spacing`."""
     gaps, starts = count_between(values), _starts(counts)
     gaps[starts] = values[starts] - spacing * np.flatnonzero(counts)
     return gaps
 
 
 def restore_values(gaps: Integers, counts: Integers, spacing: int = 0) -> Integers:
-    """The inverse of `compute_gaps`."""
+    """Invert `compute_gaps`."""
     steps, starts, origins = gaps + 1, _starts(counts), spacing * np.flatnonzero(counts) - 1
     ends = origins + np.add.reduceat(steps, starts)
     origins[1:] -= ends[:-1]
@@ -51,7 +48,7 @@ def restore_values(gaps: Integers, counts: Integers, spacing: int = 0) -> Intege
 
 
 def count_between(values: Integers) -> Integers:
-    """How many integers from 0 on are left out before each of these rising ones."""
+    """Count the integers skipped before each of these increasing values, starting at 0."""
     gaps: Integers = values.copy()
     gaps[1:] -= values[:-1]
     gaps[1:] -= 1
@@ -59,7 +56,7 @@ def count_between(values: Integers) -> Integers:
 
 
 def encode_low_bits(gaps: NDArray[np.integer], parameter: int) -> bytes:
-    """The lowest `parameter` bits of every gap."""
+    """Pack the lowest `parameter` bits of every gap."""
     bits, low = np.empty((len(gaps), parameter), np.uint8), gaps.astype(np.uint16)
     for place in range(parameter):  # a column at a time: ten times as fast as all at once
         bits[:, place] = (low >> place) & 1
@@ -67,7 +64,7 @@ def encode_low_bits(gaps: NDArray[np.integer], parameter: int) -> bytes:
 
 
 def decode_low_bits(data: memoryview, size: int, parameter: int) -> NDArray[np.uint16]:
-    """The inverse; the data must be exactly as long as it has to be."""
+    """Invert `encode_low_bits`; the data must have the exact length."""
     bits = unpack_bits("low bits", data, size * parameter).view(np.uint8).reshape(size, parameter)
     gaps = np.zeros(size, np.uint16)
     for column in bits.T[::-1]:
@@ -77,12 +74,12 @@ def decode_low_bits(data: memoryview, size: int, parameter: int) -> NDArray[np.u
 
 
 def low_bits_bytes(size: int, parameter: int) -> int:
-    """How long `encode_low_bits` is."""
+    """Return the length of the output of `encode_low_bits`."""
     return (size * parameter + 7) // 8
 
 
 def encode_unary(numbers: Integers) -> bytes:
-    """Every number as that many zeros and a one."""
+    """Encode each number as that many 0 bits followed by a 1."""
     if not len(numbers):
         return b""
     ends = numbers + 1
@@ -92,7 +89,7 @@ def encode_unary(numbers: Integers) -> bytes:
 
 
 def decode_unary(data: memoryview, size: int) -> Integers:
-    """The inverse; refuses any other count of numbers, and any byte after the last."""
+    """Decode exactly `size` unary numbers, rejecting trailing bytes."""
     bits = np.unpackbits(np.frombuffer(data, np.uint8), bitorder="little")
     ends = np.flatnonzero(bits.view(np.bool_))  # ten times as fast as on integers
     if len(ends) != size:
@@ -103,12 +100,12 @@ def decode_unary(data: memoryview, size: int) -> Integers:
 
 
 def pack_bits(bits: NDArray[np.bool_]) -> bytes:
-    """Booleans as bits."""
+    """Pack booleans, least significant bit first."""
     return np.packbits(bits, bitorder="little").tobytes()
 
 
 def unpack_bits(what: str, data: memoryview, size: int) -> NDArray[np.bool_]:
-    """The inverse; padding must be zero."""
+    """Invert `pack_bits`; padding must be zero."""
     require_length(what, data, (size + 7) // 8)
     bits = np.unpackbits(np.frombuffer(data, np.uint8), bitorder="little").view(np.bool_)
     if bits[size:].any():
@@ -117,12 +114,12 @@ def unpack_bits(what: str, data: memoryview, size: int) -> NDArray[np.bool_]:
 
 
 def require_length(what: str, data: memoryview, expected: int) -> None:
-    """Refuse data that is longer or shorter than its content."""
+    """Raise WireError unless the data has the expected length."""
     if len(data) != expected:
         raise WireError(WireCode.MALFORMED, f"{what}: {len(data)} bytes where {expected} must be")
 
 
 def _starts(counts: Integers) -> Integers:
-    """Where every set that is not empty begins."""
+    """Return the start index of each non-empty set."""
     ends = np.cumsum(counts, dtype=np.int64)
     return (ends - counts)[counts > 0]

@@ -1,15 +1,15 @@
-"""A peer's votes on the parameters as the sections of a blob, and back: tight and canonical.
+"""Compact, canonical encoding of a sparse sign update as the sections of a blob.
 
-The parameters are one vector (`vector.py`), cut into blocks of 4,096 elements. 256 blocks are a
-segment, whose part of each section is padded to a byte, so that a reader never holds more than one.
+The parameter vector (`vector.py`) is cut into groups of `BLOCK` = 4,096 elements. 256 groups form a
+segment, whose part of each section is padded to a byte, so that a reader holds only one at a time.
 
-    counts  how many votes each block has: uint16, little-endian
-    low     the low bits of every gap between votes, as many as suit the block's count (`rice.py`):
-            the gaps with 1 low bit first, each group padded to a byte
+    counts  signs per group: uint16, little-endian
+    low     low bits of the gaps between signs, as many as suit the group's count (`rice.py`);
+            ordered by width, each width padded to a byte
     unary   the rest of every gap
-    down    one bit a vote, 1 for down
+    down    one bit a sign, 1 for down
 
-How many parameters there are comes from what the reader itself knows of the run.
+The number of parameters is not encoded: the reader knows it from the run.
 """
 
 from __future__ import annotations
@@ -47,51 +47,51 @@ SECTIONS = ("counts", "low", "unary", "down")
 Buffer = bytes | bytearray | memoryview
 
 _LOW_BITS = np.array([0, *(compute_rice_parameter(BLOCK, count) for count in range(1, BLOCK + 1))])
-"""Of a gap, by its block's count of votes."""
+"""The Rice parameter, indexed by a group's sign count."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SignUpdate:
-    """Which parameters a peer wants to move by a step, and which of these down."""
+    """A sparse sign update: the parameters to move by one step, and their directions."""
 
     positions: NDArray[np.int64]
-    """In the vector, strictly rising."""
+    """Indices into the parameter vector, strictly increasing."""
     down: NDArray[np.bool_]
 
     def __len__(self) -> int:
         return len(self.positions)
 
     @property
-    def signs(self) -> NDArray[np.int8]:
-        """1 for up and -1 for down; `np.where` would take ten times as long."""
+    def values(self) -> NDArray[np.int8]:
+        """The signs as 1 (up) and -1 (down); `np.where` would take ten times as long."""
         return 1 - 2 * self.down.view(np.int8)
 
     def on(self, part: slice) -> SignUpdate:
-        """Those on a part of the vector, as votes on it alone."""
+        """Restrict the update to `part`, with positions relative to its start."""
         begin, end = np.searchsorted(self.positions, (part.start, part.stop))
         return SignUpdate(self.positions[begin:end] - part.start, self.down[begin:end])
 
     def segments(self) -> Iterator[SignUpdate]:
-        """All at once."""
+        """Yield the whole update as one segment."""
         yield self
 
 
 class SignSource(Protocol):
-    """Votes that may be more than memory has room for."""
+    """A sign update that may be too large to decode at once."""
 
     def segments(self) -> Iterator[SignUpdate]:
-        """All of them, in parts that follow each other."""
+        """Yield the update in consecutive segments."""
 
 
 SignsT_co = TypeVar("SignsT_co", bound=SignSource, default=SignUpdate, covariant=True)
 
 
-def encode_signs(votes: SignUpdate, size: int) -> dict[str, bytes]:
-    """The sections of votes on so many parameters, by name and in order."""
-    edges = np.searchsorted(votes.positions, [*range(0, size, _SEGMENT), size])
+def encode_signs(signs: SignUpdate, size: int) -> dict[str, bytes]:
+    """Encode an update on `size` parameters as named, ordered sections."""
+    edges = np.searchsorted(signs.positions, [*range(0, size, _SEGMENT), size])
     segments = [
         _encode_segment(
-            SignUpdate(votes.positions[begin:end] - first, votes.down[begin:end]),
+            SignUpdate(signs.positions[begin:end] - first, signs.down[begin:end]),
             min(_SEGMENT, size - first),
         )
         for first, begin, end in zip(range(0, size, _SEGMENT), edges, edges[1:], strict=False)
@@ -103,20 +103,20 @@ def encode_signs(votes: SignUpdate, size: int) -> dict[str, bytes]:
 
 
 def decode_signs(sections: Mapping[str, Buffer], size: int) -> SignUpdate:
-    """The inverse; WireError for anything `encode_signs` cannot write."""
-    return join_votes(list(iterate_votes(sections, size)))
+    """Invert `encode_signs`; raise WireError for anything that it cannot produce."""
+    return join_signs(list(iterate_signs(sections, size)))
 
 
-def join_votes(segments: Sequence[SignUpdate]) -> SignUpdate:
-    """Votes on parts that follow each other."""
+def join_signs(segments: Sequence[SignUpdate]) -> SignUpdate:
+    """Concatenate consecutive segments."""
     return SignUpdate(
         np.concatenate([segment.positions for segment in segments]),
         np.concatenate([segment.down for segment in segments]),
     )
 
 
-def iterate_votes(sections: Mapping[str, Buffer], size: int) -> Iterator[SignUpdate]:
-    """The votes segment after segment, for whoever only checks them."""
+def iterate_signs(sections: Mapping[str, Buffer], size: int) -> Iterator[SignUpdate]:
+    """Decode and validate an update one segment at a time."""
     if tuple(sections) != SECTIONS:
         cause = f"sections {', '.join(sections)} where {', '.join(SECTIONS)} must be"
         raise WireError(WireCode.MALFORMED, cause)
@@ -126,39 +126,39 @@ def iterate_votes(sections: Mapping[str, Buffer], size: int) -> Iterator[SignUpd
         segment = _decode_segment(rest, min(_SEGMENT, size - first))
         yield SignUpdate(segment.positions + first, segment.down)
     for name, data in rest.items():
-        require_length(f"{name} after the last vote", data, 0)
+        require_length(f"{name} after the last sign", data, 0)
 
 
-def compute_bound_bits(votes: SignUpdate, size: int) -> float:
-    """The bits that no code can do without, for votes spread evenly over their blocks."""
-    counts = np.bincount(votes.positions // BLOCK, minlength=-(-size // BLOCK))
+def compute_bound_bits(signs: SignUpdate, size: int) -> float:
+    """Return the entropy bound, in bits, for signs spread uniformly within their groups."""
+    counts = np.bincount(signs.positions // BLOCK, minlength=-(-size // BLOCK))
     kinds, blocks = np.unique(counts, return_counts=True)
-    return len(votes) + sum(
+    return len(signs) + sum(
         int(number) * math.log2(math.comb(BLOCK, int(count)))
         for count, number in zip(kinds, blocks, strict=True)
     )
 
 
-def _encode_segment(votes: SignUpdate, size: int) -> tuple[bytes, bytes, bytes, bytes]:
-    counts = np.diff(np.searchsorted(votes.positions, range(0, size + BLOCK, BLOCK)))
-    gaps, widths = compute_gaps(votes.positions, counts, BLOCK), _LOW_BITS[counts]
+def _encode_segment(signs: SignUpdate, size: int) -> tuple[bytes, bytes, bytes, bytes]:
+    counts = np.diff(np.searchsorted(signs.positions, range(0, size + BLOCK, BLOCK)))
+    gaps, widths = compute_gaps(signs.positions, counts, BLOCK), _LOW_BITS[counts]
     grouped = _reorder(gaps.astype(np.uint16), counts, np.argsort(widths, kind="stable"))
     low = b"".join(encode_low_bits(grouped[part], width) for width, part in _find_groups(counts))
     return (
         counts.astype("<u2").tobytes(),
         low,
         encode_unary(gaps >> np.repeat(widths, counts)),
-        pack_bits(votes.down),
+        pack_bits(signs.down),
     )
 
 
 def _decode_segment(rest: dict[str, memoryview], size: int) -> SignUpdate:
-    """The next segment; what it took is gone from the rest of every section."""
+    """Decode the next segment, consuming its bytes from `rest`."""
     blocks = -(-size // BLOCK)
     counts = np.frombuffer(_take(rest, "counts", 2 * blocks), "<u2").astype(np.int64)
     sizes = np.minimum(size - BLOCK * np.arange(blocks), BLOCK)
     if (counts > sizes).any():
-        cause = f"{counts.max()} votes in one block, at most {BLOCK} are possible"
+        cause = f"{counts.max()} signs in one block, at most {BLOCK} are possible"
         raise WireError(WireCode.OUT_OF_RANGE, cause)
     entries = int(counts.sum())
     gaps = _take_unary(rest, counts)
@@ -167,7 +167,7 @@ def _decode_segment(rest: dict[str, memoryview], size: int) -> SignUpdate:
     positions = restore_values(gaps, counts, BLOCK)
     last = np.cumsum(counts)[counts > 0] - 1
     if (positions[last] >= (BLOCK * np.arange(blocks) + sizes)[counts > 0]).any():
-        raise WireError(WireCode.OUT_OF_RANGE, "a vote behind the end of its block")
+        raise WireError(WireCode.OUT_OF_RANGE, "a sign beyond the end of its block")
     down = unpack_bits("down", _take(rest, "down", (entries + 7) // 8), entries)
     return SignUpdate(positions, down)
 
@@ -178,13 +178,13 @@ def _take(rest: dict[str, memoryview], name: str, size: int) -> memoryview:
 
 
 def _take_unary(rest: dict[str, memoryview], counts: Integers) -> Integers:
-    """As many numbers as there are votes, from no more bytes than these can need."""
+    """Consume one unary number per sign, reading no more bytes than they can need."""
     entries = int(counts.sum())
     most = entries + int((BLOCK >> _LOW_BITS[counts[counts > 0]]).sum())
     data = np.frombuffer(rest["unary"][: (most + 7) // 8], np.uint8)
     ends = np.flatnonzero(np.unpackbits(data, bitorder="little").view(np.bool_))
     if len(ends) < entries:
-        raise WireError(WireCode.MALFORMED, f"gaps of {len(ends)} votes where {entries} must be")
+        raise WireError(WireCode.MALFORMED, f"gaps of {len(ends)} signs where {entries} must be")
     used = (int(ends[entries - 1]) + 8) // 8 if entries else 0
     if len(ends) > entries and ends[entries] < 8 * used:
         raise WireError(WireCode.NOT_CANONICAL, "gaps: padding bits that are not zero")
@@ -193,7 +193,7 @@ def _take_unary(rest: dict[str, memoryview], counts: Integers) -> Integers:
 
 
 def _take_low_bits(rest: dict[str, memoryview], counts: Integers) -> NDArray[np.uint16]:
-    """Those of every gap, in the order of the votes."""
+    """Consume the low bits of every gap, and return them in position order."""
     grouped = np.zeros(counts.sum(), np.uint16)
     for width, part in _find_groups(counts):
         number = part.stop - part.start
@@ -204,12 +204,16 @@ def _take_low_bits(rest: dict[str, memoryview], counts: Integers) -> NDArray[np.
 
 
 def _find_groups(counts: Integers) -> list[tuple[int, slice]]:
-    """Where the gaps with each number of low bits lie, if they are sorted by it; but for none."""
+    """Return each nonzero Rice parameter with its slice of the gaps, sorted by parameter."""
     ends = np.cumsum(np.bincount(_LOW_BITS[counts], counts), dtype=np.int64).tolist()
-    return [(width, slice(*one)) for width, one in enumerate(pairwise(ends), 1) if one[0] < one[1]]
+    return [
+        (width, slice(*ends_pair))
+        for width, ends_pair in enumerate(pairwise(ends), 1)
+        if ends_pair[0] < ends_pair[1]
+    ]
 
 
 def _reorder(values: NDArray[np.uint16], counts: Integers, order: Integers) -> NDArray[np.uint16]:
-    """Runs of so many values each, in another order."""
+    """Permute consecutive runs of `counts` values."""
     edges = [0, *np.cumsum(counts).tolist()]
-    return np.concatenate([values[edges[one] : edges[one + 1]] for one in order.tolist()])
+    return np.concatenate([values[edges[run] : edges[run + 1]] for run in order.tolist()])

@@ -1,6 +1,6 @@
-"""A teacher's largest logits in few bytes: which tokens, how much below the largest, what is left.
+"""Compact encoding of a teacher's top-k logits: indices, 8-bit logits and the logsumexp.
 
-    low, unary  the gaps between a token's rising indices, as Rice codes (`rice.py`)
+    low, unary  the gaps between a token's sorted indices, as Rice codes (`rice.py`)
     logits      one byte each: sixteenths below the token's largest logit, 255 for all that is lower
     logsumexp   two bytes each: 2048ths above the token's largest logit
 
@@ -42,9 +42,9 @@ _LOWEST = 255
 
 @dataclass(frozen=True, slots=True)
 class TopLogits:
-    """For every token the indices of its largest logits, rising, these, and the logsumexp of all.
+    """Each token's top-k indices (sorted), their logits, and the logsumexp of all logits.
 
-    Arrays are [tokens, k], [tokens, k] and [tokens].
+    Shapes are [tokens, k], [tokens, k] and [tokens].
     """
 
     indices: NDArray[np.int64]
@@ -53,7 +53,7 @@ class TopLogits:
 
 
 def max_top_logits_bytes(tokens: int, top_k: int, vocab_size: int) -> dict[str, int]:
-    """The largest size of each section; check it before reading any."""
+    """Return the maximum size of each section, to be checked before decoding."""
     parameter, entries = compute_rice_parameter(vocab_size, top_k), tokens * top_k
     return {
         "low": low_bits_bytes(entries, parameter),
@@ -64,12 +64,12 @@ def max_top_logits_bytes(tokens: int, top_k: int, vocab_size: int) -> dict[str, 
 
 
 def index_bound_bits(top_k: int, vocab_size: int) -> float:
-    """What no code can beat for one token's indices, if they are spread evenly."""
+    """Return the entropy bound, in bits, for one token's uniformly spread indices."""
     return math.log2(math.comb(vocab_size, top_k))
 
 
 def encode_top_logits(top: TopLogits, vocab_size: int) -> dict[str, bytes]:
-    """The sections, by name and in order."""
+    """Encode top-k logits as named, ordered sections."""
     tokens, top_k = top.indices.shape
     parameter = compute_rice_parameter(vocab_size, top_k)
     gaps = compute_gaps(top.indices.reshape(-1), np.full(tokens, top_k))
@@ -87,7 +87,7 @@ def encode_top_logits(top: TopLogits, vocab_size: int) -> dict[str, bytes]:
 def decode_top_logits(
     sections: Mapping[str, Buffer], tokens: int, top_k: int, vocab_size: int
 ) -> TopLogits:
-    """The inverse; WireError for anything `encode_top_logits` cannot write."""
+    """Invert `encode_top_logits`; raise WireError for anything that it cannot produce."""
     views = _require_sections(sections, tokens, top_k, vocab_size)
     entries, parameter = tokens * top_k, compute_rice_parameter(vocab_size, top_k)
     require_length("logits", views["logits"], entries)
@@ -107,7 +107,7 @@ def decode_top_logits(
 
 
 def _encode_logsumexp(top: TopLogits, codes: NDArray[np.uint8]) -> NDArray[np.int64]:
-    """What leaves the logits sent their share of the probability, though they were rounded."""
+    """Quantize the logsumexp so that the rounded logits keep their probability mass."""
     relative = top.logits.astype(np.float64) - top.logsumexp.astype(np.float64)[:, None]
     mass = np.exp(relative).sum(axis=1)
     rounded = np.exp(codes * -LOGIT_STEP).sum(axis=1)

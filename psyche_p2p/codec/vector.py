@@ -1,7 +1,7 @@
-"""A model's parameters as one vector: its tensors in the order of their names, each row by row.
+"""A model's parameters as one flat vector: tensors sorted by name, each in row-major order.
 
-An update votes on elements of this vector. A smaller tier's vector holds a part of a larger one's
-elements, in the same order (`map_positions`).
+Sign updates index this vector. A smaller tier's vector is a subsequence of a larger tier's
+(`map_positions`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from psyche_p2p.errors import ModelError
 
 
 class _Array(Protocol):
-    """Of numpy or of torch."""
+    """A numpy array or a torch tensor."""
 
     def __getitem__(self, part: slice, /) -> Self: ...
     def reshape(self, shape: tuple[int, ...], /) -> Self: ...
@@ -33,36 +33,36 @@ _ValueT = TypeVar("_ValueT", bound=np.generic)
 
 @dataclass(frozen=True)
 class VectorLayout:
-    """Where each tensor of a model at one tier lies in the vector."""
+    """The position of each tensor in the parameter vector of one tier."""
 
     shapes: Mapping[str, tuple[int, ...]]
     """Sorted by name."""
 
     @staticmethod
     def of(shapes: Mapping[str, tuple[int, ...]]) -> VectorLayout:
-        """The layout of these tensors, in whatever order they come."""
+        """Build the layout from shapes in any order."""
         return VectorLayout({name: tuple(shapes[name]) for name in sorted(shapes)})
 
     @cached_property
     def parts(self) -> dict[str, slice]:
-        """Every tensor's elements."""
-        found, begin = {}, 0
+        """Each tensor's slice of the vector."""
+        parts, begin = {}, 0
         for name, shape in self.shapes.items():
-            found[name] = slice(begin, begin + math.prod(shape))
-            begin = found[name].stop
-        return found
+            parts[name] = slice(begin, begin + math.prod(shape))
+            begin = parts[name].stop
+        return parts
 
     @cached_property
     def size(self) -> int:
         return sum(math.prod(shape) for shape in self.shapes.values())
 
     def split(self, vector: _ArrayT) -> dict[str, _ArrayT]:
-        """The tensors, which share the vector's memory."""
+        """Return each tensor as a view of `vector`."""
         return {name: vector[part].reshape(self.shapes[name]) for name, part in self.parts.items()}
 
 
 def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_ValueT]:
-    """Its first rows and columns, which are what a smaller tier has of it; not a copy."""
+    """Return a view of the leading rows and columns: the part that a smaller tier holds."""
     corner: tuple[slice | EllipsisType, ...] = (*map(slice, shape), ...)
     return tensor[corner]
 
@@ -70,7 +70,7 @@ def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_Valu
 def copy_common(
     source: Mapping[str, NDArray[np.int8]], target: Mapping[str, NDArray[np.int8]]
 ) -> None:
-    """What the tensors of two tiers both have."""
+    """Copy the elements that the tensors of two tiers share."""
     for name, tensor in target.items():
         take_corner(tensor, source[name].shape)[...] = take_corner(source[name], tensor.shape)
 
@@ -78,9 +78,9 @@ def copy_common(
 def map_positions(
     positions: NDArray[np.int64], source: VectorLayout, target: VectorLayout
 ) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-    """Rising positions of one tier's vector in another's, and which of them that tier holds.
+    """Map increasing positions to another tier's vector; also return the mask of those it holds.
 
-    A smaller tier's tensors are the first rows and columns of a larger one's.
+    A smaller tier's tensors are the leading rows and columns of a larger tier's.
     """
     if source.shapes == target.shapes:
         return positions, np.ones(len(positions), np.bool_)

@@ -1,1 +1,1 @@
-"""A peer's private optimizer, and the exact counting of votes that every machine repeats."""
+"""Local Muon steps, sparse sign updates, and their bit-exact, Byzantine-robust aggregation."""

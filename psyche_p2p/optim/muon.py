@@ -1,11 +1,13 @@
-"""Where a gradient says to go: one peer's private Muon steps, alike in size for all parameters.
+"""Local Muon steps, with a fixed RMS for each kind of parameter.
 
-Matrices inside the decoder's blocks move along the nearest orthogonal matrix (K. Jordan et al.,
-"Muon", 2024), embedding and head row by row, and norms as a whole, each scaled to a root mean
-square of its own. Steps of even size are what makes votes on them worth their bits.
+For momentum M, in units of the learning rate (K. Jordan et al., "Muon", 2024):
 
-Before it is orthogonalized, all units of a matrix get the same weight. That teaches more, and
-leaves less for the iterations to do (docs/experiments.md).
+    hidden matrix    0.2 * sqrt(max(rows, columns)) * U V^T, where U S V^T = balance(M)
+    embedding, head  0.8 * M_i / (rms(M_i) + 0.33 * rms(M)) for each row i
+    norm, bias       0.8 * M / rms(M)
+
+Steps of even size lose little when they are reduced to signs. `balance` equalizes the neurons'
+norms first, which trains better and leaves less for the Newton-Schulz iterations to do.
 """
 
 from __future__ import annotations
@@ -20,30 +22,30 @@ from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
 
 _NARROW = 256
 _POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))
-"""One after the other they bring all singular values between 0.01 and 1 to within 0.29 of 1.
+"""Newton-Schulz coefficients that bring singular values in [0.01, 1] to within 0.29 of 1.
 
-Each is the best for where the one before leaves them, as in "The Polar Express" (N. Amsel et al.,
-arXiv 2505.16932), with room for 2% of rounding."""
+Each is optimal for the interval that the previous one leaves, as in "The Polar Express" (N. Amsel
+et al., arXiv 2505.16932), with a margin of 2% for rounding.
+"""
 _NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
-"""From 0.02 on to within 0.53: as good with up to `_NARROW` singular values, untried with more."""
+"""From [0.02, 1] to within 0.53: as good with up to `_NARROW` singular values, untried beyond."""
 MATRIX_SIZE, ROW_SIZE = 0.2, 0.8
-"""Root mean squares of a step, in learning rates."""
+"""RMS of a step, in learning rates."""
 _ROW_FLOOR = 0.33
-"""Of the root mean square of all rows: those below, of words that hardly occur, take small steps.
+"""Damping of rare tokens' rows, relative to the RMS of all rows.
 
-Not of the largest row, which stands out the more, the more words there are: then only the most
-frequent ones would learn. With no floor at all a word that does not occur is unlearned at full
-speed (docs/experiments.md).
+It is not relative to the largest row, which stands out more in a larger vocabulary, so that only
+the most frequent tokens would learn. Without a floor an absent token is unlearned at full speed.
 """
 _UNIT_FLOOR = 0.1
-"""The same inside blocks, where the gradient of a unit that is dead may be rounding alone."""
-_NOTHING = 1e-12
+"""Damping in hidden matrices, where a dead neuron's gradient may be only rounding error."""
+_EPSILON = 1e-12
 _AT_ONCE = 1 << 24
-"""How many parameters' matrices are orthogonalized together, in several times their memory.
+"""Parameters that are orthogonalized in one batch, which needs several times their memory.
 
-Small ones would leave a graphics card idle one by one; a large model's would not fit all at once.
+Small matrices would leave a GPU idle one at a time; a large model's would not fit all at once.
 """
-_IN_CACHE = 1 << 18  # the same on a processor
+_IN_CACHE = 1 << 18  # the same on a CPU
 
 
 def muon_step_(
@@ -51,29 +53,28 @@ def muon_step_(
     dtype: torch.dtype | None = None,
     device: torch.device | None = None,
 ) -> None:
-    """Overwrite the momentum of every tensor with its step, in learning rates.
+    """Overwrite each tensor's momentum with its step, in units of the learning rate.
 
-    Matrices are orthogonalized in what suits the device, unless a type is given, and where they are
-    unless a device is.
+    Matrices are orthogonalized in `dtype` (or `choose_dtype`), on `device` (or their own).
     """
     alike: dict[torch.Size, list[Tensor]] = {}
     dtype = dtype or choose_dtype(momentum.values(), device)
     for name, tensor in momentum.items():
         if tensor.ndim < 2:
-            tensor.mul_(ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _NOTHING))
+            tensor.mul_(ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _EPSILON))
         elif INSIDE_BLOCKS in name:
             matrix = tensor.flatten(1)  # a convolution's is one, too
             alike.setdefault(matrix.shape, []).append(matrix)
         else:
             sizes_r1 = _measure(tensor, 1) / tensor.shape[1] ** 0.5
             floor = _ROW_FLOOR * sizes_r1.square().mean().sqrt()
-            tensor.mul_(ROW_SIZE / (sizes_r1 + floor + _NOTHING))
+            tensor.mul_(ROW_SIZE / (sizes_r1 + floor + _EPSILON))
     for (rows, columns), tensors in alike.items():
         is_on_cpu = (device or tensors[0].device).type == "cpu"
         at_once = max(1, (_IN_CACHE if is_on_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
             part = tensors[first : first + at_once]
-            stacked = torch.stack([one.to(device) for one in part])
+            stacked = torch.stack([matrix.to(device) for matrix in part])
             wide_nrc = _balance(stacked if rows < columns else stacked.mT)
             orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
             for tensor, step in zip(part, stacked, strict=True):
@@ -81,26 +82,27 @@ def muon_step_(
 
 
 def choose_dtype(tensors: Collection[Tensor], device: torch.device | None = None) -> torch.dtype:
-    """What to orthogonalize in: half the precision is enough, where a large model gains from it."""
-    device = device or next((one.device for one in tensors), torch.device("cpu"))
+    """Choose the dtype for orthogonalization: bf16 where a large model gains from it."""
+    device = device or next((tensor.device for tensor in tensors), torch.device("cpu"))
     is_faster = may_use_bfloat16(tensors) and is_bfloat16_fast(device)
     return torch.bfloat16 if is_faster else torch.float32
 
 
 def _balance(matrices_nrc: Tensor) -> Tensor:
-    """Give all columns much the same length, in place."""
+    """Scale all columns to about the same norm, in place."""
     squares_n1c = matrices_nrc.square().sum(1, keepdim=True)
     floor_n11 = _UNIT_FLOOR * squares_n1c.mean(2, keepdim=True).sqrt()
-    return matrices_nrc.mul_(1 / (squares_n1c.sqrt() + floor_n11 + _NOTHING))
+    return matrices_nrc.mul_(1 / (squares_n1c.sqrt() + floor_n11 + _EPSILON))
 
 
 def orthogonalize(
     matrices_nrc: Tensor, dtype: torch.dtype = torch.float32, gain: float = 1.0
 ) -> Tensor:
-    """Make each wide matrix the nearest orthogonal one, roughly, times a gain: by Newton-Schulz.
+    """Replace each wide matrix X = U S V^T by about `gain` * U V^T, in place.
 
-    Where they are twice as wide as high, the iterations are done on x x^T alone, and their product
-    is applied once. Half the precision would not do for that.
+    A Newton-Schulz iteration is X = (a + b A + c A^2) X with A = X X^T. If X is at least twice as
+    wide as high, the iterations run on A alone and their product is applied once; bf16 is too
+    coarse for that.
     """
     x_nrc, (rows, columns) = matrices_nrc.to(dtype), matrices_nrc.shape[1:]
     first, *others = _NARROW_POLYNOMIALS if rows <= _NARROW else _POLYNOMIALS
@@ -120,20 +122,20 @@ def orthogonalize(
 
 
 def _compute_first_factor(square_nrr: Tensor, polynomial: tuple[float, float, float]) -> Tensor:
-    """What the first iteration multiplies x with, whose singular values have to be at most 1.
+    """Compute the first iteration's factor, scaled so that singular values are at most 1.
 
     Their eighth powers, which come for free here, bound the largest far better than their squares.
     """
     a, b, c = polynomial
     fourth_nrr = (square_nrr @ square_nrr).float()
-    scale_n11 = (_measure(fourth_nrr, (1, 2)) + _NOTHING) ** -0.25
+    scale_n11 = (_measure(fourth_nrr, (1, 2)) + _EPSILON) ** -0.25
     factor_nrr = fourth_nrr.mul_(c * scale_n11**5).addcmul_(square_nrr, b * scale_n11**3)
     factor_nrr.diagonal(dim1=1, dim2=2).add_(a * scale_n11[:, 0])
     return factor_nrr.to(square_nrr.dtype)
 
 
 def _multiply(factor_nrr: Tensor, x_nrc: Tensor) -> Tensor:
-    """The product, laid out in memory as x is: to transpose it would take as long again."""
+    """Multiply, keeping the memory layout of x: a transpose would double the time."""
     return factor_nrr @ x_nrc if x_nrc.is_contiguous() else (x_nrc.mT @ factor_nrr.mT).mT
 
 

@@ -1,8 +1,18 @@
-"""One peer's optimizer: private Muon steps, of which it says what has grown large enough as votes.
+"""SignMuon: local Muon steps, published as sparse sign updates with error feedback.
 
-What was not said yet is kept and counts in the next round (error feedback), and the forward pass
-reads parameters that are ahead of the agreed ones by this peer's own wishes. All private memory
-ends at public moments (`begin_round`), so that what a peer says follows from the run's log.
+For each local step, with clipped gradient g, momentum m and residual r:
+
+    m = beta * m + (1 - beta) * g
+    r -= lr * muon((1 - beta) * g + beta * m)
+
+For each round, with step_size = lr * sign_step_scale * local steps:
+
+    s = sign(r) where |r| > step_size / 2, else 0
+    r -= step_size * s
+
+The forward pass reads look-ahead weights, masters + 2/3 * (r + own updates not yet applied).
+Optimizer state is reset at public rounds (`begin_round`), so that an update can be re-executed from
+the block log.
 """
 
 from __future__ import annotations
@@ -15,7 +25,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import SignSource, SignUpdate, join_votes
+from psyche_p2p.codec import SignSource, SignUpdate, join_signs
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
@@ -26,39 +36,39 @@ from psyche_p2p.optim.reputation import GradientSignSample, Reputation
 
 _EXPERT = ".experts."
 _OWN_SHARE = 2 / 3
-"""How much the forward pass sees of own steps that the masters lack, said or not."""
+"""Weight, in the look-ahead weights, of own steps that the masters do not have yet."""
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
-"""How much longer a window's last step is, and those before: momentum is about to be lost."""
+"""Gains of the last steps before a reset, last step first: momentum is about to be lost."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Sent:
-    """This peer's votes of a round that is not applied yet, and what each moves."""
+class _PendingUpdate:
+    """This peer's update for a round that is not applied yet."""
 
-    votes: SignUpdate
-    unit: float
-    slope: GradientSignSample | None
-    """Where that round began: others' votes are held against it."""
+    signs: SignUpdate
+    step_size: float
+    gradient_sample: GradientSignSample | None
+    """A sample of the round's first gradient, against which other updates are checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class OptimizerState:
-    """All that an optimizer knows between two steps, to come back to it."""
+    """A copy of the optimizer's state between two steps."""
 
     masters: Tensor
     momentum: Tensor
-    unsaid: Tensor
-    sent: Mapping[int, _Sent]
+    residual: Tensor
+    pending: Mapping[int, _PendingUpdate]
     window: tuple[int, int]
 
 
 class SignMuon:
-    """Masters, in main memory, are what the run agrees on; the model has a working copy of them.
+    """One peer's optimizer: agreed fp32 master weights in host memory, and a working copy.
 
-    A round is `begin_round`, then `local_steps` gradients given to `step`, then `make_update`. A
-    peer that does not train in a round does none of these. `apply` comes once a round on every
-    peer, whenever the round's contributions are known, and alone moves the masters. Another thread
-    may do that, but not during `begin_round`, which alone reads them.
+    A round is `begin_round`, `local_steps` calls of `step`, then `make_update`; a peer that does
+    not train in a round skips these. Every peer calls `apply` once a round, when the contributions
+    are known, and only `apply` moves the masters. It may run in another thread, but not during
+    `begin_round`, which alone reads them.
     """
 
     def __init__(
@@ -69,16 +79,20 @@ class SignMuon:
         tier: Tier = UNIVERSAL,
         *,
         places: Mapping[str, torch.device] | None = None,
+        rng: np.random.Generator | None = None,
     ) -> None:
-        """The parameters, which a model reads, become parts of one vector and keep their values.
+        """Rebind `parameters` to views of one working vector, keeping their values.
 
-        If they are in main memory and each has another place, they alone move there, in half the
-        precision; all else stays, and gradients are to come from main memory, too.
+        Args:
+            places: For offloading, the device of each host-memory parameter. Only a bf16 working
+                copy moves there; optimizer state and gradients stay in host memory.
+            rng: Source of the secret samples in `reputation.py`. Defaults to OS entropy; seed it
+                only in tests and simulations.
         """
         self._config = config
         self._tier = tier
-        self._counter = SignAggregator(model, tier)
-        layout = self._counter.layout
+        self._aggregator = SignAggregator(model, tier)
+        layout = self._aggregator.layout
         first = torch.cat([parameters[name].detach().reshape(-1) for name in layout.shapes])
         if places is None:
             self._working = layout.split(first)
@@ -88,61 +102,68 @@ class SignMuon:
                 for name in layout.shapes
             }
         self._masters = first.to("cpu", copy=places is None)
-        self._ahead = first if places is None else None
-        """All of the working copy at once, if it is one vector."""
+        self._lookahead_weights = first if places is None else None
+        """The working copy as one vector; None when offloading."""
         self._momentum = torch.zeros_like(first)
         self._residual = torch.zeros_like(first)
         self.masters = layout.split(self._masters)
-        """The float32 parameters that are bit-identical on all peers."""
+        """The fp32 master weights, bit-identical on all peers."""
         for name, part in self._working.items():
             parameters[name].data = part
-        self._sent: dict[int, _Sent] = {}
-        self._slope: GradientSignSample | None = None
-        self.distrust = Reputation(layout, config.sign_step_scale)
+        self._pending: dict[int, _PendingUpdate] = {}
+        self._gradient_sample: GradientSignSample | None = None
+        self._rng = rng or np.random.default_rng()
+        self.reputation = Reputation(layout, config.sign_step_scale, self._rng)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
         self._steps_left = 0  # of the window
         self.dtype: torch.dtype | None = None
-        """What steps are computed in; None for what suits the device."""
+        """The dtype for orthogonalization; None to choose by device."""
 
     @property
     def local_steps(self) -> int:
-        """How many gradients the round takes that has begun."""
+        """The number of local steps in the current round."""
         return self._config.local_steps * self._stretch
 
     @torch.no_grad()
     def begin_round(
         self, epoch: int, round_index: int, learning_rate: float, stretch: int = 1
     ) -> None:
-        """Forget what belongs to an earlier window, and set the parameters to train at.
+        """Reset state if a new reset interval begins, and compute the look-ahead weights.
 
-        `stretch` is how many times the configured local steps the round has.
+        `stretch` multiplies the configured number of local steps.
         """
         window = (epoch, round_index // self._config.reset_interval_rounds)
         if window != self._window:
             self._window = window
             self._momentum.zero_()
             self._residual.zero_()
-        self._learning_rate, self._stretch, self._slope = learning_rate, stretch, None
+        self._learning_rate, self._stretch, self._gradient_sample = learning_rate, stretch, None
         rounds = self._config.reset_interval_rounds
         self._steps_left = (rounds - round_index % rounds) * self.local_steps
-        if self._ahead is None:
+        if self._lookahead_weights is None:
             self._send_working()
             return
-        masters = self._masters if self._ahead.is_cpu else self._ahead.copy_(self._masters)
-        torch.add(masters, self._residual, alpha=_OWN_SHARE, out=self._ahead)
-        for sent in self._sent.values():
-            _move(self._ahead, sent.votes, _OWN_SHARE * sent.unit)
+        masters = (
+            self._masters
+            if self._lookahead_weights.is_cpu
+            else self._lookahead_weights.copy_(self._masters)
+        )
+        torch.add(masters, self._residual, alpha=_OWN_SHARE, out=self._lookahead_weights)
+        for pending in self._pending.values():
+            _move(self._lookahead_weights, pending.signs, _OWN_SHARE * pending.step_size)
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor]) -> None:
-        """Take in the mean gradient of one local step, which is overwritten by the step itself."""
+        """Take one local step. `gradients` are overwritten with the step."""
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
-        layout, decay = self._counter.layout, self._config.momentum
-        self._slope = self._slope or GradientSignSample.of(gradients, layout)
-        momentum, unsaid = layout.split(self._momentum), layout.split(self._residual)
+        layout, decay = self._aggregator.layout, self._config.momentum
+        self._gradient_sample = self._gradient_sample or GradientSignSample.of(
+            gradients, layout, self._rng
+        )
+        momentum, residual = layout.split(self._momentum), layout.split(self._residual)
         for name, gradient in gradients.items():
             momentum[name].lerp_(gradient.mul_(scale), 1 - decay)
             gradient.lerp_(momentum[name], decay)
@@ -151,58 +172,58 @@ class SignMuon:
         left = self._steps_left = max(0, self._steps_left - 1)
         rate = self._learning_rate * (_LAST_GAINS[left] if left < len(_LAST_GAINS) else 1)
         for name, step in gradients.items():
-            unsaid[name].sub_(step, alpha=rate / VECTOR_UNIT if step.ndim < 2 else rate)
+            residual[name].sub_(step, alpha=rate / VECTOR_UNIT if step.ndim < 2 else rate)
         if self.local_steps > 1:
             for name, step in gradients.items():
                 working = self._working[name]
                 working.sub_(step.to(working.device), alpha=rate)
 
     def make_update(self, round_index: int) -> SignUpdate:
-        """The round's votes, which count as said then."""
-        votes = self.choose_votes()
-        self.say(round_index, votes)
-        return votes
+        """Choose the round's sign update and subtract it from the residual."""
+        signs = self.choose_signs()
+        self.commit_update(round_index, signs)
+        return signs
 
     @torch.no_grad()
-    def choose_votes(self) -> SignUpdate:
-        """A vote wherever more than half a unit is unsaid; if that is nowhere, where most is.
+    def choose_signs(self) -> SignUpdate:
+        """Return signs where the residual exceeds half a step, or else at its largest element.
 
-        An update without votes is refused, after which its trainer would begin anew for ever.
+        An empty update is rejected, after which its trainer would restart forever.
         """
-        unit = self._compute_unit(self._learning_rate, self._stretch)
-        limit = unit / 2 or math.inf  # votes that move nothing are not worth their bytes
+        step_size = self._compute_step_size(self._learning_rate, self._stretch)
+        limit = step_size / 2 or math.inf  # signs that move nothing are not worth their bytes
         parts = cut(self._residual.numel(), self._residual.device)
-        votes = join_votes([_find_above(self._residual, part, limit) for part in parts])
-        if len(votes) or not unit:
-            return votes
+        signs = join_signs([_find_above(self._residual, part, limit) for part in parts])
+        if len(signs) or not step_size:
+            return signs
         ends = int(self._residual.argmax()), int(self._residual.argmin())
-        most = max(ends, key=lambda one: abs(float(self._residual[one])))
-        return _find_above(self._residual, slice(most, most + 1), 0.0)
+        largest = max(ends, key=lambda position: abs(float(self._residual[position])))
+        return _find_above(self._residual, slice(largest, largest + 1), 0.0)
 
     @torch.no_grad()
-    def measure_distance(self, votes: SignUpdate) -> float:
-        """How far what is unsaid is from giving these votes, summed over all parameters.
+    def measure_distance(self, signs: SignUpdate) -> float:
+        """Return how far the residual is from producing `signs`, summed over all parameters.
 
-        Each counts nothing if the vote is ours; 1 if we were halfway between yes and no and it was
-        said, 2 and more if it is the opposite of ours.
+        The unit is the threshold, half a step: a matching parameter adds 0, a sign where the
+        residual is zero adds 1, and a sign opposite to ours adds 2 or more.
         """
-        limit = self._compute_unit(self._learning_rate, self._stretch) / 2 or math.inf
-        positions = torch.from_numpy(votes.positions).to(self._residual.device)
-        wishes = self._residual[positions] / limit
-        heard = (1 - wishes * torch.from_numpy(votes.signs).to(wishes.device)).clamp(min=0)
-        silent = (self._residual.abs() / limit - 1).clamp_(min=0).index_fill_(0, positions, 0)
-        return float(heard.sum() + silent.sum())
+        limit = self._compute_step_size(self._learning_rate, self._stretch) / 2 or math.inf
+        positions = torch.from_numpy(signs.positions).to(self._residual.device)
+        scaled = self._residual[positions] / limit
+        published = (1 - scaled * torch.from_numpy(signs.values).to(scaled.device)).clamp(min=0)
+        omitted = (self._residual.abs() / limit - 1).clamp_(min=0).index_fill_(0, positions, 0)
+        return float(published.sum() + omitted.sum())
 
     @torch.no_grad()
-    def say(self, round_index: int, votes: SignUpdate) -> None:
-        """These were the round's votes, whether `choose_votes` would have them or not."""
-        unit = self._compute_unit(self._learning_rate, self._stretch)
+    def commit_update(self, round_index: int, signs: SignUpdate) -> None:
+        """Subtract `signs` from the residual, whether or not `choose_signs` produced them."""
+        step_size = self._compute_step_size(self._learning_rate, self._stretch)
         for part in cut(self._residual.numel(), self._residual.device):
-            here = votes.on(part)
-            _move(self._residual[part], here, -unit)
-            if self._slope is not None:
-                self._slope.hide(part.start, here)
-        self._sent[round_index] = _Sent(votes, unit, self._slope)
+            here = signs.on(part)
+            _move(self._residual[part], here, -step_size)
+            if self._gradient_sample is not None:
+                self._gradient_sample.hide(part.start, here)
+        self._pending[round_index] = _PendingUpdate(signs, step_size, self._gradient_sample)
 
     @torch.no_grad()
     def apply(
@@ -213,14 +234,16 @@ class SignMuon:
         stretch: int = 1,
         fault_bound: int = 0,
     ) -> tuple[bool, ...]:
-        """Move the masters by a round's accepted contributions; says whose votes counted."""
-        tally = self._count(round_index, contributions, fault_bound)
+        """Apply weight decay and a round's updates to the masters; return which were included."""
+        aggregate = self._aggregate(round_index, contributions, fault_bound)
         decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
         if decay:
             self._masters.mul_(float(np.float32(1) - decay))
-        self._counter.apply(self._masters, tally, self._compute_unit(learning_rate, stretch))
+        self._aggregator.apply(
+            self._masters, aggregate, self._compute_step_size(learning_rate, stretch)
+        )
         self.forget_before(round_index + 1)
-        return tally.counted
+        return aggregate.included
 
     @torch.no_grad()
     def undo(
@@ -230,86 +253,88 @@ class SignMuon:
         stretch: int,
         fault_bound: int,
     ) -> None:
-        """Move the masters to where they were before a round, but for rounding."""
-        tally = self._counter.count(contributions, fault_bound=fault_bound)
-        self._counter.apply(self._masters, tally, -self._compute_unit(learning_rate, stretch))
+        """Revert a round on the masters, up to rounding error."""
+        aggregate = self._aggregator.aggregate(contributions, fault_bound=fault_bound)
+        self._aggregator.apply(
+            self._masters, aggregate, -self._compute_step_size(learning_rate, stretch)
+        )
         self._masters.div_(1 - learning_rate * self._config.weight_decay)
 
-    def leave(self) -> OptimizerState:
-        """What to give to `return_to`."""
+    def state_dict(self) -> OptimizerState:
+        """Return a copy of the state for `load_state_dict`."""
         return OptimizerState(
             self._masters.clone(),
             self._momentum.clone(),
             self._residual.clone(),
-            dict(self._sent),
+            dict(self._pending),
             self._window,
         )
 
-    def return_to(self, moment: OptimizerState) -> None:
-        """Know again what was known then."""
-        self._masters.copy_(moment.masters)
-        self._momentum.copy_(moment.momentum)
-        self._residual.copy_(moment.unsaid)
-        self._sent, self._window = dict(moment.sent), moment.window
+    def load_state_dict(self, state: OptimizerState) -> None:
+        """Restore a state from `state_dict`."""
+        self._masters.copy_(state.masters)
+        self._momentum.copy_(state.momentum)
+        self._residual.copy_(state.residual)
+        self._pending, self._window = dict(state.pending), state.window
 
-    def forget(self) -> None:
-        """All private memory ends, as it does with a trainer's process."""
+    def reset_state(self) -> None:
+        """Clear momentum, residual and pending updates, as a restart of the trainer would."""
         self._momentum.zero_()
         self._residual.zero_()
-        self._sent = {}
+        self._pending = {}
 
     def forget_before(self, round_index: int) -> None:
-        """The masters have had all earlier rounds, whether our votes were among them or not."""
-        for index in [one for one in tuple(self._sent) if one < round_index]:
-            del self._sent[index]
+        """Drop the pending updates of earlier rounds, whether or not they were included."""
+        for index in [index for index in tuple(self._pending) if index < round_index]:
+            del self._pending[index]
 
-    def _count(
+    def _aggregate(
         self, round_index: int, contributions: Sequence[Contribution[SignSource]], fault_bound: int
     ) -> Aggregate:
-        """Count the votes; if we trained in this round, too, note where they lead."""
-        sent = self._sent.get(round_index)
-        if sent is None or sent.slope is None:
-            return self._counter.count(contributions, fault_bound=fault_bound)
-        sighting = self.distrust.watch(sent.slope, self._tier)
-        tally = self._counter.count(contributions, sighting, fault_bound=fault_bound)
+        """Aggregate the updates and, if this peer trained in the round, update reputations."""
+        pending = self._pending.get(round_index)
+        if pending is None or pending.gradient_sample is None:
+            return self._aggregator.aggregate(contributions, fault_bound=fault_bound)
+        observation = self.reputation.watch(pending.gradient_sample, self._tier)
+        aggregate = self._aggregator.aggregate(contributions, observation, fault_bound=fault_bound)
         untrusted = {update.peer for update in contributions if not update.is_trusted}
-        self.distrust.on_round(round_index, sighting.ways, sighting.drifts, untrusted)
-        return tally
+        self.reputation.on_round(round_index, observation.directions, observation.drifts, untrusted)
+        return aggregate
 
-    def _compute_unit(self, learning_rate: float, stretch: int) -> float:
-        """What a parameter moves by if everybody holds it and says the same."""
+    def _compute_step_size(self, learning_rate: float, stretch: int) -> float:
+        """Return how far a parameter moves if all peers hold it and send the same sign."""
         return learning_rate * self._config.sign_step_scale * self._config.local_steps * stretch
 
     def _send_working(self) -> None:
-        """The same for parameters that are elsewhere, in portions, each rounded once."""
-        for name, whole in self._counter.layout.parts.items():
+        """Copy look-ahead weights to the offloaded model in chunks, rounding each once."""
+        for name, whole in self._aggregator.layout.parts.items():
             target = self._working[name].view(-1)
             for part in cut(target.numel(), self._masters.device):
                 here = slice(whole.start + part.start, whole.start + part.stop)
                 ahead = torch.add(self._masters[here], self._residual[here], alpha=_OWN_SHARE)
-                for sent in self._sent.values():
-                    _move(ahead, sent.votes.on(here), _OWN_SHARE * sent.unit)
+                for pending in self._pending.values():
+                    _move(ahead, pending.signs.on(here), _OWN_SHARE * pending.step_size)
                 target[part].copy_(ahead)
 
 
 def _find_above(vector: Tensor, part: slice, limit: float) -> SignUpdate:
-    """Votes for what is further from 0 than this; numpy finds them in a third of torch's time."""
+    """Return the signs of elements beyond `limit`; numpy takes a third of torch's time."""
     if vector.is_cpu:
         values = vector[part].numpy()
         places = np.flatnonzero(np.abs(values) > np.float32(limit))
         return SignUpdate(places + part.start, values[places] < 0)
-    found = (vector[part].abs() > limit).nonzero().squeeze(1) + part.start
-    return SignUpdate(found.cpu().numpy(), (vector[found] < 0).cpu().numpy())
+    positions_n = (vector[part].abs() > limit).nonzero().squeeze(1) + part.start
+    return SignUpdate(positions_n.cpu().numpy(), (vector[positions_n] < 0).cpu().numpy())
 
 
-def _move(vector: Tensor, votes: SignUpdate, unit: float) -> None:
-    steps = np.multiply(votes.signs, unit, dtype=np.float32)
-    positions = torch.from_numpy(votes.positions).to(vector.device)
+def _move(vector: Tensor, signs: SignUpdate, step_size: float) -> None:
+    steps = np.multiply(signs.values, step_size, dtype=np.float32)
+    positions = torch.from_numpy(signs.positions).to(vector.device)
     vector.index_add_(0, positions, torch.from_numpy(steps).to(vector))
 
 
 def without_idle_experts(gradients: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    """All but those of experts that no token came to: their old momentum would move them on."""
+    """Drop the gradients of experts that got no token: stale momentum would move them."""
     experts = [name for name in gradients if _EXPERT in name]
     if not experts:
         return gradients
@@ -319,9 +344,9 @@ def without_idle_experts(gradients: Mapping[str, Tensor]) -> Mapping[str, Tensor
 
 
 def compute_clip_scale(gradients: Mapping[str, Tensor], max_norm: float) -> float:
-    """What to multiply gradients by so that their global norm is at most `max_norm` (0: any).
+    """Return the factor that clips the global gradient norm to `max_norm` (0: no clipping).
 
-    A norm that is not finite is an error, before it can reach the private memory.
+    Raises ModelError for a non-finite norm, before it can reach the optimizer state.
     """
     norms = torch.stack([torch.linalg.vector_norm(gradient) for gradient in gradients.values()])
     norm = float(torch.linalg.vector_norm(norms))

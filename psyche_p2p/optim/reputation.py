@@ -1,20 +1,24 @@
-"""Whom this peer distrusts, for what it has seen itself. Nobody has to agree on anything here.
+"""Local reputation: the peers that this trainer reports. Peers need not agree on it.
 
-The public rules compare the votes of one round, and a liar that has seen the others' can pass them
-all. So each trainer names in its updates whom it distrusts, and enough reports exclude an update
-(`counting.py`). It has four reasons:
+The public filters compare one round's updates, and an attacker that has seen the others can pass
+them all. So each trainer lists in its updates the peers that it distrusts, and enough reports
+exclude an update (`aggregation.py`). A peer is reported for any of four reasons:
 
-- Votes lead uphill by a gradient that it has not published (as the server has one in C. Xie et al.,
-  "Zeno", arXiv 1805.10032).
-- Votes drift: round after round they pull a matrix one way, faster than Muon steps would.
-- Votes keep a habit: for many windows they move the same parameters the same way.
-- It has done a peer's work again, and that was other work.
+- Its signs are anti-correlated with an unpublished local gradient (like the server's in C. Xie et
+  al., "Zeno", arXiv 1805.10032). Of n recent signs, fewer than 0.495 n - 0.7 sqrt(n) point
+  downhill.
+- Drift: its signs move a matrix along one singular direction faster than max(1.25 Muon steps, 2 x
+  the median peer).
+- Persistent bias: the EMA of its signs has an RMS above max(0.5 Muon steps, 2 x the median peer).
+- It failed an audit by this trainer.
+
+The sampled coordinates and start directions must stay secret. They come from an injected generator,
+never from the global ones, which user code may seed.
 """
 
 from __future__ import annotations
 
 import math
-import random
 from collections import defaultdict, deque
 from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field
@@ -32,43 +36,46 @@ from psyche_p2p.optim.muon import MATRIX_SIZE, ROW_SIZE
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 MIN_DOWNHILL = 0.495
-"""The share of a peer's recent votes that has to lead downhill (docs/experiments.md)."""
+"""Minimum fraction of a peer's recent signs that point downhill."""
 FREE_DRIFT, MAX_DRIFT = 1.25, 2
-"""How fast votes may drift in any case, in Muon steps; and how many times as fast as is usual."""
-FREE_HABIT, MAX_HABIT = 0.5, 2
-"""The same for the mean of a peer's votes over many rounds, which honest work keeps near 0.3."""
+"""Drift that is always allowed, in Muon steps; and the allowed multiple of the median."""
+FREE_BIAS, MAX_BIAS = 0.5, 2
+"""Likewise for the EMA of a peer's signs, which honest training keeps near 0.3 Muon steps."""
 FIRST_ROUNDS, MOST_ROUNDS = 16, 256
-"""How long distrust outlasts its cause: twice as long each time, or a liar would take turns.
+"""Rounds that a report outlasts its cause; doubled each time, against on-off attacks.
 
-After other work it is the longest at once: the next audit may be far off."""
+A failed audit gets the maximum at once: the next audit may be far off.
+"""
 _SAMPLED = 1 << 18  # parameters, at most
 _DECAY = 0.9  # of the evidence, a round
-_WATCHED = 1 << 16  # parameters, for habits
-_HABIT_DECAY = 0.97  # over two windows, since momentum makes habits within one
+_WATCHED = 1 << 16  # parameters in the bias sketch
+_BIAS_DECAY = 0.97  # spans two reset intervals, since momentum correlates signs within one
 _MATRICES = "matrices"
-_FAINT = 0.01  # a first direction, beside what votes add to it
+_FAINT = 0.01  # scale of the initial direction, relative to what updates add
 _CHANCE = 0.7
-"""Of n recent votes, so many times the root of n may lead uphill by chance: two deviations."""
+"""Slack for chance, times sqrt(n) for n recent signs: two standard deviations."""
 
 
 @dataclass(frozen=True, slots=True)
 class GradientSignSample:
-    """Which way is downhill for every so many parameters; others do not know for which."""
+    """The descent direction on every `stride`-th parameter, from a secret offset."""
 
     first: int
     stride: int
     downhill: NDArray[np.int8]
-    """1 for up, -1 for down, 0 where nobody is judged."""
+    """1 for up, -1 for down, 0 where updates are not checked."""
 
     @staticmethod
-    def of(gradients: Mapping[str, Tensor], layout: VectorLayout) -> GradientSignSample:
-        """A sample of these gradients; some tensors may have none.
+    def of(
+        gradients: Mapping[str, Tensor], layout: VectorLayout, rng: np.random.Generator
+    ) -> GradientSignSample:
+        """Sample the gradients of hidden matrices; some tensors may have none.
 
-        Only of matrices inside the model. In norms, and in the rows of tokens that do not occur,
-        honest votes are all right or all wrong at once: liars would hide behind these.
+        In norms and in the rows of absent tokens, honest signs are all right or all wrong at once,
+        and attackers could hide behind that noise.
         """
         stride = -(-layout.size // _SAMPLED) | 1  # odd, or it would stay in a few columns
-        first = random.randrange(stride)
+        first = int(rng.integers(stride))
         sample = next(iter(gradients.values())).new_zeros(len(range(first, layout.size, stride)))
         for name, gradient in gradients.items():
             if gradient.ndim < 2 or name in TOKEN_TENSORS:
@@ -79,36 +86,35 @@ class GradientSignSample:
         return GradientSignSample(first, stride, -sample.sign().to(torch.int8).cpu().numpy())
 
     def hide(self, place: int, own: SignUpdate) -> None:
-        """Judge nobody where we have said ourselves which way we want to go, from a place on."""
+        """Drop the coordinates that `own`, which starts at `place`, has made public."""
         beyond = own.positions + (place - self.first)
         sampled = beyond // self.stride
         self.downhill[sampled[sampled * self.stride == beyond]] = 0
 
-    def count(self, place: int, said_n: NDArray[np.int8]) -> tuple[int, int]:
-        """How many of the votes from a place on are seen to lead downhill, and how many uphill."""
-        sample = said_n[(self.first - place) % self.stride :: self.stride]
+    def count(self, place: int, signs_n: NDArray[np.int8]) -> tuple[int, int]:
+        """Count the sampled signs, starting at `place`, that point downhill and uphill."""
+        sample = signs_n[(self.first - place) % self.stride :: self.stride]
         before = len(range(self.first, place, self.stride))
         products = self.downhill[before : before + len(sample)] * sample
         return int(np.count_nonzero(products > 0)), int(np.count_nonzero(products < 0))
 
 
 class Drift:
-    """How fast one peer's votes keep pulling a matrix in one direction, in two vectors of memory.
+    """Tracker of one peer's drift along the top singular direction of one matrix.
 
-    Honest votes add up to their peer's Muon steps, which go no further in one direction than in any
-    other; what looks like more in one round is taken back in the next. The direction is followed by
-    a power method that takes one step a round (E. Oja, 1982), and each round is measured along what
-    the earlier ones gave: so noise adds nothing.
+    Honest signs add up to Muon steps, which have a flat spectrum; an excess in one round is taken
+    back in the next. The singular vectors u and v follow one step of power iteration a round (E.
+    Oja, 1982). The drift is the EMA of u^T S v, with u and v from before the round's signs S, so
+    that noise averages out.
     """
 
-    def __init__(self, rows: int, columns: int) -> None:
-        unknown = np.random.default_rng(random.getrandbits(63))  # to liars
+    def __init__(self, rows: int, columns: int, rng: np.random.Generator) -> None:
         self._left_r = np.zeros(rows, np.float32)
-        self._right_c = _FAINT * unknown.standard_normal(columns, np.float32)
+        self._right_c = _FAINT * rng.standard_normal(columns, np.float32)
         self._pull = 0.0
 
     def follow(self, signs_rc: Tensor) -> float:
-        """Take in a round; the root mean square of a Muon step that pulls as hard, in votes."""
+        """Add a round; return the RMS, in signs, of a Muon step with the same drift."""
         pulled_r = signs_rc.mv(torch.from_numpy(_normalize(self._right_c))).numpy()
         self._pull += (1 - _DECAY) * (float(pulled_r @ _normalize(self._left_r)) - self._pull)
         self._left_r = _DECAY * self._left_r + pulled_r
@@ -122,30 +128,33 @@ def _normalize(vector: NDArray[np.float32]) -> NDArray[np.float32]:
 
 
 class BiasSketch:
-    """Parameters drawn once and in secret, on which the mean of every peer's votes is kept.
+    """Coordinates, sampled once and in secret, on which each peer's EMA of signs is kept.
 
-    An honest peer's gradient changes as the model learns, so that its votes average out. A push has
-    to stay the same to get anywhere, however faint it is and whatever true votes go with it.
+    An honest gradient changes as the model learns, so its signs average out. A poisoning signal
+    must keep its direction to have an effect, however faint it is and whatever honest signs cover
+    it.
     """
 
-    def __init__(self, layout: VectorLayout) -> None:
-        unknown = np.random.default_rng(random.getrandbits(63))  # to liars
-        self._places = np.sort(unknown.integers(layout.size, size=_WATCHED))
+    def __init__(self, layout: VectorLayout, rng: np.random.Generator) -> None:
+        self._places = np.sort(rng.integers(layout.size, size=_WATCHED))
         kinds: dict[str, NDArray[np.bool_]] = {}
         for name, part in layout.parts.items():
             if len(layout.shapes[name]) > 1:
                 kind = name if name in TOKEN_TENSORS else _MATRICES
                 kinds.setdefault(kind, np.zeros(_WATCHED, np.bool_))[self._find(part)] = True
-        self._kinds = {kind: np.flatnonzero(one) for kind, one in kinds.items() if one.any()}
+        self._kinds = {kind: np.flatnonzero(mask) for kind, mask in kinds.items() if mask.any()}
 
-    def follow(self, means: NDArray[np.float32], place: int, said_n: NDArray[np.int8]) -> None:
-        """Take a round's votes from a place on into a peer's means."""
-        here = self._find(slice(place, place + len(said_n)))
-        means[here] += (1 - _HABIT_DECAY) * (said_n[self._places[here] - place] - means[here])
+    def follow(self, means: NDArray[np.float32], place: int, signs_n: NDArray[np.int8]) -> None:
+        """Update a peer's EMA with the signs that start at `place`."""
+        here = self._find(slice(place, place + len(signs_n)))
+        means[here] += (1 - _BIAS_DECAY) * (signs_n[self._places[here] - place] - means[here])
 
     def measure(self, means: NDArray[np.float32]) -> dict[str, float]:
-        """Their root mean square in embedding, head and all other matrices, in votes."""
-        return {kind: math.sqrt(np.square(means[one]).mean()) for kind, one in self._kinds.items()}
+        """Return the RMS of the EMA, in signs, for embedding, LM head and hidden matrices."""
+        return {
+            kind: math.sqrt(np.square(means[indices]).mean())
+            for kind, indices in self._kinds.items()
+        }
 
     def _find(self, part: slice) -> slice:
         return slice(*np.searchsorted(self._places, (part.start, part.stop)))
@@ -153,7 +162,7 @@ class BiasSketch:
 
 @dataclass(slots=True)
 class _Trace:
-    """What is kept of one peer's votes from round to round."""
+    """One peer's drift and bias state across rounds."""
 
     drifts: dict[tuple[Tier, int], Drift] = field(default_factory=dict)
     means: NDArray[np.float32] = field(default_factory=lambda: np.zeros(_WATCHED, np.float32))
@@ -161,51 +170,54 @@ class _Trace:
 
 @dataclass(slots=True)
 class RoundObservation:
-    """What a trainer sees of the votes of a round that it trained in."""
+    """The `UpdateObserver` of a round that this peer trained in."""
 
-    slope: GradientSignSample
+    gradient_sample: GradientSignSample
     tier: Tier
-    watchlist: BiasSketch
+    sketch: BiasSketch
+    rng: np.random.Generator
     traces: defaultdict[PeerId, _Trace]
-    """These outlast the round."""
-    ways: dict[PeerId, tuple[int, int]] = field(default_factory=dict)
-    """How many of each peer's votes lead downhill, and how many uphill."""
+    """Shared with `Reputation`; they outlast the round."""
+    directions: dict[PeerId, tuple[int, int]] = field(default_factory=dict)
+    """Each peer's counts of downhill and uphill signs."""
     drifts: dict[PeerId, float] = field(default_factory=dict)
-    """That of each peer's fastest matrix."""
+    """Each peer's largest drift over all matrices."""
 
     def observe_signs(
-        self, whose: Contribution[SignSource], place: int, said_n: NDArray[np.int8]
+        self, contribution: Contribution[SignSource], place: int, signs_n: NDArray[np.int8]
     ) -> None:
-        # what is good for a larger model than ours we cannot tell
-        if whose.peer is not None and whose.tier >= self.tier:
-            downhill, uphill = self.slope.count(place, said_n)
-            known = self.ways.get(whose.peer, (0, 0))
-            self.ways[whose.peer] = known[0] + downhill, known[1] + uphill
-            self.watchlist.follow(self.traces[whose.peer].means, place, said_n)
+        # the local gradient says nothing about a larger tier
+        if contribution.peer is not None and contribution.tier >= self.tier:
+            downhill, uphill = self.gradient_sample.count(place, signs_n)
+            known = self.directions.get(contribution.peer, (0, 0))
+            self.directions[contribution.peer] = known[0] + downhill, known[1] + uphill
+            self.sketch.follow(self.traces[contribution.peer].means, place, signs_n)
 
-    def observe_matrix(self, whose: Contribution[SignSource], place: int, signs_rc: Tensor) -> None:
-        if whose.peer is None:
+    def observe_matrix(
+        self, contribution: Contribution[SignSource], place: int, signs_rc: Tensor
+    ) -> None:
+        if contribution.peer is None:
             return
-        matrices, key = self.traces[whose.peer].drifts, (whose.tier, place)
+        matrices, key = self.traces[contribution.peer].drifts, (contribution.tier, place)
         if key not in matrices:
-            matrices[key] = Drift(*signs_rc.shape)
+            matrices[key] = Drift(signs_rc.shape[0], signs_rc.shape[1], self.rng)
         drift = matrices[key].follow(signs_rc)
-        self.drifts[whose.peer] = max(self.drifts.get(whose.peer, 0.0), drift)
+        self.drifts[contribution.peer] = max(self.drifts.get(contribution.peer, 0.0), drift)
 
 
 @dataclass(slots=True)
 class _Record:
-    votes: float = 0.0
-    """How many of its votes were seen, the older the less."""
+    signs: float = 0.0
+    """Exponentially decayed count of sampled signs."""
     surplus: float = 0.0
-    """How many more of them led downhill than had to."""
+    """Exponentially decayed count of downhill signs beyond the required fraction."""
     seen_round: int = 0
     until_round: int = 0
-    """Before which it is distrusted."""
+    """The peer is reported before this round."""
     rounds: int = 0
-    """For how long it was the last time."""
+    """Duration of the last report."""
     failed_until_round: int = 0
-    """Before which it is remembered to have done other work."""
+    """A failed audit is remembered before this round."""
 
     def distrust(self, index: int) -> None:
         if index >= self.until_round:
@@ -214,97 +226,106 @@ class _Record:
 
 
 class Reputation:
-    """Remembers what others' votes did; one thread may tell it of rounds, another of audits."""
+    """Evidence against other peers. One thread may add rounds while another adds audits."""
 
-    def __init__(self, layout: VectorLayout, sign_step_scale: float) -> None:
+    def __init__(
+        self, layout: VectorLayout, sign_step_scale: float, rng: np.random.Generator
+    ) -> None:
+        self._rng = rng
         self._sign_step_scale = sign_step_scale
-        self._watchlist = BiasSketch(layout)
+        self._sketch = BiasSketch(layout, rng)
         self._records: dict[PeerId, _Record] = {}
         self._traces = defaultdict[PeerId, _Trace](_Trace)
-        self._caught: deque[PeerId] = deque(maxlen=MAX_DISTRUSTED)
+        self._failed_audits: deque[PeerId] = deque(maxlen=MAX_DISTRUSTED)
         self.peers: tuple[PeerId, ...] = ()
-        """Whom we distrust now, the worst first."""
+        """The currently reported peers, worst first."""
 
-    def watch(self, slope: GradientSignSample, tier: Tier) -> RoundObservation:
-        """What to show a round's votes to, which began on this slope."""
-        return RoundObservation(slope, tier, self._watchlist, self._traces)
+    def watch(self, gradient_sample: GradientSignSample, tier: Tier) -> RoundObservation:
+        """Create the observer for a round whose first gradient gave `gradient_sample`."""
+        return RoundObservation(gradient_sample, tier, self._sketch, self._rng, self._traces)
 
-    def on_other_work(self, peer: PeerId) -> None:
-        """We have done this peer's work again, and it gave other votes."""
-        self._caught.append(peer)
+    def on_failed_audit(self, peer: PeerId) -> None:
+        """Record that re-executing the peer's training gave a different update."""
+        self._failed_audits.append(peer)
 
     def on_round(
         self,
         index: int,
-        ways: Mapping[PeerId, tuple[int, int]],
+        directions: Mapping[PeerId, tuple[int, int]],
         drifts: Mapping[PeerId, float],
         untrusted: Container[PeerId | None] = (),
     ) -> None:
-        """Take in what a `RoundObservation` has found. `untrusted` peers are judged, but set no norm."""
-        for peer, (downhill, uphill) in ways.items():
+        """Add a `RoundObservation`'s results. `untrusted` peers are checked but set no median."""
+        for peer, (downhill, uphill) in directions.items():
             if downhill + uphill:
-                self._note_ways(self._note_seen(peer, index), downhill, uphill)
-        for peer in (*ways, *drifts):
-            self._note_seen(peer, index)
+                self._record_directions(self._touch(peer, index), downhill, uphill)
+        for peer in (*directions, *drifts):
+            self._touch(peer, index)
         drifting = _find_outliers(
             drifts, FREE_DRIFT * MATRIX_SIZE / self._sign_step_scale, MAX_DRIFT, untrusted
         )
-        for peer in drifting | self._find_habitual(ways, untrusted):
-            self._note_seen(peer, index).distrust(index)
-        while self._caught:
-            self._note_seen(self._caught.popleft(), index).failed_until_round = index + MOST_ROUNDS
+        for peer in drifting | self._find_biased(directions, untrusted):
+            self._touch(peer, index).distrust(index)
+        while self._failed_audits:
+            self._touch(self._failed_audits.popleft(), index).failed_until_round = (
+                index + MOST_ROUNDS
+            )
         records = {k: v for k, v in self._records.items() if index < v.seen_round + MOST_ROUNDS}
         recent = {k for k, v in records.items() if index < v.seen_round + FIRST_ROUNDS}
         for peer in self._traces.keys() - recent:
             del self._traces[peer]
         self._records = records
-        self.peers = self._choose_names(index, drifts, untrusted)
+        self.peers = self._select_reports(index, drifts, untrusted)
 
-    def _find_habitual(
+    def _find_biased(
         self, judged: Collection[PeerId], untrusted: Container[PeerId | None]
     ) -> set[PeerId]:
-        habits = defaultdict[str, dict[PeerId, float]](dict)
+        biases = defaultdict[str, dict[PeerId, float]](dict)
         for peer in judged:
-            for kind, size in self._watchlist.measure(self._traces[peer].means).items():
+            for kind, size in self._sketch.measure(self._traces[peer].means).items():
                 step = (MATRIX_SIZE if kind == _MATRICES else ROW_SIZE) / self._sign_step_scale
-                habits[kind][peer] = size / step
+                biases[kind][peer] = size / step
         return set().union(
-            *(_find_outliers(one, FREE_HABIT, MAX_HABIT, untrusted) for one in habits.values())
+            *(_find_outliers(sizes, FREE_BIAS, MAX_BIAS, untrusted) for sizes in biases.values())
         )
 
-    def _choose_names(
-        self, index: int, speakers: Collection[PeerId], untrusted: Container[PeerId | None]
+    def _select_reports(
+        self, index: int, contributors: Collection[PeerId], untrusted: Container[PeerId | None]
     ) -> tuple[PeerId, ...]:
-        """If most seem to do other work, it is rather our machine that computes otherwise.
+        """Select the peers to report, ignoring audits if most peers fail them.
 
-        This round's contributors come first, or discarded Sybil keys could fill the header.
+        In that case it is probably this machine that computes differently. This round's
+        contributors come first, or discarded Sybil keys could fill the header.
         """
-        trusted = {peer for peer in speakers if peer not in untrusted}
+        trusted = {peer for peer in contributors if peer not in untrusted}
         records = self._records
-        failed = {peer for peer, one in records.items() if index < one.failed_until_round}
+        failed = {peer for peer, record in records.items() if index < record.failed_until_round}
         if 2 * len(failed.intersection(trusted)) > len(trusted):
             failed.clear()
         named = (k for k, v in records.items() if k in failed or index < v.until_round)
-        worst = sorted(named, key=lambda peer: (peer not in speakers, records[peer].surplus))
+        worst = sorted(named, key=lambda peer: (peer not in contributors, records[peer].surplus))
         return tuple(worst[:MAX_DISTRUSTED])
 
-    def _note_seen(self, peer: PeerId, index: int) -> _Record:
+    def _touch(self, peer: PeerId, index: int) -> _Record:
         record = self._records.setdefault(peer, _Record())
         record.seen_round = index
         return record
 
     @staticmethod
-    def _note_ways(record: _Record, downhill: int, uphill: int) -> None:
+    def _record_directions(record: _Record, downhill: int, uphill: int) -> None:
         record.surplus = _DECAY * record.surplus + downhill - MIN_DOWNHILL * (downhill + uphill)
-        record.votes = _DECAY * record.votes + downhill + uphill
-        if record.surplus < -_CHANCE * record.votes**0.5:
+        record.signs = _DECAY * record.signs + downhill + uphill
+        if record.surplus < -_CHANCE * record.signs**0.5:
             record.distrust(record.seen_round)
 
 
 def _find_outliers(
-    found: Mapping[PeerId, float], free: float, times: float, untrusted: Container[PeerId | None]
+    figures: Mapping[PeerId, float],
+    free: float,
+    times: float,
+    untrusted: Container[PeerId | None],
 ) -> set[PeerId]:
     """Return the peers whose figure is above `free`, and above `times` the trusted median."""
-    usual = [figure for peer, figure in found.items() if peer not in untrusted]
+    usual = [figure for peer, figure in figures.items() if peer not in untrusted]
     limit = max(free, times * median_low(usual)) if usual else free
-    return {peer for peer, one in found.items() if one > limit}
+    return {peer for peer, figure in figures.items() if figure > limit}

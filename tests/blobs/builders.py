@@ -1,4 +1,4 @@
-"""Small blobs of every kind, and what an honest reader would expect them to be."""
+"""Small blobs of every kind, and their expectations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import BlobKind
-from tests.codec.builders import make_layout, make_votes
+from tests.codec.builders import make_layout, make_signs
 
 TRAINER = Identity.from_seed(hash_bytes(b"trainer")).peer_id
 STRANGER = Identity.from_seed(hash_bytes(b"stranger")).peer_id
@@ -44,15 +44,15 @@ SHARED = replace(ORIGIN, batch=None, producer=None)
 def make_update(seed: int = 0, *, origin: Origin = ORIGIN) -> SealedBlob:
     """An update of the codec tests' small model."""
     layout = make_layout(origin.tier)
-    votes = make_votes(layout.size, np.random.default_rng(seed))
-    return seal_update(origin, layout, votes, tokens=1024, loss=2.5)
+    signs = make_signs(layout.size, np.random.default_rng(seed))
+    return seal_update(origin, layout, signs, tokens=1024, loss=2.5)
 
 
 def make_tiny_update() -> SealedBlob:
-    """One that can be checked by hand: a goes up at 0 and down at 5, b only down at 11."""
+    """Return an update to check by hand: a goes up at 0 and down at 5, b down at 11."""
     layout = VectorLayout.of({"a": (2, 4), "b": (4, 4)})
-    votes = SignUpdate(np.array([0, 5, 19]), np.array([False, True, True]))
-    return seal_update(ORIGIN, layout, votes, tokens=1, loss=0.0)
+    signs = SignUpdate(np.array([0, 5, 19]), np.array([False, True, True]))
+    return seal_update(ORIGIN, layout, signs, tokens=1, loss=0.0)
 
 
 def make_targets(seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5) -> SealedBlob:
@@ -70,7 +70,7 @@ def make_targets(seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5) 
 def make_compact_targets(
     seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5
 ) -> SealedBlob:
-    """The same targets in the compact form."""
+    """Return the targets of `make_targets` in the compact form."""
     plain = read_teacher_targets(read_layout(make_targets(seed, samples, tokens, k).to_bytes()))
     return seal_compact_targets(
         ORIGIN,
@@ -100,7 +100,7 @@ def make_large(size_bytes: int, seed: int = 0) -> SealedBlob:
 
 
 def expect(sealed: SealedBlob) -> Expectation:
-    """What a reader who knows all about a blob expects."""
+    """Return the exact expectation of a blob."""
     header = sealed.header
     return Expectation(
         max_bytes=MAX_BYTES,

@@ -2,7 +2,7 @@
 
     python -m tests.vectors.regenerate      # only when the protocol itself changes
 
-Each value follows from the bytes beside it by docs/protocol.md, "Blobs", alone.
+Each value follows from the bytes beside it by docs/reference/protocol.md, "Blobs", alone.
 """
 
 from __future__ import annotations

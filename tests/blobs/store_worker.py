@@ -1,6 +1,6 @@
-"""What tests run in processes of their own, to kill them: python -m tests.blobs.store_worker.
+"""Store operations for tests to run in a subprocess and kill: python -m tests.blobs.store_worker.
 
-Every line it prints has happened before it is printed.
+Each output line is printed after the action that it reports.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A spoilt disk: found, reported, and repaired by fetching only what is bad."""
+"""Disk corruption is detected, reported, and repaired by fetching only the bad chunks."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def flip(offset: int) -> Callable[[bytearray], object]:
 
 
 def fetch_missing(store: BlobStore, manifest: ChunkManifest, source: SealedBlob) -> list[int]:
-    """What a peer does after a check: ask another for the chunks that are missing."""
+    """Fetch the missing chunks from another store, as a peer does after a check."""
     partial = store.receive(manifest)
     assert partial is not None
     with partial:
@@ -61,7 +61,7 @@ def fetch_missing(store: BlobStore, manifest: ChunkManifest, source: SealedBlob)
     return missing
 
 
-def test_a_sound_store_has_nothing_to_report(store: BlobStore) -> None:
+def test_intact_store_has_nothing_to_report(store: BlobStore) -> None:
     sealed = [make_update(1), make_update(2)]
     sizes = [each.manifest.size_bytes for each in sealed]
     for each in sealed:
@@ -90,10 +90,10 @@ def test_only_the_bad_chunks_are_fetched_again(
     sealed = make_large(SIZE)
     change_file(store.folders.blob(store.add(sealed)), change)
     store.pin(sealed.blob_hash, RoundIndex(1))
-    told: list[int] = []
-    report = check_store(store, told.append)
+    progress: list[int] = []
+    report = check_store(store, progress.append)
     assert report.damaged == (DamagedBlob(sealed.blob_hash, sealed.manifest, missing),)
-    assert len(told) == 1
+    assert len(progress) == 1
     assert not store.has(sealed.blob_hash)
     assert fetch_missing(store, sealed.manifest, sealed) == list(missing)
     assert bytes(store.read(sealed.blob_hash)) == sealed.to_bytes()
@@ -150,7 +150,7 @@ def test_a_blob_that_vanishes_meanwhile_is_not_reported(
     assert store.incomplete() == []
 
 
-def test_what_killed_processes_left_is_swept_up(store: BlobStore) -> None:
+def test_leftovers_of_killed_processes_are_removed(store: BlobStore) -> None:
     sealed, gone = make_large(SIZE), make_update()
     for each in (sealed, gone):
         store.add(each)

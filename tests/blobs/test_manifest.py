@@ -44,7 +44,7 @@ def test_the_hash_is_that_of_the_encoded_manifest() -> None:
     assert compute_blob_hash(manifest) == hash_bytes(expected)
 
 
-def test_a_manifest_is_believed_only_under_its_own_hash() -> None:
+def test_manifest_is_accepted_only_under_its_own_hash() -> None:
     manifest = compute_manifest([bytes(3 * CHUNK_BYTES)])
     encoded, blob_hash = encode(manifest), compute_blob_hash(manifest)
     assert decode_manifest(encoded, blob_hash, LIMIT) == manifest
@@ -66,8 +66,8 @@ def test_a_manifest_is_believed_only_under_its_own_hash() -> None:
 def test_a_manifest_that_contradicts_itself_is_refused(
     change: dict[str, object], reason: str
 ) -> None:
-    lie = replace(compute_manifest([bytes(CHUNK_BYTES + 1)]), **change)  # type: ignore[arg-type]
-    encoded = encode(lie)
+    forged = replace(compute_manifest([bytes(CHUNK_BYTES + 1)]), **change)  # type: ignore[arg-type]
+    encoded = encode(forged)
     with pytest.raises(BlobError, match=reason):
         decode_manifest(encoded, BlobHash(hash_bytes(encoded)), LIMIT)
 
@@ -81,7 +81,7 @@ def test_any_bytes_are_a_manifest_or_a_blob_error(data: bytes) -> None:
     assert encode(manifest) == data
 
 
-def test_a_chunk_of_another_place_or_length_is_none() -> None:
+def test_chunk_with_wrong_index_or_length_is_refused() -> None:
     manifest = compute_manifest([bytes(CHUNK_BYTES) + b"tail"])
     assert is_chunk(manifest, 1, b"tail")
     assert not is_chunk(manifest, 1, b"tial")

@@ -42,7 +42,7 @@ def age(store: BlobStore, blob_hash: BlobHash, seconds: int) -> None:
 @pytest.mark.parametrize(
     "make", [make_update, make_parameters, functools.partial(make_large, 3_000_000)]
 )
-def test_what_is_added_can_be_read(store: BlobStore, make: Callable[[], SealedBlob]) -> None:
+def test_added_blob_can_be_read(store: BlobStore, make: Callable[[], SealedBlob]) -> None:
     sealed = make()
     blob_hash = store.add(sealed)
     assert blob_hash == sealed.blob_hash
@@ -52,7 +52,7 @@ def test_what_is_added_can_be_read(store: BlobStore, make: Callable[[], SealedBl
     assert store.manifest(blob_hash) == sealed.manifest
 
 
-def test_adding_twice_is_adding_once(store: BlobStore) -> None:
+def test_add_is_idempotent(store: BlobStore) -> None:
     sealed = make_update()
     assert store.add(sealed) == store.add(sealed)
     assert store.usage().blobs == 1
@@ -121,7 +121,7 @@ def test_threads_may_write_chunks_at_once(store: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("bits", [b"", b"\xff", b"\xff" * 9, b"\xff\xff", b"\x00\x00"])
-def test_the_bits_are_never_believed(store: BlobStore, bits: bytes) -> None:
+def test_marked_chunks_are_verified_on_resume(store: BlobStore, bits: bytes) -> None:
     sealed = make_large(9 * CHUNK_BYTES)
     with begin(store, sealed) as partial:
         partial.write_chunk(3, chunks_of(sealed)[3])
@@ -132,7 +132,7 @@ def test_the_bits_are_never_believed(store: BlobStore, bits: bytes) -> None:
         assert believed == ({3} if bits == b"\xff\xff" else set())
 
 
-def test_a_partial_blob_belongs_to_one_at_a_time(store: BlobStore) -> None:
+def test_partial_blob_is_locked_exclusively(store: BlobStore) -> None:
     sealed = make_large(CHUNK_BYTES)
     other = BlobStore.open(store.folders.root, BUDGET)
     with begin(store, sealed), pytest.raises(Unavailable, match="another process is fetching"):
@@ -141,7 +141,7 @@ def test_a_partial_blob_belongs_to_one_at_a_time(store: BlobStore) -> None:
         pass
 
 
-def test_what_others_must_not_see_halfway_happens_under_the_lock(
+def test_eviction_publishing_and_pinning_hold_the_lock(
     store: BlobStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Making room, the renames of publishing, and pinning: each finds the store's lock taken."""
@@ -166,7 +166,7 @@ def test_what_others_must_not_see_halfway_happens_under_the_lock(
     assert seen == ["_make_room", "sync_folder", "pin", "remove_blob"]
 
 
-def test_the_oldest_blob_makes_room(tmp_path: Path) -> None:
+def test_oldest_blob_is_evicted_first(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 3_500_000)
     old, older, new = (make_large(1_000_000, seed) for seed in range(3))
     for seconds, sealed in ((2000, old), (1000, older), (3000, new)):
@@ -178,10 +178,10 @@ def test_the_oldest_blob_makes_room(tmp_path: Path) -> None:
     assert store.usage().size_bytes <= 3_500_000
 
 
-def test_a_store_with_room_is_not_counted_for_every_blob(
+def test_store_with_room_is_not_scanned_for_every_blob(
     store: BlobStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or each update costs more than the last, until there are a hundred thousand."""
+    """Otherwise each update would cost more than the last, up to a hundred thousand blobs."""
     listed: list[int] = []
 
     def pinned(_folders: StoreFolders) -> dict[BlobHash, RoundIndex]:
@@ -194,7 +194,7 @@ def test_a_store_with_room_is_not_counted_for_every_blob(
     assert listed == [0]
 
 
-def test_what_a_round_holds_is_never_evicted(tmp_path: Path) -> None:
+def test_blob_pinned_by_a_recent_round_is_not_evicted(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_500_000)
     held, free = make_large(1_000_000, 0), make_large(1_000_000, 1)
     age(store, store.add(held), 1000)
@@ -206,7 +206,7 @@ def test_what_a_round_holds_is_never_evicted(tmp_path: Path) -> None:
     assert store.usage().pinned_bytes == held.manifest.size_bytes
 
 
-def test_a_full_store_lets_go_of_the_earliest_rounds_and_never_of_the_last(
+def test_full_store_evicts_earliest_rounds_but_not_the_latest(
     tmp_path: Path,
 ) -> None:
     store = BlobStore.open(tmp_path, 6_500_000)
@@ -214,13 +214,13 @@ def test_a_full_store_lets_go_of_the_earliest_rounds_and_never_of_the_last(
     for index, blob_hash in enumerate(reversed(blobs)):
         store.pin(blob_hash, RoundIndex(index))
     store.add(make_large(1_300_000, 6))
-    assert [store.has(one) for one in blobs] == [True] * 5 + [False]
+    assert [store.has(blob_hash) for blob_hash in blobs] == [True] * 5 + [False]
     with pytest.raises(StorageError, match="too much of that is held"):
         store.add(make_large(3_000_000, 7))
     assert store.usage().blobs == 6
 
 
-def test_a_blob_that_cannot_fit_costs_nothing_that_is_there(tmp_path: Path) -> None:
+def test_blob_that_cannot_fit_evicts_nothing(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_500_000)
     held, free = make_large(1_000_000, 0), make_large(1_000_000, 1)
     store.add(held)
@@ -233,7 +233,7 @@ def test_a_blob_that_cannot_fit_costs_nothing_that_is_there(tmp_path: Path) -> N
     assert store.incomplete() == []
 
 
-def test_what_others_send_leaves_room_for_our_own_work(tmp_path: Path) -> None:
+def test_received_blobs_leave_a_reserve_for_local_ones(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_000_000)
     theirs, more = make_large(1_700_000, 0), make_large(200_000, 1)
     with begin(store, theirs):
@@ -243,7 +243,7 @@ def test_what_others_send_leaves_room_for_our_own_work(tmp_path: Path) -> None:
     assert store.has(more.blob_hash)
 
 
-def test_an_abandoned_transfer_makes_room_and_one_at_work_does_not(tmp_path: Path) -> None:
+def test_abandoned_transfer_is_evicted_and_active_one_is_not(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_700_000)
     sealed, small = make_large(2_000_000), make_large(300_000, 2)
     store.add(small)
@@ -255,7 +255,7 @@ def test_an_abandoned_transfer_makes_room_and_one_at_work_does_not(tmp_path: Pat
     assert store.incomplete() == []
 
 
-def test_a_round_may_hold_a_blob_that_is_still_to_come(store: BlobStore) -> None:
+def test_blob_can_be_pinned_before_it_arrives(store: BlobStore) -> None:
     sealed = make_update()
     assert not store.pin(sealed.blob_hash, ROUND)
     store.add(sealed)
@@ -281,7 +281,7 @@ def test_a_reader_keeps_a_blob_that_is_removed(store: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("damage", [None, b"", b"junk"])
-def test_a_lost_manifest_is_made_anew(store: BlobStore, damage: bytes | None) -> None:
+def test_lost_manifest_is_rebuilt(store: BlobStore, damage: bytes | None) -> None:
     sealed = make_large(2 * CHUNK_BYTES)
     path = store.folders.manifest(store.add(sealed))
     path.unlink()

@@ -68,10 +68,10 @@ def test_kill_9_in_the_middle_of_writes_loses_no_chunk_that_was_written(tmp_path
             assert still_missing <= CHUNKS + 1 - written, f"seed {seed}: chunks were lost"
             # a line for each chunk, and one when the blob is published: a kill that always came
             # before that would leave it complete and unpublished for ever
-            told = read_lines(process, min(moments.randint(0, 4), still_missing + 1))
+            printed = read_lines(process, min(moments.randint(0, 4), still_missing + 1))
             process.kill()
             rest = lines(process)
-            written = CHUNKS + 1 - still_missing + sum("wrote" in line for line in told + rest)
+            written = CHUNKS + 1 - still_missing + sum("wrote" in line for line in printed + rest)
             kills += 1
         assert kills < 200, f"seed {seed}: no progress"
     assert bytes(store.read(sealed.blob_hash)) == sealed.to_bytes(), f"seed {seed}"
@@ -105,7 +105,7 @@ def test_processes_that_add_the_same_blobs_under_a_budget_that_evicts(tmp_path: 
         added = [lines(process) for process in (first, second, third)]
         codes = [process.wait() for process in (first, second, third)]
     assert codes == [0, 0, 0]
-    assert [len(told) for told in added] == [24, 24, 24]
+    assert [len(printed) for printed in added] == [24, 24, 24]
     assert_sound(store)
     assert 0 < store.usage().size_bytes <= budget
     assert store.incomplete() == []

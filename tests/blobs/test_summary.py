@@ -27,8 +27,8 @@ def update_of(seed: int) -> Update:
 
 def test_each_tensor_is_counted_on_its_own() -> None:
     a, b = summarise_update(read_update(read_layout(make_tiny_update().to_bytes())))
-    assert (a.name, a.shape, a.votes, a.up, a.share) == ("a", (2, 4), 2, 1, 0.25)
-    assert (b.name, b.shape, b.votes, b.up, b.share) == ("b", (4, 4), 1, 0, 1 / 16)
+    assert (a.name, a.shape, a.signs, a.up, a.share) == ("a", (2, 4), 2, 1, 0.25)
+    assert (b.name, b.shape, b.signs, b.up, b.share) == ("b", (4, 4), 1, 0, 1 / 16)
     assert a.bits_each > 0
     assert a.bound_ratio > 1
 
@@ -37,10 +37,10 @@ def test_the_totals_are_those_of_the_file() -> None:
     sealed = make_update()
     update = read_update(read_layout(sealed.to_bytes()))
     whole, parts = summarise_whole(update), summarise_update(update)
-    assert whole.votes == len(update.votes) == sum(part.votes for part in parts)
+    assert whole.signs == len(update.signs) == sum(part.signs for part in parts)
     assert whole.up == sum(part.up for part in parts)
     size_bits = 8 * len(read_layout(sealed.to_bytes()).payload)
-    assert whole.bits_each * whole.votes == pytest.approx(size_bits)
+    assert whole.bits_each * whole.signs == pytest.approx(size_bits)
     assert [part.name for part in parts] == sorted(make_layout().shapes)
 
 
@@ -55,19 +55,19 @@ def test_whole_tensors_have_their_extremes() -> None:
 def test_differences_by_tensor_add_up() -> None:
     first, second = update_of(1), update_of(2)
     overlaps = compare_updates(first, second).values()
-    both = set(first.votes.positions.tolist()) & set(second.votes.positions.tolist())
+    both = set(first.signs.positions.tolist()) & set(second.signs.positions.tolist())
     assert sum(overlap.common for overlap in overlaps) == len(both) > 0
-    assert sum(overlap.only_first for overlap in overlaps) == len(first.votes) - len(both)
-    assert sum(overlap.only_second for overlap in overlaps) == len(second.votes) - len(both)
+    assert sum(overlap.only_first for overlap in overlaps) == len(first.signs) - len(both)
+    assert sum(overlap.only_second for overlap in overlaps) == len(second.signs) - len(both)
     assert 0 < sum(overlap.same for overlap in overlaps) < len(both)
 
 
 def test_a_smaller_tier_is_compared_where_both_hold_the_parameters() -> None:
     full, layout = update_of(3), make_layout(1)
-    positions, held = map_positions(full.votes.positions, full.layout, layout)
-    part = replace(full, layout=layout, votes=SignUpdate(positions, full.votes.down[held]))
+    positions, held = map_positions(full.signs.positions, full.layout, layout)
+    part = replace(full, layout=layout, signs=SignUpdate(positions, full.signs.down[held]))
     overlaps = compare_updates(full, part).values()
-    assert sum(overlap.common for overlap in overlaps) == len(part.votes) < len(full.votes)
+    assert sum(overlap.common for overlap in overlaps) == len(part.signs) < len(full.signs)
     for overlap in overlaps:
         assert overlap == Overlap(overlap.common, overlap.common, 0, 0)
 

@@ -1,4 +1,4 @@
-"""Blobs from strangers: every kind of lie is named."""
+"""Validation of untrusted blobs: every kind of defect is refused with its reason."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.blobs.builders import (
     make_targets,
     make_update,
 )
-from tests.codec.builders import assert_same, make_layout, make_votes
+from tests.codec.builders import assert_same, make_layout, make_signs
 
 Maker = Callable[[], SealedBlob]
 MAKERS: dict[str, Maker] = {
@@ -83,14 +83,14 @@ def test_an_honest_blob_is_accepted(kind: str) -> None:
     assert validate_blob(memoryview(sealed.to_bytes()), ANYTHING) == []
 
 
-def test_an_update_survives_the_journey() -> None:
+def test_update_round_trip() -> None:
     update = read_update(read_layout(make_update().to_bytes()))
     layout = make_layout()
     assert update.layout == layout
-    assert_same(update.votes, make_votes(layout.size, np.random.default_rng(0)))
+    assert_same(update.signs, make_signs(layout.size, np.random.default_rng(0)))
 
 
-def test_dense_tensors_survive_the_journey() -> None:
+def test_dense_round_trip() -> None:
     tensors: dict[str, Any] = {
         "b": np.arange(6, dtype=np.float32).reshape(2, 3),
         "a": np.array(3, np.uint8),
@@ -104,7 +104,7 @@ def test_dense_tensors_survive_the_journey() -> None:
         np.testing.assert_array_equal(found[name], array)
 
 
-def test_the_same_parameters_are_the_same_blob_whoever_writes_them() -> None:
+def test_equal_parameters_give_identical_blobs() -> None:
     assert make_parameters(3).blob_hash == make_parameters(3).blob_hash
     assert make_parameters(3).blob_hash != make_parameters(4).blob_hash
 
@@ -133,20 +133,20 @@ def test_a_blob_made_for_something_else_is_refused(field: str) -> None:
     assert field in str(reasons[0])
 
 
-def test_every_difference_is_told_at_once() -> None:
+def test_all_mismatches_are_reported_together() -> None:
     sealed = make_update()
     data = with_header(sealed, round=RoundIndex(9), producer=STRANGER, run_id=RunId(ANOTHER_HASH))
-    told = details(data, expect(sealed))
-    assert "round 9, expected 7" in told
-    assert f"producer {STRANGER}, expected" in told
-    assert f"run_id {ANOTHER_HASH.hex()}, expected {ORIGIN.run_id.hex()}" in told
+    problems = details(data, expect(sealed))
+    assert "round 9, expected 7" in problems
+    assert f"producer {STRANGER}, expected" in problems
+    assert f"run_id {ANOTHER_HASH.hex()}, expected {ORIGIN.run_id.hex()}" in problems
 
 
 def test_another_tiers_tensors_are_refused() -> None:
     sealed = make_update(origin=replace(ORIGIN, tier=Tier(1)))
-    told = details(sealed.to_bytes(), expect(make_update()))
-    assert "tier 1, expected 0" in told
-    assert "tensors: 'ffn.down' (32, 64)" in told
+    problems = details(sealed.to_bytes(), expect(make_update()))
+    assert "tier 1, expected 0" in problems
+    assert "tensors: 'ffn.down' (32, 64)" in problems
 
 
 def test_too_large_is_refused_unread() -> None:
@@ -158,7 +158,7 @@ def test_too_large_is_refused_unread() -> None:
 
 
 def test_a_header_longer_than_that_of_any_such_blob_is_not_read() -> None:
-    """To read a stranger's takes far more time and memory than it has bytes."""
+    """Parsing a malicious header can take far more time and memory than its size suggests."""
     sealed = make_update()
     more = tuple(TensorEntry(f"{number:0100}", (1,), "float32") for number in range(2500))
     data = with_header(sealed, tensors=more)
@@ -188,27 +188,27 @@ def test_a_kind_without_what_it_needs_is_refused(kind: str) -> None:
     }
     if "targets" in kind:  # of which one form has a codec and the other has none
         del wrong["codec"]
-    told = details(with_header(sealed, **wrong), ANYTHING)
+    problems = details(with_header(sealed, **wrong), ANYTHING)
     for name in wrong:
-        assert f"a {name}" in told
+        assert f"a {name}" in problems
     assert flaws(with_header(sealed, version=2), ANYTHING) == {Flaw.LAYOUT}
     assert flaws(with_header(sealed, tier=Tier(8)), ANYTHING) == {Flaw.HEADER}
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_only_an_update_distrusts_anybody_and_no_crowd(kind: str) -> None:
+def test_only_updates_carry_reports_and_their_number_is_limited(kind: str) -> None:
     sealed, peer = MAKERS[kind](), Identity.from_seed(bytes(32)).peer_id
     for count, is_refused in ((32, "update" not in kind), (33, True)):
-        told = details(with_header(sealed, distrusted=(peer,) * count), ANYTHING)
-        assert ("distrusted peers" in told) == is_refused
+        problems = details(with_header(sealed, distrusted=(peer,) * count), ANYTHING)
+        assert ("distrusted peers" in problems) == is_refused
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_only_an_update_says_from_what_it_was_trained(kind: str) -> None:
+def test_only_updates_carry_replay_fields(kind: str) -> None:
     sealed = MAKERS[kind]()
-    for said in ({"param_round": 3}, {"is_fresh": True}):
-        told = details(with_header(sealed, **said), ANYTHING)
-        assert ("may not have a param_round or is_fresh" in told) == ("update" not in kind)
+    for fields in ({"param_round": 3}, {"is_fresh": True}):
+        problems = details(with_header(sealed, **fields), ANYTHING)
+        assert ("may not have a param_round or is_fresh" in problems) == ("update" not in kind)
     later = sealed.header.round + 1
     assert "is after round" in details(with_header(sealed, param_round=later), ANYTHING)
 
@@ -229,8 +229,8 @@ def test_sections_that_claim_more_or_less_than_there_is_are_refused(by: int) -> 
     for make in MAKERS.values():
         sealed = make()
         *rest, last = sealed.header.sections
-        lie = (*rest, Section(last.name, last.size_bytes + by))
-        assert "bytes declared" in details(with_header(sealed, sections=lie), ANYTHING)
+        forged = (*rest, Section(last.name, last.size_bytes + by))
+        assert "bytes declared" in details(with_header(sealed, sections=forged), ANYTHING)
         moved = (Section(rest[0].name, rest[0].size_bytes + 1), *rest[1:], last)
         shorter = (*moved[:-1], Section(last.name, last.size_bytes - 1))
         assert flaws(with_header(sealed, sections=shorter), ANYTHING) == {Flaw.CONTENT}
@@ -270,45 +270,45 @@ def test_an_update_of_other_parameters_than_it_says_is_refused(
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_refused(value: float) -> None:
+def test_non_finite_values_are_refused(value: float) -> None:
     parameters = {"w": np.array([1, value, 2], np.float32)}
     sealed = seal_dense(BlobKind.PARAMETERS, SHARED, parameters)
     assert "w holds a value that is not finite" in details(sealed.to_bytes(), ANYTHING)
 
 
-def test_teacher_targets_that_cannot_be_are_refused() -> None:
+def test_invalid_plain_targets_are_refused() -> None:
     indices = np.array([[[1, 5, 299]]], np.uint16)
     logits = np.zeros((1, 1, 3), np.float16)
     total = np.full((1, 1), 2.0, np.float32)
 
-    def told(indices: Any, logits: Any, total: Any, samples: int = 1) -> str:
+    def problems_of(indices: Any, logits: Any, total: Any, samples: int = 1) -> str:
         origin = replace(ORIGIN, batch=BatchInterval(0, samples))
         sealed = seal_teacher_targets(origin, indices, logits, total, tokens=1, loss=0.0)
         return details(sealed.to_bytes(), replace(ANYTHING, vocab_size=300))
 
-    assert told(indices, logits, total) == ""
-    assert told(indices.astype(np.uint32), logits, total) == ""
-    assert "do not rise" in told(indices[:, :, ::-1], logits, total)
-    assert "index 300, the vocabulary has 300" in told(indices + 1, logits, total)
-    assert "claim 3 of the probability" in told(indices, logits, total * 0)
-    assert "not finite" in told(indices, logits, total * np.nan)
-    assert "targets for 1 samples, the batch has 2" in told(indices, logits, total, 2)
-    assert "do not fit together" in told(indices, logits, total[:, :, None])
-    assert "indices of float16" in told(logits, logits, total)
-    assert "logsumexp of float16" in told(indices, logits, total.astype(np.float16))
+    assert problems_of(indices, logits, total) == ""
+    assert problems_of(indices.astype(np.uint32), logits, total) == ""
+    assert "do not rise" in problems_of(indices[:, :, ::-1], logits, total)
+    assert "index 300, the vocabulary has 300" in problems_of(indices + 1, logits, total)
+    assert "claim 3 of the probability" in problems_of(indices, logits, total * 0)
+    assert "not finite" in problems_of(indices, logits, total * np.nan)
+    assert "targets for 1 samples, the batch has 2" in problems_of(indices, logits, total, 2)
+    assert "do not fit together" in problems_of(indices, logits, total[:, :, None])
+    assert "indices of float16" in problems_of(logits, logits, total)
+    assert "logsumexp of float16" in problems_of(indices, logits, total.astype(np.float16))
 
 
-def test_compact_targets_that_cannot_be_are_refused() -> None:
+def test_invalid_compact_targets_are_refused() -> None:
     good = make_compact_targets()
     codec, tensors = good.header.codec, good.header.tensors
     assert codec is not None
 
-    def told(data: bytes, vocab_size: int | None = None) -> str:
+    def problems_of(data: bytes, vocab_size: int | None = None) -> str:
         return details(data, replace(ANYTHING, vocab_size=vocab_size))
 
-    assert told(good.to_bytes(), 300) == ""
-    assert "the batch has 5" in told(with_header(good, batch=BatchInterval(0, 5)))
-    assert "a vocabulary of 300, the model's has 256" in told(good.to_bytes(), 256)
+    assert problems_of(good.to_bytes(), 300) == ""
+    assert "the batch has 5" in problems_of(with_header(good, batch=BatchInterval(0, 5)))
+    assert "a vocabulary of 300, the model's has 256" in problems_of(good.to_bytes(), 256)
     for change, reason in (
         ({"name": "dct"}, "targets written as 'dct compact'"),
         ({"payload": "signs"}, "targets written as 'top_k signs'"),
@@ -316,12 +316,12 @@ def test_compact_targets_that_cannot_be_are_refused() -> None:
         ({"top_k": 0}, "0 logits of a vocabulary of 300"),
         ({"chunk_size": 4}, "5 logits of a vocabulary of 4"),
     ):
-        assert reason in told(with_header(good, codec=replace(codec, **change))), change
+        assert reason in problems_of(with_header(good, codec=replace(codec, **change))), change
     other = (replace(tensors[0], dtype="uint16"), *tensors[1:])
-    assert "not those of compact targets" in told(with_header(good, tensors=other))
-    assert "not those of compact targets" in told(with_header(good, tensors=tensors[:2]))
-    assert "claim" in told(resealed(good, {"logsumexp": bytes(128)}))
+    assert "not those of compact targets" in problems_of(with_header(good, tensors=other))
+    assert "not those of compact targets" in problems_of(with_header(good, tensors=tensors[:2]))
+    assert "claim" in problems_of(resealed(good, {"logsumexp": bytes(128)}))
     codes = bytes(good.pieces[3])
-    assert "relative to" in told(resealed(good, {"logits": bytes([9] * len(codes))}))
-    assert "bytes of logits" in told(resealed(good, {"logits": codes[:-1]}))
-    assert "unary numbers" in told(resealed(good, {"unary": bytes(good.pieces[2])[:-1]}))
+    assert "relative to" in problems_of(resealed(good, {"logits": bytes([9] * len(codes))}))
+    assert "bytes of logits" in problems_of(resealed(good, {"logits": codes[:-1]}))
+    assert "unary numbers" in problems_of(resealed(good, {"unary": bytes(good.pieces[2])[:-1]}))

@@ -35,7 +35,7 @@ from tests.blobs.builders import (
     make_update,
 )
 from tests.blobs.test_validate import ANYTHING, MAKERS, names, resealed
-from tests.codec.builders import make_votes
+from tests.codec.builders import make_signs
 from tests.optim.rounds import MODEL
 
 
@@ -46,7 +46,7 @@ def test_no_change_of_a_few_bytes_is_accepted(data: st.DataObject) -> None:
     for _ in range(data.draw(st.integers(1, 3))):
         blob[data.draw(st.integers(0, len(blob) - 1))] ^= data.draw(st.integers(1, 255))
     if blob != sealed.to_bytes() and not validate_blob(blob, expect(sealed)):
-        # the loss is the trainer's own word, which only the blob's hash holds it to
+        # the loss is self-reported, and covered only by the blob hash
         view = read_layout(blob)
         assert replace(view.header, loss=sealed.header.loss) == sealed.header
         assert bytes(view.payload) == b"".join(sealed.pieces[1:])
@@ -82,25 +82,25 @@ def test_sections_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     if not validate_blob(blob, expected):
         # another update, but a canonical one: its bytes are the only ones it has
         update = read_update(read_layout(blob))
-        again = encode_signs(update.votes, update.layout.size)
+        again = encode_signs(update.signs, update.layout.size)
         assert b"".join(again.values()) == bytes(read_layout(blob).payload)
 
 
 @given(st.data())
-def test_whatever_update_is_accepted_can_be_applied(data: st.DataObject) -> None:
-    """Else one liar's update, once a block has it, would stop every honest trainer for good."""
-    counter = SignAggregator(MODEL, Tier(0))
-    size = counter.layout.size
-    votes = make_votes(size, np.random.default_rng(0))
-    sealed = seal_update(ORIGIN, counter.layout, votes, tokens=1024, loss=2.5)
+def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
+    """Otherwise one malicious update in a block would stop every honest trainer for good."""
+    aggregator = SignAggregator(MODEL, Tier(0))
+    size = aggregator.layout.size
+    signs = make_signs(size, np.random.default_rng(0))
+    sealed = seal_update(ORIGIN, aggregator.layout, signs, tokens=1024, loss=2.5)
     blob = with_damaged_section(sealed, data)
     if not validate_blob(blob, replace(expect(sealed), payload_hash=None)):
-        lie = Contribution(Tier(0), read_update(read_layout(blob)).votes)
-        contributions = [lie, *[Contribution(Tier(0), votes)] * 2]
-        vector, tally = torch.zeros(size), counter.count(contributions)
-        assert len(tally.counted) == 3
-        counter.apply(vector, tally, 1.0)
-        assert vector.abs().max() <= 1, "one vote, whatever it says"
+        forged = Contribution(Tier(0), read_update(read_layout(blob)).signs)
+        contributions = [forged, *[Contribution(Tier(0), signs)] * 2]
+        vector, aggregate = torch.zeros(size), aggregator.aggregate(contributions)
+        assert len(aggregate.included) == 3
+        aggregator.apply(vector, aggregate, 1.0)
+        assert vector.abs().max() <= 1, "an update moves a parameter by at most one step"
 
 
 @given(st.data())
@@ -174,7 +174,7 @@ def test_checking_a_large_blob_takes_little_memory() -> None:
 
 
 def test_the_most_a_small_blob_can_claim_stays_in_bounds(tmp_path: Path) -> None:
-    """Two megabytes that vote on all of eight million parameters, and one process's memory."""
+    """Two megabytes of signs on all of eight million parameters, in limited memory."""
     blocks = 2000
     size = blocks * BLOCK
     ones = b"\xff" * (size // 8)
@@ -194,7 +194,7 @@ def test_a_blob_of_the_largest_size_is_checked_in_a_small_process(tmp_path: Path
 
 
 def validate_in_child(path: Path, extra_bytes: int) -> str:
-    """What `validate_blob` finds in a process that may grow by so much and no more."""
+    """Run `validate_blob` in a subprocess with a memory limit."""
     script = f"""
 import mmap, resource
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A small model's parameters at every tier, and random votes on them."""
+"""A small model's parameters at every tier, and random signs on them."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def make_layout(tier: int = 0) -> VectorLayout:
     )
 
 
-def make_votes(size: int, generator: np.random.Generator, share: float = 0.07) -> SignUpdate:
-    """Votes on a random share of so many parameters."""
+def make_signs(size: int, generator: np.random.Generator, share: float = 0.07) -> SignUpdate:
+    """Signs on a random share of so many parameters."""
     positions = np.flatnonzero(generator.random(size) < share)
     return SignUpdate(positions, generator.random(len(positions)) < 0.5)
 
@@ -44,16 +44,16 @@ def assert_same(first: SignUpdate, second: SignUpdate) -> None:
 
 @dataclass
 class InSegments:
-    """Votes as they come from a blob: some at a time, and here and there none."""
+    """A sign update in several segments, some of them empty, as a blob yields it."""
 
-    votes: SignUpdate
+    signs: SignUpdate
     count: int
     given: int = 0
 
     def segments(self) -> Iterator[SignUpdate]:
         for positions, down in zip(
-            np.array_split(self.votes.positions, self.count),
-            np.array_split(self.votes.down, self.count),
+            np.array_split(self.signs.positions, self.count),
+            np.array_split(self.signs.down, self.count),
             strict=True,
         ):
             self.given += len(positions)

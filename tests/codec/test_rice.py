@@ -22,6 +22,6 @@ def test_no_other_parameter_is_two_percent_better(universe: int, size: int) -> N
 
 
 @pytest.mark.parametrize("size", [0, -1])
-def test_a_set_without_members_has_none(size: int) -> None:
+def test_empty_set_has_no_parameter(size: int) -> None:
     with pytest.raises(ValueError, match="without members"):
         compute_rice_parameter(4096, size)

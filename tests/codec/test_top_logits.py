@@ -1,4 +1,4 @@
-"""A teacher's logits come back as they went in, but for the stated error; nothing else decodes."""
+"""Top-k logits round-trip within the stated error, and only canonical encodings decode."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_round_trip(seed: int, size: tuple[int, int], spread: float) -> None:
 def test_any_change_is_refused_or_means_other_targets(
     seed: int, size: tuple[int, int], data: st.DataObject
 ) -> None:
-    """What still decodes encodes to exactly the changed bytes."""
+    """Bytes that still decode re-encode to exactly themselves."""
     vocab_size, k = size
     sections = encode_top_logits(make_top(seed, vocab_size, k), vocab_size)
     name = data.draw(st.sampled_from([key for key in sections if sections[key]]))
@@ -79,7 +79,7 @@ def test_any_change_is_refused_or_means_other_targets(
 
 
 @given(st.lists(st.binary(max_size=40), min_size=4, max_size=4), sizes, st.integers(1, 5))
-def test_any_bytes_raise_nothing_else(
+def test_random_bytes_raise_only_wire_error(
     parts: list[bytes], size: tuple[int, int], tokens: int
 ) -> None:
     with suppress(WireError):

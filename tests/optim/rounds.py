@@ -1,4 +1,4 @@
-"""Fifty rounds of applying random votes, in one of many ways; run as a program too.
+"""Fifty rounds of applying random signs, in one of many ways; run as a program too.
 
     python -m tests.optim.rounds '{"threads": 2}'      # prints the hash of the parameters
 
@@ -22,7 +22,7 @@ from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
-from tests.codec.builders import make_votes
+from tests.codec.builders import make_signs
 from tests.model.configs import tiny_config
 
 MODEL = tiny_config()
@@ -32,7 +32,7 @@ PEER_TIERS = (0, 1, 2, 0, 0)
 
 @dataclass(frozen=True)
 class Way:
-    """How to apply; every way but those with `floats` must end in the same bits."""
+    """A way to apply the rounds; all but those with `floats` must give the same bits."""
 
     floats: bool = False
     threads: int = 1
@@ -42,10 +42,12 @@ class Way:
 
 
 def add_floats(vector: Tensor, contributions: Sequence[Contribution], unit: float) -> None:
-    """What must not be done: adding up what each peer wants, as floats, in the peers' order."""
-    for one in contributions:
-        positions, held = map_positions(one.votes.positions, make_layout(one.tier), make_layout(0))
-        steps = one.votes.signs[held] * np.float32(unit / len(contributions))
+    """Sum the updates as floats in peer order: the order-dependent counterexample."""
+    for contribution in contributions:
+        positions, held = map_positions(
+            contribution.signs.positions, make_layout(contribution.tier), make_layout(0)
+        )
+        steps = contribution.signs.values[held] * np.float32(unit / len(contributions))
         vector.index_add_(0, torch.from_numpy(positions), torch.from_numpy(steps))
 
 
@@ -54,9 +56,9 @@ def make_layout(tier: int) -> VectorLayout:
 
 
 def make_parameters(tier: int) -> Tensor:
-    """The same values at every tier, as far as it reaches.
+    """Return weights that agree across tiers.
 
-    From integers: torch.randn gives other bits where it has other vector instructions.
+    They come from integers, since torch.randn gives different bits with different SIMD kernels.
     """
     whole = make_layout(0)
     integers = np.random.default_rng(0).integers(-(1 << 20), 1 << 20, whole.size)
@@ -65,9 +67,9 @@ def make_parameters(tier: int) -> Tensor:
 
 
 def make_contributions(tiers: Sequence[int], seed: int, share: float = 0.2) -> list[Contribution]:
-    """Votes of peers that mostly agree, as honest ones do."""
+    """Return sign updates that mostly agree, as honest ones do."""
     generator = np.random.default_rng(seed)
-    wanted = make_votes(make_layout(0).size, generator, share)
+    wanted = make_signs(make_layout(0).size, generator, share)
     return [_make_contribution(Tier(tier), wanted, generator) for tier in tiers]
 
 
@@ -75,9 +77,9 @@ def _make_contribution(
     tier: Tier, wanted: SignUpdate, generator: np.random.Generator
 ) -> Contribution:
     positions, held = map_positions(wanted.positions, make_layout(0), make_layout(tier))
-    said = generator.random(len(positions)) < 0.7
+    kept = generator.random(len(positions)) < 0.7
     down = wanted.down[held] ^ (generator.random(len(positions)) < 0.3)
-    return Contribution(tier, SignUpdate(positions[said], down[said]))
+    return Contribution(tier, SignUpdate(positions[kept], down[kept]))
 
 
 def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
@@ -90,10 +92,10 @@ def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
 def hash_after_rounds(way: Way) -> str:
     """Fifty rounds at a falling unit, from fixed seeds."""
     torch.set_num_threads(way.threads)
-    counter = SignAggregator(MODEL, Tier(way.held_tier))
+    aggregator = SignAggregator(MODEL, Tier(way.held_tier))
     parameters = make_parameters(way.held_tier)
     for index in range(ROUNDS):
-        share = 0.2 if index % 2 else 0.02  # with few votes, many tokens have one peer's alone
+        share = 0.2 if index % 2 else 0.02  # with few signs, many tokens have one peer's alone
         contributions = make_contributions(PEER_TIERS, seed=index, share=share)
         if way.shuffled:
             random.Random(index).shuffle(contributions)
@@ -101,7 +103,7 @@ def hash_after_rounds(way: Way) -> str:
         if way.floats:
             add_floats(parameters, contributions, unit)
         else:
-            counter.apply(parameters, counter.count(contributions), unit)
+            aggregator.apply(parameters, aggregator.aggregate(contributions), unit)
     return hash_parameters(parameters, way.held_tier, way.hashed_tier)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.codec import stripes as portions
+from psyche_p2p.codec import stripes
 from psyche_p2p.optim import aggregation as counting
 from tests.optim.rounds import Way, hash_after_rounds, to_argument
 
@@ -49,8 +49,8 @@ def test_in_this_process(way: Way) -> None:
 @pytest.mark.parametrize("way", [Way(), Way(held_tier=1), Way(threads=4)], ids=str)
 def test_as_if_the_model_were_large(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = reference_hash()
-    monkeypatch.setattr(portions, "_STRIP", 1000)
-    monkeypatch.setattr(counting, "MOST_KEPT", 1000)
+    monkeypatch.setattr(stripes, "_STRIP", 1000)
+    monkeypatch.setattr(counting, "MAX_CACHED_SUMS", 1000)
     assert hash_after_rounds(way) == expected
 
 
@@ -83,7 +83,7 @@ def test_in_another_process(environment: dict[str, str]) -> None:
     assert result.stdout.strip() == reference_hash()
 
 
-def test_plain_floats_would_be_found_out() -> None:
+def test_float_summation_depends_on_peer_order() -> None:
     """A sum of floats ends in other bits when the peers come in another order."""
     hashes = {hash_after_rounds(Way(floats=True, shuffled=order)) for order in (False, True)}
     assert len(hashes) == 2

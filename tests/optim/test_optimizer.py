@@ -1,4 +1,4 @@
-"""The optimizer: what it keeps and for how long, what it says, and what it never touches."""
+"""SignMuon: error feedback, state resets, look-ahead weights and Muon steps."""
 
 from __future__ import annotations
 
@@ -55,65 +55,65 @@ def train(
 def test_training_never_changes_the_masters_by_a_bit() -> None:
     optimizer, parameters = make()
     masters = join(optimizer.masters)
-    votes = [train(optimizer, parameters, index) for index in range(5)]
+    signs = [train(optimizer, parameters, index) for index in range(5)]
     assert torch.equal(join(optimizer.masters), masters)
     assert not torch.equal(join(parameters), masters)
-    optimizer.apply(4, [Contribution(Tier(0), votes[4])], RATE)
+    optimizer.apply(4, [Contribution(Tier(0), signs[4])], RATE)
     assert not torch.equal(join(optimizer.masters), masters)
 
 
-def test_what_is_not_said_is_kept_until_it_is() -> None:
-    """Votes times their unit, and what is still unsaid, are the sum of all steps."""
+def test_residual_keeps_what_is_not_published() -> None:
+    """Published signs times the step size, plus the residual, equal the sum of all steps."""
     optimizer, parameters = make(sign_step_scale=3.0)
-    steps, said = (torch.zeros_like(optimizer._residual) for _ in range(2))
+    steps, published = (torch.zeros_like(optimizer._residual) for _ in range(2))
     for index in range(6):
         before = optimizer._residual.clone()
-        votes = train(optimizer, parameters, index)
-        moved = torch.zeros_like(said)
-        signs = torch.from_numpy(np.where(votes.down, np.float32(-1), np.float32(1)))
-        moved[torch.from_numpy(votes.positions)] = signs * (3 * RATE)
+        signs = train(optimizer, parameters, index)
+        moved = torch.zeros_like(published)
+        values = torch.from_numpy(np.where(signs.down, np.float32(-1), np.float32(1)))
+        moved[torch.from_numpy(signs.positions)] = values * (3 * RATE)
         steps += optimizer._residual + moved - before
-        said += moved
+        published += moved
         size = (optimizer._residual + moved).abs()
         assert torch.equal(moved != 0, size > 1.5 * RATE)
-    assert len(votes) > 100
-    assert torch.allclose(steps, said + optimizer._residual, atol=1e-6)
+    assert len(signs) > 100
+    assert torch.allclose(steps, published + optimizer._residual, atol=1e-6)
 
 
 @pytest.mark.parametrize("then", [(0, 16), (1, 15)], ids=["window", "epoch"])
-def test_memory_ends_for_all_at_the_same_moment(then: tuple[int, int]) -> None:
-    """A peer that has trained and one that is new say the same from there on."""
+def test_state_is_reset_at_the_same_round_on_all_peers(then: tuple[int, int]) -> None:
+    """After a reset, a veteran and a new peer produce the same updates."""
     old, old_parameters = make()
     new, new_parameters = make()
     for index in range(8, 15):
         train(old, old_parameters, index)
     old.forget_before(15)
     epoch, index = then
-    for one in range(index, index + 3):
-        left = train(old, old_parameters, one, epoch, seed=1)
-        right = train(new, new_parameters, one, epoch, seed=1)
+    for later in range(index, index + 3):
+        left = train(old, old_parameters, later, epoch, seed=1)
+        right = train(new, new_parameters, later, epoch, seed=1)
         np.testing.assert_array_equal(left.positions, right.positions)
         np.testing.assert_array_equal(left.down, right.down)
 
 
-def test_a_late_round_is_in_the_parameters_that_the_next_one_trains_at() -> None:
-    """A peer goes on from two thirds of its own votes, and of what it has not said."""
+def test_lookahead_weights_include_the_pending_update() -> None:
+    """They include two thirds of the pending update and of the residual."""
     optimizer, parameters = make()
     for index in range(6):
-        votes = train(optimizer, parameters, index)
+        signs = train(optimizer, parameters, index)
         optimizer.forget_before(index)  # all but this round's are applied
     optimizer.begin_round(0, 6, RATE)
     expected = join(optimizer.masters) + optimizer._residual * 2 / 3
-    signs = torch.from_numpy(np.where(votes.down, np.float32(-1), np.float32(1)))
-    expected[torch.from_numpy(votes.positions)] += signs * (2 * RATE) * 2 / 3
-    assert len(votes) > 0
+    values = torch.from_numpy(np.where(signs.down, np.float32(-1), np.float32(1)))
+    expected[torch.from_numpy(signs.positions)] += values * (2 * RATE) * 2 / 3
+    assert len(signs) > 0
     assert torch.allclose(join(parameters), expected, atol=1e-7)
     optimizer.apply(5, [], RATE)
     optimizer.begin_round(0, 6, RATE)
     assert torch.allclose(join(parameters), join(optimizer.masters) + optimizer._residual * 2 / 3)
 
 
-def test_local_steps_move_the_working_copy_and_make_larger_votes() -> None:
+def test_local_steps_move_the_working_copy_and_scale_the_step_size() -> None:
     optimizer, parameters = make(local_steps=3)
     optimizer.begin_round(0, 0, RATE)
     points = []
@@ -122,9 +122,9 @@ def test_local_steps_move_the_working_copy_and_make_larger_votes() -> None:
         optimizer.step(make_gradients(parameters, step))
     assert not torch.equal(points[0], points[1])
     assert not torch.equal(points[1], points[2])
-    one = SignUpdate(np.array([3]), np.array([False]))
+    single = SignUpdate(np.array([3]), np.array([False]))
     before = float(optimizer._masters[3])
-    optimizer.apply(0, [Contribution(Tier(0), one)], RATE)
+    optimizer.apply(0, [Contribution(Tier(0), single)], RATE)
     assert float(optimizer._masters[3]) - before == pytest.approx(3 * 2 * RATE, rel=1e-3)
 
 
@@ -137,7 +137,7 @@ def test_weight_decay_comes_without_any_contribution() -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-def test_a_gradient_that_is_not_finite_never_reaches_the_memory(value: float) -> None:
+def test_non_finite_gradient_never_reaches_the_optimizer_state(value: float) -> None:
     optimizer, parameters = make()
     train(optimizer, parameters, 0)
     gradients = make_gradients(parameters, 1)
@@ -149,16 +149,16 @@ def test_a_gradient_that_is_not_finite_never_reaches_the_memory(value: float) ->
     assert torch.equal(optimizer._residual, before[1])
 
 
-def test_without_a_gradient_there_are_no_votes() -> None:
+def test_zero_gradient_gives_an_empty_update() -> None:
     optimizer, parameters = make()
     for index in range(12):
         optimizer.begin_round(0, index, RATE)
         gradients = {name: torch.zeros_like(value) for name, value in parameters.items()}
         gradients["lm_head.weight"][0, :5] = 1.0
         optimizer.step(gradients)
-        votes = optimizer.make_update(index)
-    begin = optimizer._counter.layout.parts["lm_head.weight"].start
-    assert votes.positions.tolist() == [begin + column for column in range(5)]
+        signs = optimizer.make_update(index)
+    begin = optimizer._aggregator.layout.parts["lm_head.weight"].start
+    assert signs.positions.tolist() == [begin + column for column in range(5)]
 
 
 def test_gradients_are_clipped_by_their_global_norm() -> None:
@@ -195,7 +195,7 @@ def test_matrices_that_do_not_fit_at_once_take_the_same_steps(
 
 
 @pytest.mark.parametrize("words", [256, 32_000])
-def test_rare_words_learn_however_many_words_there_are(words: int) -> None:
+def test_rare_tokens_learn_at_any_vocabulary_size(words: int) -> None:
     """Their gradients are far below those of the most frequent ones, and more so among many."""
     frequencies = 1 / torch.arange(1, words + 1)
     sizes_r1 = (frequencies / frequencies.sum()).sqrt().unsqueeze(1)
@@ -206,7 +206,7 @@ def test_rare_words_learn_however_many_words_there_are(words: int) -> None:
     assert float(steps_r[:4].mean()) < 0.85
 
 
-def test_a_word_that_hardly_has_a_gradient_hardly_moves() -> None:
+def test_token_with_a_tiny_gradient_hardly_moves() -> None:
     rows_rc = torch.randn(100, 16, generator=torch.Generator().manual_seed(0))
     rows_rc[7] *= 0.01
     muon_step_({"lm_head.weight": rows_rc})
@@ -221,7 +221,7 @@ def test_a_word_that_hardly_has_a_gradient_hardly_moves() -> None:
 def test_small_models_take_the_same_steps_on_every_device(
     monkeypatch: pytest.MonkeyPatch, is_fast: bool, size: int, dtype: torch.dtype
 ) -> None:
-    """Or whoever does their work again on another would take it for other work."""
+    """Otherwise an audit on another device would fail."""
     monkeypatch.setattr(muon, "is_bfloat16_fast", lambda _device: is_fast)
     assert choose_dtype([torch.empty(size, device="meta")]) is dtype
 
@@ -243,7 +243,7 @@ def test_matrices_become_nearly_orthogonal(
     assert float((sizes[before >= least] - 1).abs().max()) < error
 
 
-def test_a_unit_with_a_small_gradient_learns_and_a_dead_one_does_not() -> None:
+def test_neuron_with_a_small_gradient_learns_and_a_dead_one_does_not() -> None:
     units_rc = torch.randn(256, 32, generator=torch.Generator().manual_seed(0))
     units_rc[3] *= 0.2
     units_rc[4] *= 1e-6
@@ -253,21 +253,21 @@ def test_a_unit_with_a_small_gradient_learns_and_a_dead_one_does_not() -> None:
 
 
 @pytest.mark.parametrize(("index", "gain"), [(11, 1.0), (12, 1.25), (15, 2.0), (16, 1.0)])
-def test_the_last_steps_of_a_window_are_longer(index: int, gain: float) -> None:
+def test_last_steps_before_a_reset_are_longer(index: int, gain: float) -> None:
     steps = []
-    for one in (0, index):
+    for round_index in (0, index):
         optimizer, parameters = make()
-        optimizer.begin_round(0, one, RATE)
+        optimizer.begin_round(0, round_index, RATE)
         optimizer.step(make_gradients(parameters, 1))
         steps.append(optimizer._residual)
     torch.testing.assert_close(steps[1], gain * steps[0])
 
 
-def test_who_has_little_to_say_still_has_a_vote() -> None:
+def test_small_residual_still_gives_one_sign() -> None:
     optimizer, parameters = make(sign_step_scale=1000.0)
     optimizer.begin_round(0, 0, RATE)
     optimizer.step(make_gradients(parameters, 1))
-    assert optimizer.choose_votes().positions.tolist() == [int(optimizer._residual.abs().argmax())]
+    assert optimizer.choose_signs().positions.tolist() == [int(optimizer._residual.abs().argmax())]
 
 
 @pytest.fixture(autouse=True)

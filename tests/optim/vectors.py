@@ -122,8 +122,8 @@ def _train(directory: Path, replayed: Sequence[Any] | None) -> Iterator[dict[str
             tokens_bt = torch.from_numpy(_draw(f"tokens {index} {peer}", 8 * 17) % 48).view(8, 17)
             trainer.take_steps(tokens_bt.long(), command)
             layout = VectorLayout.of(parameter_shapes(config.model, state.tier))
-            signs = state.optimizer.choose_votes()
-            residual = layout.split(state.optimizer.leave().unsaid)
+            signs = state.optimizer.choose_signs()
+            residual = layout.split(state.optimizer.state_dict().residual)
             sections = {k: v.hex() for k, v in encode_signs(signs, layout.size).items()}
             updates.append(
                 {
@@ -132,8 +132,8 @@ def _train(directory: Path, replayed: Sequence[Any] | None) -> Iterator[dict[str
                 }
             )
             if replayed is not None:
-                signs = _to_votes(_decode_signs(replayed[index]["updates"][peer]["sign_update"]))
-            state.optimizer.say(index, signs)
+                signs = _to_update(_decode_signs(replayed[index]["updates"][peer]["sign_update"]))
+            state.optimizer.commit_update(index, signs)
             published.append(Contribution(state.tier, signs))
         for state in states if pending else ():
             state.optimizer.apply(index - 1, pending, _LEARNING_RATE, _STRETCHES[index - 1])
@@ -157,20 +157,20 @@ def _filter_boundaries() -> dict[str, int]:
 
     The boundary moves with every threshold of the filter.
     """
-    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
-    size = counter.layout.size
+    aggregator = SignAggregator(_FILTERED_MODEL, Tier(0))
+    size = aggregator.layout.size
     honest, dense = _draw_signs("honest", size, 4), _draw_signs("dense", size, 1)
     silent, rank_one = np.zeros_like(honest), np.zeros_like(honest)
-    rank_one[counter.layout.parts["model.layers.0.mlp.up_proj.weight"]] = 1
+    rank_one[aggregator.layout.parts["model.layers.0.mlp.up_proj.weight"]] = 1
     two_rows = rank_one * (rank_one.cumsum() <= 2 * _FILTERED_MODEL.hidden_size)
 
     def find_boundary(start: Signs, attack: Signs, others: Signs = honest) -> int:
-        judge = Contribution(Tier(0), _to_votes(others))
+        judge = Contribution(Tier(0), _to_update(others))
 
         def is_excluded(replaced: int) -> bool:
             signs = np.concatenate([attack[:replaced], start[replaced:]])
-            suspect = Contribution(Tier(0), _to_votes(signs))
-            return not counter.count([suspect, judge, judge]).counted[0]
+            suspect = Contribution(Tier(0), _to_update(signs))
+            return not aggregator.aggregate([suspect, judge, judge]).included[0]
 
         boundary = bisect_left(range(size), True, key=is_excluded)
         assert 0 < boundary < size, "this attack no longer probes a filter"
@@ -189,37 +189,37 @@ def _filter_boundaries() -> dict[str, int]:
 
 def _exclusions() -> dict[str, str]:
     """Tabulate if an update is aggregated (+) after 0, 1, 2, ... objections or reports."""
-    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
-    signs = _draw_signs("honest", counter.layout.size, 4)
-    suspect = Contribution(Tier(0), _to_votes(signs), identity(1).peer_id)
+    aggregator = SignAggregator(_FILTERED_MODEL, Tier(0))
+    signs = _draw_signs("honest", aggregator.layout.size, 4)
+    suspect = Contribution(Tier(0), _to_update(signs), identity(1).peer_id)
     neutral = replace(suspect, peer=None)
     accusers = {
-        "objections": replace(neutral, votes=_to_votes(-signs)),
+        "objections": replace(neutral, signs=_to_update(-signs)),
         "reports": replace(neutral, distrusted=(identity(1).peer_id,)),
     }
     table = {}
     for kind, accuser in accusers.items():
         for others, fault_bound in ((1, 0), (2, 0), (3, 0), (3, 1), (4, 2), (6, 2)):
-            tallies = (
-                counter.count(
+            aggregates = (
+                aggregator.aggregate(
                     [suspect, *[accuser] * count, *[neutral] * (others - count)],
                     fault_bound=fault_bound,
                 )
                 for count in range(others + 1)
             )
             table[f"{kind} of {others} others, f = {fault_bound}"] = "".join(
-                "+" if tally.counted[0] else "-" for tally in tallies
+                "+" if aggregate.included[0] else "-" for aggregate in aggregates
             )
     return table
 
 
 def _untrusted_cap() -> dict[str, int]:
     """Count how many of four untrusted updates are aggregated beside some trusted ones."""
-    counter = SignAggregator(_FILTERED_MODEL, Tier(0))
-    trusted = Contribution(Tier(0), _to_votes(_draw_signs("honest", counter.layout.size, 4)))
+    aggregator = SignAggregator(_FILTERED_MODEL, Tier(0))
+    trusted = Contribution(Tier(0), _to_update(_draw_signs("honest", aggregator.layout.size, 4)))
     untrusted = [replace(trusted, is_trusted=False)] * 4
     return {
-        f"beside {count}": sum(counter.count([*untrusted, *[trusted] * count]).counted[:4])
+        f"beside {count}": sum(aggregator.aggregate([*untrusted, *[trusted] * count]).included[:4])
         for count in range(1, 8)
     }
 
@@ -245,13 +245,13 @@ def _draw_signs(label: str, size: int, one_in: int) -> Signs:
     return np.array(np.where(drawn & 1, 1, -1) * ((drawn >> 1) % one_in == 0), np.int8)
 
 
-def _to_votes(signs: Signs) -> SignUpdate:
+def _to_update(signs: Signs) -> SignUpdate:
     positions = np.flatnonzero(signs)
     return SignUpdate(positions, signs[positions] < 0)
 
 
 def _decode_signs(stored: Mapping[str, Any]) -> Signs:
     sections = {name: bytes.fromhex(text) for name, text in stored.items() if name != "size"}
-    votes, signs = decode_signs(sections, stored["size"]), np.zeros(stored["size"], np.int8)
-    signs[votes.positions] = votes.signs
+    update, signs = decode_signs(sections, stored["size"]), np.zeros(stored["size"], np.int8)
+    signs[update.positions] = update.values
     return signs

@@ -1,4 +1,4 @@
-"""Votes that pull one way are told from as many that do not, with the same bits everywhere."""
+"""The spectral norm separates low-rank sign updates from random ones, bit-exactly."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ SHARE = 0.08
 
 def measure(matrix: NDArray[np.int64], name: str = "model.layers.0.weight") -> Fraction:
     positions = np.flatnonzero(matrix)
-    votes = SignUpdate(positions, matrix.reshape(-1)[positions] < 0)
+    signs = SignUpdate(positions, matrix.reshape(-1)[positions] < 0)
     sharpest = Fraction(0)
-    for portion, (said_n,) in read_together({0: VectorLayout({name: matrix.shape})}, [(0, votes)]):
-        for _, strip in find_strips(portion.largest.split(said_n)):
-            sharpest = max(sharpest, strip.measure_sharpness())
+    for stripe, (signs_n,) in read_together({0: VectorLayout({name: matrix.shape})}, [(0, signs)]):
+        for _, strip in find_strips(stripe.largest.split(signs_n)):
+            sharpest = max(sharpest, strip.measure_spectral_norm())
     return sharpest
 
 
@@ -38,19 +38,19 @@ def pull(rows: int, columns: int) -> NDArray[np.int64]:
 
 
 @pytest.mark.parametrize("shape", [(128, 128), (512, 128), (16, 576), (1024, 1024)], ids=str)
-def test_votes_that_point_anywhere_are_as_sharp_as_they_are_frequent(
+def test_random_signs_score_about_their_density(
     shape: tuple[int, int],
 ) -> None:
     assert 0.4 * SHARE < measure(scatter(*shape)) < SHARE
 
 
-def test_as_many_votes_in_one_direction_are_far_sharper() -> None:
+def test_rank_one_signs_score_far_higher() -> None:
     honest = scatter(512, 512)
     assert measure(np.abs(honest) * pull(512, 512)) > 8 * measure(honest)
 
 
 @pytest.mark.parametrize("corner", [0, 300, 1000])
-def test_a_small_square_is_found_among_other_votes_in_any_strip(corner: int) -> None:
+def test_small_dense_block_is_detected_in_any_strip(corner: int) -> None:
     matrix = scatter(1100, 1024)
     usual = measure(matrix)
     matrix[corner : corner + 48, 100:148] = pull(48, 48)
@@ -58,7 +58,7 @@ def test_a_small_square_is_found_among_other_votes_in_any_strip(corner: int) -> 
 
 
 @pytest.mark.parametrize("shape", [(32, 48), (4, 1 << 17), (1 << 12, 3)], ids=str)
-def test_floats_give_what_the_protocol_says_in_integers(shape: tuple[int, int]) -> None:
+def test_float_result_equals_the_protocols_integer_result(shape: tuple[int, int]) -> None:
     for matrix in (scatter(*shape, share=0.5), pull(*shape)):
         drawn = draw_bytes("probes", matrix.astype(np.int8).tobytes(), 8 * shape[1])
         after = np.frombuffer(drawn, np.int8).reshape(8, -1).astype(np.int64)
@@ -71,7 +71,7 @@ def test_floats_give_what_the_protocol_says_in_integers(shape: tuple[int, int]) 
         assert math.sqrt(square) <= np.linalg.norm(matrix, 2) * (1 + 1e-9)
 
 
-def test_rows_of_tokens_and_silence_are_not_sharp() -> None:
+def test_token_rows_and_empty_updates_score_zero() -> None:
     """Honest steps of the embedding are not orthogonal: all absent words may go one way."""
     assert measure(pull(64, 64), "model.embed_tokens.weight") == 0
     assert measure(np.zeros((64, 64), np.int64)) == 0
