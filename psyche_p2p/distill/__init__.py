@@ -1,1 +1,1 @@
-"""Distillation in place: teachers at tier 0, students above."""
+"""Knowledge distillation: teacher targets, student losses and on-policy rollouts."""

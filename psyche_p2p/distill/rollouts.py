@@ -1,4 +1,4 @@
-"""A student's own answers: drawn as likely as it finds them, with a cache of what it has read."""
+"""Batched generation of a student's rollouts with a KV cache."""
 
 from __future__ import annotations
 
@@ -14,75 +14,77 @@ from torch import Tensor
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.distill.teachers import Reply
 
-_MANY = 1 << 30
-Choose = Callable[[Tensor, int], Tensor]
-"""The next token of each reply, given log-probabilities [b, v] and how many tokens it has."""
+_NO_POSITION_LIMIT = 1 << 30
+Sampler = Callable[[Tensor, int], Tensor]
+"""A sampler: maps logprobs [b, v] and the step to each rollout's next token [b, 1]."""
 
 
-class Drawn(NamedTuple):
-    """A reply that was drawn, and how likely the student found each of its tokens."""
+class Rollout(NamedTuple):
+    """A sampled reply with the student's logprob of each of its tokens."""
 
     reply: Reply
-    logs_t: npt.NDArray[np.float32]
+    logprobs_t: npt.NDArray[np.float32]
 
     @property
     def tokens(self) -> Ids:
-        """The reply alone."""
+        """The generated tokens, without the prompt."""
         return self.reply.tokens[self.reply.start :]
 
 
 @torch.no_grad()
-def draw_replies(
+def generate_rollouts(
     student: Any,
     prompts: Sequence[Ids],
     stop: int,
-    longest: int,
-    choose: Choose | None = None,
-) -> list[Drawn]:
-    """A reply to each prompt, until the token `stop`; the likeliest tokens unless they are chosen.
+    max_new_tokens: int,
+    choose: Sampler | None = None,
+) -> list[Rollout]:
+    """Generate a rollout for each prompt, until `stop`; greedily unless `choose` is given.
 
-    Nothing bends the student's probabilities, as top-k or a temperature would: what it learns from
-    these replies is only right for what it would say itself.
+    No top-k or temperature is applied: on-policy gradients are only right for samples of the
+    student's own distribution.
     """
     feed_bt, mask_bt = _pad_left(prompts, student.device)
-    places_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)
-    last_place = getattr(student.config, "max_position_embeddings", _MANY) - 1
+    positions_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)
+    last_position = getattr(student.config, "max_position_embeddings", _NO_POSITION_LIMIT) - 1
     is_done_b = torch.zeros(len(prompts), dtype=torch.bool, device=student.device)
     drawn: list[Tensor] = []
-    logs: list[Tensor] = []
-    cache_name, cache = _name_cache(student), None
-    while len(drawn) < longest and not is_done_b.all():
+    logprobs: list[Tensor] = []
+    cache_name, cache = _cache_argument(student), None
+    while len(drawn) < max_new_tokens and not is_done_b.all():
         out = student(
             input_ids=feed_bt,
             attention_mask=mask_bt,
-            position_ids=places_bt,
+            position_ids=positions_bt,
             use_cache=True,
             logits_to_keep=1,
             **{cache_name: cache},
         )
         cache = getattr(out, cache_name)
         log_p_bv = out.logits[:, -1].float().log_softmax(dim=1)
-        likeliest_bt = log_p_bv.argmax(dim=1, keepdim=True)
-        feed_bt = likeliest_bt if choose is None else choose(log_p_bv, len(drawn))
+        greedy_bt = log_p_bv.argmax(dim=1, keepdim=True)
+        feed_bt = greedy_bt if choose is None else choose(log_p_bv, len(drawn))
         drawn.append(feed_bt.masked_fill(is_done_b[:, None], stop))
-        logs.append(log_p_bv.gather(1, feed_bt))
+        logprobs.append(log_p_bv.gather(1, feed_bt))
         is_done_b |= feed_bt[:, 0] == stop
         mask_bt = torch.cat([mask_bt, torch.ones_like(feed_bt)], dim=1)
-        places_bt = (places_bt[:, -1:] + 1).clamp(max=last_place)  # some have longer prompts
-    tokens_bt, logs_bt = (torch.cat(parts, dim=1).cpu().numpy() for parts in (drawn, logs))
+        positions_bt = (positions_bt[:, -1:] + 1).clamp(
+            max=last_position
+        )  # some have longer prompts
+    tokens_bt, logprobs_bt = (torch.cat(parts, dim=1).cpu().numpy() for parts in (drawn, logprobs))
     return [
-        _join(prompt, tokens_t, logs_t, stop)
-        for prompt, tokens_t, logs_t in zip(prompts, tokens_bt, logs_bt, strict=True)
+        _join(prompt, tokens_t, logprobs_t, stop)
+        for prompt, tokens_t, logprobs_t in zip(prompts, tokens_bt, logprobs_bt, strict=True)
     ]
 
 
-def _name_cache(student: Any) -> str:
-    """What a student calls its memory of earlier tokens: `transformers` has another name for it."""
+def _cache_argument(student: Any) -> str:
+    """Return the name of the student's KV cache argument, which differs in `transformers`."""
     return "cache" if "cache" in signature(student.forward).parameters else "past_key_values"
 
 
 def _pad_left(prompts: Sequence[Ids], device: torch.device) -> tuple[Tensor, Tensor]:
-    """Tokens, and where there are any: all prompts end in the last column."""
+    """Left-pad the prompts; return the tokens and the attention mask."""
     width = max(map(len, prompts))
     tokens_bt = np.zeros((len(prompts), width), np.int64)
     mask_bt = np.zeros_like(tokens_bt)
@@ -92,12 +94,12 @@ def _pad_left(prompts: Sequence[Ids], device: torch.device) -> tuple[Tensor, Ten
     return torch.from_numpy(tokens_bt).to(device), torch.from_numpy(mask_bt).to(device)
 
 
-def draw_by(generator: torch.Generator) -> Choose:
-    """Tokens as likely as the student finds them."""
+def multinomial_sampler(generator: torch.Generator) -> Sampler:
+    """Return a sampler of the student's unmodified distribution."""
     return lambda log_p_bv, _: torch.multinomial(log_p_bv.exp(), 1, generator=generator)
 
 
-def _join(prompt: Ids, tokens_t: Ids, logs_t: npt.NDArray[np.float32], stop: int) -> Drawn:
+def _join(prompt: Ids, tokens_t: Ids, logprobs_t: npt.NDArray[np.float32], stop: int) -> Rollout:
     stops = np.flatnonzero(tokens_t == stop)
     size = int(stops[0]) + 1 if len(stops) else len(tokens_t)
-    return Drawn(Reply(np.concatenate((prompt, tokens_t[:size])), len(prompt)), logs_t[:size])
+    return Rollout(Reply(np.concatenate((prompt, tokens_t[:size])), len(prompt)), logprobs_t[:size])

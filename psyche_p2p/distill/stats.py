@@ -1,4 +1,4 @@
-"""The telemetry of distillation. Torch-free: a peer reads what its trainer measured."""
+"""Distillation statistics. Imports no torch, so that the node can read its trainer's reports."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from statistics import fmean
 
 @dataclass(frozen=True, slots=True)
 class DistillationStats:
-    """A student's batch; means over its positions."""
+    """The loss terms of a student's batch, each a mean over its positions."""
 
     ce: float
     """Cross-entropy."""
     kd_raw: float
-    """The divergence from the teacher."""
+    """The KL divergence from the teacher."""
     kd_scale: float
-    """By how much it is strengthened because the teacher is unsure."""
+    """The factor that compensates for a low top-k mass of the teacher."""
     kd: float
-    """The product of the two."""
+    """`kd_raw * kd_scale`."""
     beta_requested: float
-    """What the schedule asks for."""
+    """The scheduled weight of the distillation loss."""
     beta: float
-    """What it came to: 0 if the teacher was not confident enough."""
+    """The applied weight: 0 if the teacher's top-k mass was too low."""
     q_topk_mass: float
-    """The probability that the teacher gives the tokens it sent."""
+    """The teacher's probability of its top-k tokens."""
     p_topk_mass: float
-    """The probability that the student gives the same."""
+    """The student's probability of the teacher's top-k tokens."""
 
 
 def mean_statistics(parts: Sequence[tuple[DistillationStats, int]]) -> DistillationStats:
-    """The mean of several portions, each weighted by its samples."""
+    """Average the statistics of micro-batches, weighted by their sample counts."""
     total = sum(samples for _, samples in parts)
     means = {
         field.name: sum(getattr(stats, field.name) * samples for stats, samples in parts) / total
@@ -40,21 +40,21 @@ def mean_statistics(parts: Sequence[tuple[DistillationStats, int]]) -> Distillat
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerStats:
-    """What a model answered in a batch; an entry in each tuple for every mode that was asked."""
+class RolloutStats:
+    """Statistics of a batch's rollouts; each tuple has an entry per reasoning effort in use."""
 
     modes: tuple[str, ...]
-    """For how long to think: low, medium or high; any, where the run leaves that to the data."""
+    """Reasoning efforts: low, medium or high; `any` if the run leaves it to the data."""
     replies: tuple[int, ...]
     lengths: tuple[float, ...]
-    """In tokens, on average."""
+    """Mean lengths in tokens."""
     whole: float
-    """The share of all answers that came to an end, and in the right form where that is known."""
+    """The fraction of rollouts that ended, and were well-formed if the format is known."""
 
 
-def count_answers(lengths: Mapping[str, Sequence[int]], whole: int) -> AnswerStats:
-    """From the length of every answer, by mode, and how many of them are whole."""
-    asked = {mode: found for mode, found in lengths.items() if found}
-    replies = tuple(map(len, asked.values()))
-    means = tuple(round(fmean(found), 1) for found in asked.values())
-    return AnswerStats(tuple(asked), replies, means, whole / max(1, sum(replies)))
+def summarize_rollouts(lengths: Mapping[str, Sequence[int]], whole: int) -> RolloutStats:
+    """Summarize rollouts from their lengths by mode and the number of complete ones."""
+    used = {mode: sizes for mode, sizes in lengths.items() if sizes}
+    replies = tuple(map(len, used.values()))
+    means = tuple(round(fmean(sizes), 1) for sizes in used.values())
+    return RolloutStats(tuple(used), replies, means, whole / max(1, sum(replies)))

@@ -1,8 +1,8 @@
-"""What a teacher says about a batch: for every token its largest logits and their logsumexp.
+"""Teacher targets: the top-k logits at every position, and the logsumexp of all logits.
 
-Logits are divided by the run's temperature and relative to each token's largest one, which costs
-nothing (a softmax does not see a shift) and puts their precision where the probability is. Indices
-rise, so that the same targets are the same bytes.
+Logits are divided by the run's temperature and shifted so that the largest is 0. Softmax is
+invariant to the shift, which puts the precision where the probability is. Indices are sorted, so
+equal targets are equal bytes.
 
 Shape suffixes: b sample, t position, n both, d hidden, k kept logit, v vocabulary.
 """
@@ -28,7 +28,7 @@ _POSITIONS_AT_ONCE = 128
 
 @dataclass(frozen=True, slots=True)
 class TeacherTargets:
-    """Targets for the last positions of every sample of a batch, as many as the run keeps."""
+    """Top-k targets for the last `kept_positions` positions of every sample of a batch."""
 
     indices_btk: Tensor
     logits_btk: Tensor
@@ -41,37 +41,37 @@ class TeacherTargets:
         return samples, positions, kept
 
     def samples(self, part: slice) -> TeacherTargets:
-        """The targets of some of the samples."""
+        """Return the targets of a slice of the batch."""
         return TeacherTargets(
             self.indices_btk[part], self.logits_btk[part], self.logsumexp_bt[part]
         )
 
     def mean_top_mass(self) -> float:
-        """The probability that the kept logits claim, over all positions: `q_topk_mass`."""
-        return float(self._shares().sum(dim=2).clamp(max=1.0).mean())
+        """Return the mean probability mass of the top-k tokens (`q_topk_mass`)."""
+        return float(self._probabilities().sum(dim=2).clamp(max=1.0).mean())
 
     def distance_to(self, other: TeacherTargets) -> Tensor:
-        """How much of each token's probability two opinions give to different tokens: [b, t].
+        """Return a lower bound on the total variation distance at each position, as [b, t].
 
-        That is the least it can be, since both keep only their largest logits.
+        It is only a bound because both sides keep just their top-k logits.
         """
         return torch.maximum(self._find_excess(other), other._find_excess(self))
 
     def _find_excess(self, other: TeacherTargets) -> Tensor:
-        """How much more these tokens have here; one that the other left out has little there."""
-        places_btk = torch.searchsorted(other.indices_btk, self.indices_btk)
-        places_btk.clamp_(max=other.shape[2] - 1)
-        is_kept_btk = other.indices_btk.gather(2, places_btk) == self.indices_btk
-        shares_btk = other._shares()
-        least_bt1 = shares_btk.amin(dim=2, keepdim=True)
-        theirs_btk = torch.where(is_kept_btk, shares_btk.gather(2, places_btk), least_bt1)
-        return (self._shares() - theirs_btk).clamp(min=0).sum(dim=2)
+        """Sum max(0, ours - theirs) over our tokens; one they lack counts as their smallest."""
+        positions_btk = torch.searchsorted(other.indices_btk, self.indices_btk)
+        positions_btk.clamp_(max=other.shape[2] - 1)
+        is_kept_btk = other.indices_btk.gather(2, positions_btk) == self.indices_btk
+        probabilities_btk = other._probabilities()
+        least_bt1 = probabilities_btk.amin(dim=2, keepdim=True)
+        theirs_btk = torch.where(is_kept_btk, probabilities_btk.gather(2, positions_btk), least_bt1)
+        return (self._probabilities() - theirs_btk).clamp(min=0).sum(dim=2)
 
-    def _shares(self) -> Tensor:
+    def _probabilities(self) -> Tensor:
         return (self.logits_btk - self.logsumexp_bt.unsqueeze(2)).exp()
 
     def to_arrays(self) -> tuple[NDArray[np.int64], NDArray[np.float32], NDArray[np.float32]]:
-        """Indices, logits and logsumexp for a blob."""
+        """Return indices, logits and logsumexp as arrays for a blob."""
         return (
             self.indices_btk.cpu().numpy(),
             self.logits_btk.cpu().numpy(),
@@ -85,7 +85,7 @@ class TeacherTargets:
         logsumexp: NDArray[np.floating],
         device: torch.device,
     ) -> TeacherTargets:
-        """The targets of a blob that was found sound."""
+        """Build targets from the arrays of a validated blob."""
         return TeacherTargets(
             torch.from_numpy(indices.astype(np.int64)).to(device),
             torch.from_numpy(logits.astype(np.float32)).to(device),
@@ -103,13 +103,13 @@ def make_targets(
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
 ) -> TeacherTargets:
-    """The targets for samples [b, t + 1], of each of which the last token is only predicted."""
+    """Compute a model's targets for samples [b, t + 1], whose last token is only a label."""
     parts = []
     for part_bt in torch.split(tokens_bt, micro_batch or len(tokens_bt)):
         with precision.autocast(tokens_bt.device):
             hidden_btd = model.hidden(split_tokens(part_bt)[0], view)
             kept = config.kept_positions(hidden_btd.shape[1])
-            # the output layer sees only what is kept: at a large vocabulary it is most of the work
+            # project only the kept positions: with a large vocabulary the LM head dominates
             parts.append(_top(hidden_btd[:, -kept:], model.output_weight, config))
     indices, logits, sums = zip(*parts, strict=True)
     return TeacherTargets(torch.cat(indices), torch.cat(logits), torch.cat(sums))

@@ -1,8 +1,8 @@
-"""Teachers that say how likely tokens are: a model in this process, or one behind a server.
+"""Teachers that score tokens: a local transformers model, or a vLLM or SGLang server.
 
-They are asked about token ids, never about text, so that nobody writes the prompt anew. What comes
-from a server is checked token by token, because a score that is missing or invented would teach
-nonsense without a word: whatever is odd is an error, never a zero.
+Requests carry token ids, never text, so that a server cannot retokenize the prompt. Responses are
+validated token by token: a missing or invented score would silently corrupt training, so any
+anomaly is an error, never a zero.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from psyche_p2p.errors import RemoteError, Unavailable
+from psyche_p2p.errors import ModelError, RemoteError, Unavailable
 from psyche_p2p.log import get_logger
 
 Ids = npt.NDArray[np.int64]
@@ -32,79 +32,111 @@ Api = Literal["vllm", "sglang"]
 _IMPOSSIBLE = -9999.0  # how vLLM writes minus infinity
 _TIMEOUT_S = 600.0
 _PAUSES_S = (1.0, 4.0, 16.0, *[60.0] * 30)
-"""A large model takes minutes to load, and a stage that took days must not end with its server."""
+"""Retry delays. A large model takes minutes to load, and a stage of days must survive that."""
 _LONG_PAUSE_S = 60.0
 _REQUESTS_AT_ONCE = 8
 _TOKENS_AT_ONCE = 16 << 10
 _POSITIONS_AT_ONCE = 512
+_PROBE_LOGIT = 100.0  # beyond any soft cap in use
+_PROBE_TOLERANCE = 0.01  # relative; expert kernels on GPUs are not deterministic
 _log = get_logger(__name__)
-_PLAIN = "the server must score the given token ids, at temperature 1, without top-k or top-p"
+_SERVER_HINT = "the server must score the given token ids, at temperature 1, without top-k or top-p"
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A conversation, of which the tokens from `start` on are to be judged."""
+    """A token sequence to score from position `start` on."""
 
     tokens: Ids
     start: int
 
 
 @dataclass(frozen=True, slots=True)
-class Opinion:
-    """Log-probabilities of a reply's tokens, and of the likeliest ones in their places."""
+class Logprobs:
+    """A teacher's logprobs of a reply's tokens, and its top-k at each position."""
 
-    logs_t: Floats
+    logprobs_t: Floats
     top_ids_tk: Ids
-    top_logs_tk: Floats
+    top_logprobs_tk: Floats
 
 
 class Teacher(Protocol):
-    def judge(self, replies: Sequence[Reply], top: int) -> list[Opinion]:
-        """An opinion of each reply, with the `top` likeliest tokens of every place."""
+    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
+        """Return the logprobs of each reply, with the `top` most likely tokens per position."""
+
+
+@torch.no_grad()
+def require_plain_logits(model: Any, cure: str) -> None:
+    """Raise ModelError unless a model's logits are exactly lm_head(last hidden state).
+
+    Scores and losses apply the head themselves, in chunks, and so skip any scaling or soft-capping
+    around it (Granite, Cohere, Gemma 2). One forward pass checks what enters the head, and that
+    large logits planted in its output come back unchanged. The model must be in eval mode.
+    """
+    tokens_bt = torch.tensor([[0, 1]], device=model.device)
+    calls: list[tuple[torch.Tensor, torch.Tensor]] = []
+    hidden_btd = model.base_model(input_ids=tokens_bt, use_cache=False).last_hidden_state
+
+    def plant(_head: Any, inputs: tuple[torch.Tensor], logits_btv: torch.Tensor) -> torch.Tensor:
+        probe_v = torch.linspace(-_PROBE_LOGIT, _PROBE_LOGIT, logits_btv.shape[-1])
+        calls.append((inputs[0], probe_v.to(logits_btv).expand_as(logits_btv)))
+        return calls[-1][1].clone()
+
+    def is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
+        error = (actual.float() - expected.float()).norm()
+        return bool(error <= _PROBE_TOLERANCE * expected.float().norm())
+
+    with model.get_output_embeddings().register_forward_hook(plant):
+        logits_btv = model(input_ids=tokens_bt, use_cache=False).logits
+    if not any(is_close(fed, hidden_btd) and is_close(logits_btv, probe) for fed, probe in calls):
+        cause = f"{type(model).__name__} scales or soft-caps its logits, which is not supported"
+        raise ModelError(cause, cure)
 
 
 class ModelTeacher:
-    """A causal language model of the transformers library."""
+    """A local transformers causal LM, which must pass `require_plain_logits`."""
 
     def __init__(self, model: Any) -> None:
         self._model = model.eval()
 
-    def judge(self, replies: Sequence[Reply], top: int) -> list[Opinion]:
-        """As many at a time as have some thousand tokens."""
+    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
+        """Score the replies in micro-batches of a bounded number of tokens."""
         at_once = max(1, _TOKENS_AT_ONCE // max(len(reply.tokens) for reply in replies))
         parts = (replies[at : at + at_once] for at in range(0, len(replies), at_once))
-        return [opinion for part in parts for opinion in self._judge(part, top)]
+        return [logprobs for part in parts for logprobs in self._score_batch(part, top)]
 
     @torch.no_grad()
-    def _judge(self, replies: Sequence[Reply], top: int) -> list[Opinion]:
+    def _score_batch(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
         rows = [torch.from_numpy(reply.tokens) for reply in replies]
         tokens_bt = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True).to(self._model.device)
         out = self._model.base_model(input_ids=tokens_bt, use_cache=False)
         return [
-            self._judge_one(hidden_td[reply.start - 1 : len(reply.tokens) - 1], reply, top)
+            self._score_reply(hidden_td[reply.start - 1 : len(reply.tokens) - 1], reply, top)
             for hidden_td, reply in zip(out.last_hidden_state, replies, strict=True)
         ]
 
-    def _judge_one(self, hidden_td: torch.Tensor, reply: Reply, top: int) -> Opinion:
-        words_t1 = torch.from_numpy(reply.tokens[reply.start :, None]).to(hidden_td.device)
+    def _score_reply(self, hidden_td: torch.Tensor, reply: Reply, top: int) -> Logprobs:
+        labels_t1 = torch.from_numpy(reply.tokens[reply.start :, None]).to(hidden_td.device)
         parts = []
         for part in range(0, len(hidden_td), _POSITIONS_AT_ONCE):
-            places = slice(part, part + _POSITIONS_AT_ONCE)
-            logits_tv = self._model.get_output_embeddings()(hidden_td[places])
+            positions = slice(part, part + _POSITIONS_AT_ONCE)
+            logits_tv = self._model.get_output_embeddings()(hidden_td[positions])
             log_p_tv = logits_tv.float().log_softmax(dim=1)
             best = log_p_tv.topk(top, dim=1)
-            parts.append((log_p_tv.gather(1, words_t1[places])[:, 0], best.indices, best.values))
+            parts.append(
+                (log_p_tv.gather(1, labels_t1[positions])[:, 0], best.indices, best.values)
+            )
         logs, ids, values = (torch.cat(part).cpu().numpy() for part in zip(*parts, strict=True))
-        return Opinion(logs, ids, values)
+        return Logprobs(logs, ids, values)
 
 
 class ServerTeacher:
-    """A model behind vLLM's or SGLang's own interface."""
+    """A model served over vLLM's or SGLang's HTTP API."""
 
     def __init__(
         self, address: str, api: Api, vocab_size: int, pause: Callable[[float], None] = time.sleep
     ) -> None:
-        """`vocab_size` is the student's: it can learn nothing of other tokens."""
+        """`vocab_size` is the student's; a token id beyond it is an error."""
         self._address = address.rstrip("/")
         self._api = api
         self._vocab_size = vocab_size
@@ -113,23 +145,25 @@ class ServerTeacher:
         self.pauses_s: Sequence[float] = _PAUSES_S
         self.timeout_s = _TIMEOUT_S
 
-    def judge(self, replies: Sequence[Reply], top: int) -> list[Opinion]:
-        """Several requests at a time; each is repeated while the server is not there."""
+    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
+        """Score the replies with concurrent requests, retrying while the server is unavailable."""
         try:
             if self._api == "vllm" and not self._name:
-                self._name = str(_look_up(self._ask("/v1/models", None), "data", 0, "id"))
+                self._name = str(_look_up(self._request("/v1/models", None), "data", 0, "id"))
             with ThreadPoolExecutor(_REQUESTS_AT_ONCE) as pool:
-                return list(pool.map(lambda reply: self._judge_one(reply, top), replies))
+                return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
         except RemoteError as error:
             raise RemoteError(f"{self._address}: {error.cause}", error.cure) from error
 
-    def _judge_one(self, reply: Reply, top: int) -> Opinion:
+    def _score_reply(self, reply: Reply, top: int) -> Logprobs:
         score = self._score_by_vllm if self._api == "vllm" else self._score_by_sglang
         try:
-            return _form_opinion(score(reply, top), reply, top, self._vocab_size)
+            return _parse_logprobs(score(reply, top), reply, top, self._vocab_size)
         except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
-            cause = "the teacher answered without the scores that were asked for"
-            raise RemoteError(f"{cause}: {type(error).__name__} {error}"[:300], _PLAIN) from error
+            cause = "the teacher responded without the scores that were requested"
+            raise RemoteError(
+                f"{cause}: {type(error).__name__} {error}"[:300], _SERVER_HINT
+            ) from error
 
     def _score_by_vllm(self, reply: Reply, top: int) -> list[Mapping[int, float]]:
         body = {
@@ -139,11 +173,13 @@ class ServerTeacher:
             "temperature": 1.0,
             "prompt_logprobs": top,
         }
-        places = _look_up(self._ask("/v1/completions", body), "choices", 0, "prompt_logprobs")
-        _require_all(places, len(reply.tokens))
+        positions = _look_up(
+            self._request("/v1/completions", body), "choices", 0, "prompt_logprobs"
+        )
+        _require_all(positions, len(reply.tokens))
         return [
-            {int(token): one["logprob"] for token, one in place.items()}
-            for place in places[reply.start :]
+            {int(token): entry["logprob"] for token, entry in position.items()}
+            for position in positions[reply.start :]
         ]
 
     def _score_by_sglang(self, reply: Reply, top: int) -> list[Mapping[int, float]]:
@@ -151,19 +187,19 @@ class ServerTeacher:
             "input_ids": reply.tokens.tolist(),
             "sampling_params": {"temperature": 1.0, "max_new_tokens": 0},
             "return_logprob": True,
-            "logprob_start_len": reply.start - 1,  # the first place never has a score
+            "logprob_start_len": reply.start - 1,  # the first position never has a score
             "top_logprobs_num": top,
         }
-        about = _look_up(self._ask("/generate", body), "meta_info")
-        own = about["input_token_logprobs"]
+        meta = _look_up(self._request("/generate", body), "meta_info")
+        own = meta["input_token_logprobs"]
         _require_all(own, len(reply.tokens) - reply.start + 1)
-        best = about["input_top_logprobs"] if top else [[]] * len(own)
+        best = meta["input_top_logprobs"] if top else [[]] * len(own)
         return [
-            {token: score for score, token, *_ in (*likeliest, given)}
-            for likeliest, given in zip(best[1:], own[1:], strict=True)
+            {token: score for score, token, *_ in (*top_k, given)}
+            for top_k, given in zip(best[1:], own[1:], strict=True)
         ]
 
-    def _ask(self, path: str, body: Mapping[str, Any] | None) -> Any:
+    def _request(self, path: str, body: Mapping[str, Any] | None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(
             self._address + path, data, {"Content-Type": "application/json"}
@@ -174,11 +210,10 @@ class ServerTeacher:
                 _log.warning("waiting for the teacher", address=self._address, reason=reason)
             self._pause(pause_s)
             try:
-                with urllib.request.urlopen(request, timeout=self.timeout_s) as answer:
-                    return json.load(answer)
+                with urllib.request.urlopen(request, timeout=self.timeout_s) as response:
+                    return json.load(response)
             except urllib.error.HTTPError as error:
-                said = error.read(200).decode(errors="replace")
-                reason = f"{error.code} {said}"
+                reason = f"{error.code} {error.read(200).decode(errors='replace')}"
                 if error.code < 500 and error.code != 429:
                     break
             except (OSError, HTTPException, ValueError) as error:
@@ -187,44 +222,44 @@ class ServerTeacher:
         raise Unavailable(cause, "check that it runs, its log, and its --max-model-len")
 
 
-def _look_up(answer: Any, *path: str | int) -> Any:
-    found = answer
+def _look_up(response: Any, *path: str | int) -> Any:
+    value = response
     try:
         for key in path:
-            found = found[key]
+            value = value[key]
     except (KeyError, IndexError, TypeError) as error:
-        cause = f"the teacher's answer has no {'.'.join(map(str, path))}: {str(answer)[:100]}"
+        cause = f"the teacher's response has no {'.'.join(map(str, path))}: {str(response)[:100]}"
         raise RemoteError(cause, "check that --api names the server's kind") from error
-    return found
+    return value
 
 
-def _require_all(places: Any, expected: int) -> None:
-    if not isinstance(places, list) or len(places) != expected:
-        found = len(places) if isinstance(places, list) else "no"
-        raise RemoteError(f"the teacher scored {found} tokens instead of {expected}", _PLAIN)
+def _require_all(positions: Any, expected: int) -> None:
+    if not isinstance(positions, list) or len(positions) != expected:
+        count = len(positions) if isinstance(positions, list) else "no"
+        raise RemoteError(f"the teacher scored {count} tokens instead of {expected}", _SERVER_HINT)
 
 
-def _form_opinion(
-    places: Sequence[Mapping[int, float]], reply: Reply, top: int, vocab_size: int
-) -> Opinion:
-    """Check what a server says of every token of a reply."""
+def _parse_logprobs(
+    positions: Sequence[Mapping[int, float]], reply: Reply, top: int, vocab_size: int
+) -> Logprobs:
+    """Validate a server's scores at every position of a reply, and convert them to arrays."""
     own, best = [], []
-    for token, scores in zip(reply.tokens[reply.start :].tolist(), places, strict=True):
+    for token, scores in zip(reply.tokens[reply.start :].tolist(), positions, strict=True):
         if token not in scores:
-            raise RemoteError(f"the teacher scored other tokens than {token}", _PLAIN)
-        ranked = sorted(scores.items(), key=lambda one: -one[1])[:top]
+            raise RemoteError(f"the teacher scored other tokens than {token}", _SERVER_HINT)
+        ranked = sorted(scores.items(), key=lambda pair: -pair[1])[:top]
         for number, score in ((token, scores[token]), *ranked):
             if not 0 <= number < vocab_size:
                 cause = f"the teacher named token {number}, the student has only {vocab_size}"
                 raise RemoteError(cause, "teacher and student need the same vocabulary")
             if not math.isfinite(score) or not _IMPOSSIBLE < score <= 1e-3:
-                raise RemoteError(f"the teacher scored token {number} with {score}", _PLAIN)
+                raise RemoteError(f"the teacher scored token {number} with {score}", _SERVER_HINT)
         if len(ranked) < top:
-            cause = f"the teacher named {len(ranked)} likeliest tokens instead of {top}"
+            cause = f"the teacher named {len(ranked)} top-k tokens instead of {top}"
             raise RemoteError(cause, f"start vLLM with --max-logprobs {top}")
         own.append(scores[token])
         best.append(ranked)
     table = np.array(best, np.float64).reshape(len(own), top, 2)
-    return Opinion(
+    return Logprobs(
         np.array(own, np.float32), table[..., 0].astype(np.int64), table[..., 1].astype(np.float32)
     )

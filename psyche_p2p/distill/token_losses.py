@@ -1,10 +1,10 @@
-"""What a batch of conversations teaches: how much each token counts, and the loss that it has.
+"""Per-token losses and weights for batches of conversations.
 
-Of a conversation's tokens the prompt's count nothing, and the reasoning and the answer each have a
-mean of their own, so that a long reasoning does not drown a short answer. Shares are made for the
-whole batch at once: however it is cut into portions, their losses add up to the same.
+Prompt tokens are masked. The reasoning and answer spans are averaged separately, so that long
+reasoning does not drown out a short answer. Token weights are normalized over the whole batch, so
+the losses of its micro-batches add up to the same total however it is split.
 
-Shape suffixes: b conversation, t position, n token, k teacher's likeliest, v vocabulary.
+Shape suffixes: b conversation, t position, n token, k teacher's top-k, v vocabulary.
 """
 
 from __future__ import annotations
@@ -18,62 +18,66 @@ from torch import Tensor
 
 from psyche_p2p.model.nn.loss import linear_loss
 
-LEAST_REST = 5e-4
-"""What a teacher's less likely tokens have together at least. From fewer, a student that thinks
-otherwise would be pushed without limit."""
-_MOST_RATIO = 2.0
+MIN_TAIL_MASS = 5e-4
+"""The floor on the teacher's tail mass, which bounds the gradient of a student that disagrees."""
+_MAX_IMPORTANCE_RATIO = 2.0
 
 Formula = Callable[..., Tensor]
-"""The losses of some tokens, from the student's log-probabilities [n, v] and `Lesson.columns`."""
+"""Maps the student's logprobs [n, v] and `DistillBatch.columns` to per-token losses."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lesson:
-    """A batch, padded at its end; `shares_bt` and `columns` are about predicting `tokens_bt`."""
+class DistillBatch:
+    """A right-padded batch with its loss; `shares_bt` and `columns` align with `tokens_bt`."""
 
     tokens_bt: Tensor
     shares_bt: Tensor
     formula: Formula
     columns: tuple[Tensor, ...]
 
-    def portions(self, samples: int) -> Sequence[Lesson]:
-        """The batch in parts of so many conversations."""
+    def split(self, samples: int) -> Sequence[DistillBatch]:
+        """Split the batch into micro-batches of `samples` conversations."""
         tensors = (self.tokens_bt, self.shares_bt, *self.columns)
         parts = zip(*(torch.split(tensor, samples) for tensor in tensors), strict=True)
-        return [Lesson(one[0], one[1], self.formula, one[2:]) for one in parts]
+        return [DistillBatch(part[0], part[1], self.formula, part[2:]) for part in parts]
 
-    def to(self, device: torch.device) -> Lesson:
+    def to(self, device: torch.device) -> DistillBatch:
         columns = tuple(column.to(device) for column in self.columns)
-        return Lesson(self.tokens_bt.to(device), self.shares_bt.to(device), self.formula, columns)
+        return DistillBatch(
+            self.tokens_bt.to(device), self.shares_bt.to(device), self.formula, columns
+        )
 
 
-def learn(student: Any, lesson: Lesson, samples: int) -> float:
-    """Add the lesson's gradient to a library model's; returns the loss of the whole lesson."""
+def accumulate_batch(student: Any, batch: DistillBatch, samples: int) -> float:
+    """Accumulate the batch's gradient in a transformers model, and return the batch's loss."""
     total = 0.0
-    for part in lesson.portions(samples):
+    for part in batch.split(samples):
         loss = compute_loss(student, part)
         loss.backward()  # type: ignore[no-untyped-call]
         total += loss.item()
     return total
 
 
-def compute_loss(student: Any, lesson: Lesson) -> Tensor:
-    """The loss of a lesson. The output layer sees only tokens that count."""
-    out = student.base_model(input_ids=lesson.tokens_bt[:, :-1], use_cache=False)
-    shares_bt = lesson.shares_bt[:, 1:]
+def compute_loss(student: Any, batch: DistillBatch) -> Tensor:
+    """Compute a batch's loss, applying the LM head only to tokens with a nonzero weight.
+
+    The student must pass `require_plain_logits` and have no bias in its LM head.
+    """
+    out = student.base_model(input_ids=batch.tokens_bt[:, :-1], use_cache=False)
+    shares_bt = batch.shares_bt[:, 1:]
     counts_bt = shares_bt > 0
-    columns = [column[:, 1:][counts_bt] for column in lesson.columns]
+    columns = [column[:, 1:][counts_bt] for column in batch.columns]
     weight_vd = student.get_output_embeddings().weight
-    loss = _TokenLoss(shares_bt[counts_bt], lesson.formula, columns)
+    loss = _TokenLoss(shares_bt[counts_bt], batch.formula, columns)
     return linear_loss(out.last_hidden_state[counts_bt], weight_vd, loss)
 
 
 def span_shares(
     spans_bt: Tensor, weights: Sequence[float], trust_bt: Tensor | None = None
 ) -> Tensor:
-    """Every token's share in the loss; span k + 1 has `weights[k]` of it, span 0 nothing.
+    """Compute each token's loss weight: span k + 1 sums to `weights[k]`, span 0 is masked.
 
-    Within a span tokens count alike, or as much as they are trusted.
+    Within a span tokens are weighted equally, or in proportion to `trust_bt`.
     """
     counts_bt = torch.ones_like(spans_bt, dtype=torch.float32) if trust_bt is None else trust_bt
     shares_bt = torch.zeros_like(counts_bt)
@@ -83,48 +87,54 @@ def span_shares(
     return shares_bt
 
 
-def trust_in(
-    teacher_logs_bt: Tensor, centres_bt: Tensor, softness: float, least: float, most: float
+def teacher_weights(
+    teacher_logprobs_bt: Tensor,
+    centres_bt: Tensor,
+    temperature: float,
+    min_weight: float,
+    max_weight: float,
 ) -> Tensor:
-    """How much tokens are trusted that a teacher finds so likely, within bounds; about 1."""
-    return ((teacher_logs_bt - centres_bt) / softness).exp().clamp(least, most)
+    """Weight tokens by clamp(exp((teacher logprob - centre) / temperature)), which is about 1."""
+    return ((teacher_logprobs_bt - centres_bt) / temperature).exp().clamp(min_weight, max_weight)
 
 
-def cross_entropy(log_p_nv: Tensor, words_n: Tensor) -> Tensor:
-    """How unlikely the student finds these tokens."""
-    return -_pick(log_p_nv, words_n)
+def cross_entropy(log_p_nv: Tensor, labels_n: Tensor) -> Tensor:
+    """Return the negative log-likelihood of each label."""
+    return -_pick(log_p_nv, labels_n)
 
 
-def reverse_divergence(log_p_nv: Tensor, top_ids_nk: Tensor, top_logs_nk: Tensor) -> Tensor:
-    """KL(student || teacher) over the teacher's likeliest tokens and all others as one.
+def reverse_divergence(log_p_nv: Tensor, top_ids_nk: Tensor, top_logprobs_nk: Tensor) -> Tensor:
+    """Compute KL(student || teacher) over the teacher's top-k tokens and one tail bucket.
 
-    The others' probability is summed over them: as a difference from 1 it would lose its gradient
-    where the student is sure.
+    The student's tail is summed over its tokens: as 1 - sum(top-k) it would lose its gradient where
+    the student is confident.
     """
     own_nk = log_p_nv.gather(1, top_ids_nk)
     own_rest_n = log_p_nv.scatter(1, top_ids_nk, -torch.inf).logsumexp(dim=1)
-    rest_n = (1 - top_logs_nk.exp().sum(dim=1)).clamp(min=LEAST_REST).log()
-    top_n = (own_nk.exp() * (own_nk - top_logs_nk)).sum(dim=1)
+    rest_n = (1 - top_logprobs_nk.exp().sum(dim=1)).clamp(min=MIN_TAIL_MASS).log()
+    top_n = (own_nk.exp() * (own_nk - top_logprobs_nk)).sum(dim=1)
     return top_n + own_rest_n.exp() * (own_rest_n - rest_n)
 
 
 def sampled_divergence(
-    log_p_nv: Tensor, words_n: Tensor, teacher_logs_n: Tensor, drawn_logs_n: Tensor
+    log_p_nv: Tensor, labels_n: Tensor, teacher_logprobs_n: Tensor, drawn_logprobs_n: Tensor
 ) -> Tensor:
-    """A loss whose gradient is, on average, that of KL(student || teacher).
+    """Compute a REINFORCE loss whose expected gradient is that of KL(student || teacher).
 
-    It needs the teacher's opinion of the drawn tokens alone, and is noisy. Where the student has
-    moved since it drew them (`drawn_logs_n`), they are weighted by how much likelier they are now.
+    It needs the teacher's logprobs of the sampled tokens only, and has high variance. A clipped
+    importance ratio corrects for the student's change since sampling (`drawn_logprobs_n`).
     """
-    logs_n = _pick(log_p_nv, words_n)
-    now_n = logs_n.detach()
-    ratio_n = (now_n - drawn_logs_n).exp().clamp(max=_MOST_RATIO)
-    return -ratio_n * (teacher_logs_n - now_n) * logs_n
+    logprobs_n = _pick(log_p_nv, labels_n)
+    now_n = logprobs_n.detach()
+    ratio_n = (now_n - drawn_logprobs_n).exp().clamp(max=_MAX_IMPORTANCE_RATIO)
+    return -ratio_n * (teacher_logprobs_n - now_n) * logprobs_n
 
 
 class _TokenLoss:
-    """A `LogitsLoss` of any formula. No token's loss depends on another's logits, so the gradient
-    of their sum holds each one's own."""
+    """A `LogitsLoss` for any per-token formula.
+
+    No token's loss depends on another's logits, so the gradient of the sum holds each token's own.
+    """
 
     def __init__(self, shares_n: Tensor, formula: Formula, columns: Sequence[Tensor]) -> None:
         self.shares_n = shares_n
@@ -144,5 +154,5 @@ class _TokenLoss:
         return losses_n.detach(), grad_nv
 
 
-def _pick(log_p_nv: Tensor, words_n: Tensor) -> Tensor:
-    return log_p_nv.gather(1, words_n.unsqueeze(1)).squeeze(1)
+def _pick(log_p_nv: Tensor, labels_n: Tensor) -> Tensor:
+    return log_p_nv.gather(1, labels_n.unsqueeze(1)).squeeze(1)

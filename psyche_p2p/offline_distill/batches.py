@@ -1,4 +1,4 @@
-"""Batches to learn from: the data, a teacher's opinion of it, and the student's own words."""
+"""Training batches of the three stages: plain data, teacher-weighted data, and rollouts."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import MEASURED, Mode
 from psyche_p2p.data.samples import Permutation
-from psyche_p2p.distill.rollouts import Drawn
-from psyche_p2p.distill.teachers import Opinion
+from psyche_p2p.distill.rollouts import Rollout
+from psyche_p2p.distill.teachers import Logprobs
 from psyche_p2p.distill.token_losses import (
-    Lesson,
+    DistillBatch,
     cross_entropy,
     reverse_divergence,
     sampled_divergence,
     span_shares,
-    trust_in,
+    teacher_weights,
 )
 from psyche_p2p.errors import DataError
 from psyche_p2p.offline_distill.config import StagedPlan
@@ -31,12 +31,12 @@ from psyche_p2p.offline_distill.rescoring import Scores
 Numbers = npt.NDArray[np.int64]
 
 
-class Lessons:
-    """Makes batches of conversations, none of them longer than the plan allows.
+class BatchSource:
+    """A source of conversation batches, within the plan's length limit.
 
-    A prompt of the data says how long to think by how long its reasoning is: the shortest third of
-    those that the plan allows is `low`. So the student knows what the word means before it is asked
-    to answer by it.
+    Each prompt of the data is labelled with a reasoning effort by the tercile of its reasoning
+    length, the shortest being `low`. So the student learns the labels before rollouts are
+    conditioned on them.
     """
 
     def __init__(self, plan: StagedPlan, data: Conversations, scores: Scores | None) -> None:
@@ -48,64 +48,69 @@ class Lessons:
         self._data = data
         self.dialect = data.dialect
         self._scores = scores
-        self._heldout, learned = np.split(fitting[::-1], [plan.heldout_conversations])
-        self._thirds = self.dialect.find_thirds(data[at] for at in learned[:MEASURED])
-        self._plain = _endless(learned, plan.seed)
-        self._questions = _endless(learned, plan.seed + 1)
+        self._heldout, training = np.split(fitting[::-1], [plan.heldout_conversations])
+        self._thirds = self.dialect.find_thirds(data[at] for at in training[:MEASURED])
+        self._plain = _endless(training, plan.seed)
+        self._prompts = _endless(training, plan.seed + 1)
+        self._rescored: Iterator[int] = iter(())
         if scores is not None:
-            is_scored = learned < scores.about.conversations
-            is_scored &= np.diff(data.starts)[learned] <= scores.about.longest
+            is_scored = training < scores.scoring.conversations
+            is_scored &= np.diff(data.starts)[training] <= scores.scoring.longest
             if not is_scored.any():
                 raise DataError("the scores are about held-out conversations", "score more data")
-            self._rescored = _endless(learned[is_scored], plan.seed + 2)
+            self._rescored = _endless(training[is_scored], plan.seed + 2)
 
-    def plain(self) -> Lesson:
-        """Conversations of the data."""
-        return self._lesson_of(self._take(self._plain))
+    def plain(self) -> DistillBatch:
+        """Return the next batch of the data, for plain cross-entropy."""
+        return self._batch_of(self._take(self._plain))
 
-    def rescored(self) -> Lesson:
-        """Conversations of the data, each token as much as the teacher trusts it."""
+    def rescored(self) -> DistillBatch:
+        """Return the next batch of the data, with tokens weighted by the teacher's logprobs."""
         assert self._scores is not None
         numbers, rescored = self._take(self._rescored), self._plan.rescored
-        about = self._scores.about
-        logs_bt = _pad([torch.from_numpy(np.nan_to_num(self._scores[at])) for at in numbers])
+        about = self._scores.scoring
+        logprobs_bt = _pad([torch.from_numpy(np.nan_to_num(self._scores[at])) for at in numbers])
         means = torch.tensor([0.0, about.reasoning_mean or 0.0, about.answer_mean or 0.0])
         spans_bt = _pad([torch.from_numpy(self._spans(at)) for at in numbers])
-        trust_bt = trust_in(
-            logs_bt, means[spans_bt.long()], rescored.softness, rescored.least, rescored.most
+        trust_bt = teacher_weights(
+            logprobs_bt,
+            means[spans_bt.long()],
+            rescored.temperature,
+            rescored.min_weight,
+            rescored.max_weight,
         )
-        return self._lesson_of(numbers, trust_bt)
+        return self._batch_of(numbers, trust_bt)
 
-    def heldout(self) -> Lesson:
-        """Conversations that are never learned from."""
-        return self._lesson_of(self._heldout)
+    def heldout(self) -> DistillBatch:
+        """Return the held-out conversations."""
+        return self._batch_of(self._heldout)
 
     def prompts(self, modes: Sequence[Mode]) -> list[Ids]:
-        """A question of the data for each of these modes."""
-        numbers = islice(self._questions, len(modes))
+        """Return a prompt of the data for each of these reasoning efforts."""
+        numbers = islice(self._prompts, len(modes))
         return [
             self.dialect.prompt_of(self._data[at], mode)
             for at, mode in zip(numbers, modes, strict=True)
         ]
 
-    def own(self, drawn: Sequence[Drawn], opinions: Sequence[Opinion]) -> Lesson:
-        """The student's replies, and what the teacher thinks of them."""
-        starts = [one.reply.start for one in drawn]
-        tokens_bt = _pad([torch.from_numpy(one.reply.tokens) for one in drawn])
-        spans_bt = _place([self.spans_of(one) for one in drawn], starts)
+    def on_policy(self, rollouts: Sequence[Rollout], scores: Sequence[Logprobs]) -> DistillBatch:
+        """Build an on-policy batch from rollouts and the teacher's logprobs of them."""
+        starts = [rollout.reply.start for rollout in rollouts]
+        tokens_bt = _pad([torch.from_numpy(rollout.reply.tokens) for rollout in rollouts])
+        spans_bt = _place([self.spans_of(rollout) for rollout in rollouts], starts)
         shares_bt = span_shares(spans_bt, self._weights)
         if self._plan.on_policy.objective == "sampled":
-            teacher_bt = _place([one.logs_t for one in opinions], starts)
-            drawn_bt = _place([one.logs_t for one in drawn], starts)
+            teacher_bt = _place([score.logprobs_t for score in scores], starts)
+            drawn_bt = _place([rollout.logprobs_t for rollout in rollouts], starts)
             columns = (tokens_bt, teacher_bt, drawn_bt)
-            return Lesson(tokens_bt, shares_bt, sampled_divergence, columns)
-        ids_btk = _place([one.top_ids_tk for one in opinions], starts)
-        logs_btk = _place([one.top_logs_tk for one in opinions], starts)
-        return Lesson(tokens_bt, shares_bt, reverse_divergence, (ids_btk, logs_btk))
+            return DistillBatch(tokens_bt, shares_bt, sampled_divergence, columns)
+        ids_btk = _place([score.top_ids_tk for score in scores], starts)
+        logprobs_btk = _place([score.top_logprobs_tk for score in scores], starts)
+        return DistillBatch(tokens_bt, shares_bt, reverse_divergence, (ids_btk, logprobs_btk))
 
-    def spans_of(self, drawn: Drawn) -> npt.NDArray[np.uint8]:
-        """To which span each token of a reply belongs."""
-        return self.dialect.spans_of(drawn.tokens)
+    def spans_of(self, rollout: Rollout) -> npt.NDArray[np.uint8]:
+        """Return the span of each token of a rollout."""
+        return self.dialect.spans_of(rollout.tokens)
 
     @property
     def _weights(self) -> tuple[float, float]:
@@ -114,11 +119,11 @@ class Lessons:
     def _take(self, numbers: Iterator[int]) -> Numbers:
         return np.fromiter(islice(numbers, self._plan.batch_conversations), np.int64)
 
-    def _lesson_of(self, numbers: Numbers, trust_bt: Tensor | None = None) -> Lesson:
+    def _batch_of(self, numbers: Numbers, trust_bt: Tensor | None = None) -> DistillBatch:
         tokens_bt = _pad([torch.from_numpy(self._tokens(at)) for at in numbers])
         spans_bt = _pad([torch.from_numpy(self._spans(at)) for at in numbers])
         shares_bt = span_shares(spans_bt, self._weights, trust_bt)
-        return Lesson(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
+        return DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
 
     def _tokens(self, number: int) -> Ids:
         conversation = self.dialect.with_own_mode(self._data[number], self._thirds)
@@ -128,16 +133,16 @@ class Lessons:
         return self.dialect.spans_of(self._data[number])
 
 
-def plain_text(samples: Sequence[Ids]) -> Lesson:
-    """Text that is no conversation, every token of which counts alike."""
-    tokens_bt = _pad([torch.from_numpy(one) for one in samples])
-    shares_bt = _pad([torch.ones(len(one)) for one in samples])
-    shares_bt[:, 0] = 0  # nothing is there to predict it from
-    return Lesson(tokens_bt, shares_bt / shares_bt.sum(), cross_entropy, (tokens_bt,))
+def plain_text(samples: Sequence[Ids]) -> DistillBatch:
+    """Build a batch of plain text, with all tokens weighted equally."""
+    tokens_bt = _pad([torch.from_numpy(sample) for sample in samples])
+    shares_bt = _pad([torch.ones(len(sample)) for sample in samples])
+    shares_bt[:, 0] = 0  # the first token has no context
+    return DistillBatch(tokens_bt, shares_bt / shares_bt.sum(), cross_entropy, (tokens_bt,))
 
 
 def _endless(numbers: Numbers, seed: int) -> Iterator[int]:
-    """Each once, in an order of its own in every pass."""
+    """Yield the numbers forever, reshuffled for every pass."""
     for turn in count():
         order = Permutation(len(numbers), seed, f"lessons {turn}")
         yield from (int(numbers[order[at]]) for at in range(len(numbers)))
@@ -148,7 +153,7 @@ def _pad(rows: Sequence[Tensor]) -> Tensor:
 
 
 def _place(rows: Sequence[npt.NDArray[np.generic]], starts: Sequence[int]) -> Tensor:
-    """What is known of replies, where they are in their conversations."""
+    """Shift per-token arrays of replies to their positions in the conversations, and pad them."""
     return _pad(
         [
             torch.from_numpy(np.concatenate((np.zeros((start, *row.shape[1:]), row.dtype), row)))

@@ -1,8 +1,8 @@
-"""Keeps the experts of a library's mixture busy alike while it learns on one machine.
+"""Auxiliary-loss-free load balancing of a transformers MoE student (arXiv 2408.15664).
 
-The library only reads the biases with which its routers choose, and leaves them as they are. After
-every step they fall for experts that had more tokens than the mean, and rise for the others
-(arXiv 2408.15664). In a run peers vote on them instead (`model/nn/moe.py`).
+transformers reads the routers' selection biases but never updates them. After every step this
+lowers the bias of experts with more tokens than the mean, and raises the others. In a run the
+biases are moved by sign updates instead (`model/nn/moe.py`).
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from psyche_p2p.model.nn.moe import find_tenths
+from psyche_p2p.model.nn.moe import load_deciles
 
 _BIAS = "e_score_correction_bias"
 _RATE = 1e-3
 
 
-class BusyExperts:
-    """Inside `with`, counts which experts a student uses; a model without experts has none."""
+class RouterBalancer:
+    """A context manager that counts tokens per expert; a no-op for dense models."""
 
     def __init__(self, student: Any) -> None:
         self._student: nn.Module = student.base_model
@@ -32,18 +32,18 @@ class BusyExperts:
         self._hooks: list[Any] = []
         self._is_text_n = torch.ones(0, dtype=torch.bool)
         self._loads: list[Tensor] = []
-        """How many tokens each had in the last step, of the mean of its layer."""
+        """Each expert's token count in the last step, relative to its layer's mean."""
 
     @property
     def loads(self) -> tuple[float, ...]:
-        """The same by tenths, from the idlest to the busiest; none without experts."""
-        return find_tenths(self._loads)
+        """The deciles of the last step's relative expert loads; empty for dense models."""
+        return load_deciles(self._loads)
 
     def __enter__(self) -> Self:
         self._hooks = [router.register_forward_hook(self._count) for router in self._counts]
         if self._counts:
-            look: Any = self._student.register_forward_pre_hook  # its types leave out the names
-            self._hooks.append(look(self._find_text, with_kwargs=True))
+            register: Any = self._student.register_forward_pre_hook  # its stubs lack with_kwargs
+            self._hooks.append(register(self._find_text, with_kwargs=True))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -51,22 +51,22 @@ class BusyExperts:
             hook.remove()
 
     def _find_text(self, _student: nn.Module, _inputs: Any, named: dict[str, Tensor]) -> None:
-        """Padding, the zeros at the end of a row, counts nothing."""
+        """Mask out padding, the trailing zeros of each row."""
         is_padding_bt = named["input_ids"].flip(1).eq(0).long().cumprod(dim=1).flip(1).bool()
         self._is_text_n = ~is_padding_bt.flatten()
 
     def _count(self, router: nn.Module, _inputs: Any, output: Any) -> None:
-        """Of Glm4Moe's and DeepSeek-V3's routers; others are left as they are."""
+        """Count the experts that a Glm4Moe or DeepSeek-V3 router chose; ignore other routers."""
         chosen = output[-1] if isinstance(output, tuple) else output
         if torch.is_grad_enabled() and not chosen.is_floating_point():
             counts = self._counts[router]
-            # without waiting for a graphics card, as torch.bincount would, and tokens by a mask
+            # torch.bincount and boolean indexing would both synchronize with the GPU
             is_text_nk = self._is_text_n.unsqueeze(1).expand_as(chosen)
             counts.scatter_add_(0, chosen.flatten(), is_text_nk.flatten().to(counts.dtype))
 
     @torch.no_grad()
-    def settle(self) -> None:
-        """After a step: what its tokens did moves the biases."""
+    def update_biases(self) -> None:
+        """Update the biases from the step's token counts, and reset the counts."""
         self._loads.clear()
         for router, counts in self._counts.items():
             mean = counts.mean()

@@ -1,8 +1,8 @@
-"""Distillation in three stages on one machine: data, rescored data, the student's own answers.
+"""The training loop of offline distillation: warm start, rescored data, on-policy rollouts.
 
-In the third stage a copy of the student answers, the teacher judges the batch before, and the
-student learns from the one before that. So what it learns from is two steps old, or more
-(`renew_weights`).
+In stage 3 a copy of the student generates a batch while the teacher scores the previous one and the
+student trains on the one before that. So rollouts are at least two steps stale
+(`weight_sync_interval`).
 """
 
 from __future__ import annotations
@@ -17,95 +17,96 @@ import numpy as np
 import torch
 
 from psyche_p2p.distill.teachers import Teacher
-from psyche_p2p.distill.token_losses import Lesson, compute_loss, learn
+from psyche_p2p.distill.token_losses import DistillBatch, accumulate_batch, compute_loss
 from psyche_p2p.events import DistillProgressed, Event
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.gradients import Precision, is_bfloat16_fast, may_use_bfloat16
-from psyche_p2p.offline_distill.batches import Lessons
+from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import StagedPlan
-from psyche_p2p.offline_distill.rollout_worker import Writer
-from psyche_p2p.offline_distill.router_balance import BusyExperts
+from psyche_p2p.offline_distill.rollout_worker import RolloutWorker
+from psyche_p2p.offline_distill.router_balance import RouterBalancer
 from psyche_p2p.train.devices.memory import available_bytes
 
 _log = get_logger(__name__)
 _BETAS = (0.9, 0.95)
-_LAST_RATE = 0.1
-_MOST_GRADIENT = 1.0
-_BETWEEN_LINES_S = 5.0
+_FINAL_LR_FRACTION = 0.1
+_MAX_GRAD_NORM = 1.0
+_LOG_INTERVAL_S = 5.0
 
 
 class StagedDistiller:
-    """A student on its way through the stages.
+    """A trainer that takes a student through the three stages.
 
-    What it makes of the `canary`, other text than it learns from, is shown beside the held-out
-    loss: a student that forgets how to write is noticed there first. `emit` is told all there is to
-    know; lines for people have less, and are some seconds apart.
+    The loss on `canary`, out-of-domain text, is reported beside the held-out loss: forgetting shows
+    there first. `emit` receives every event; log lines are shorter and rate-limited.
     """
 
     def __init__(
         self,
         student: Any,
         plan: StagedPlan,
-        lessons: Lessons,
-        canary: Lesson | None = None,
+        source: BatchSource,
+        canary: DistillBatch | None = None,
         emit: Callable[[Event], None] = lambda _: None,
     ) -> None:
         self.student = student
         self._plan = plan
-        self._lessons = lessons
+        self._source = source
         self._canary = canary
         self._emit = emit
         self._next_line_s = -math.inf
 
     def warm_start(self) -> None:
-        """Stage 1."""
-        self._learn("warm start", self._plan.warm_start.tokens, lambda _: self._lessons.plain())
+        """Run stage 1: cross-entropy on the data."""
+        self._train("warm start", self._plan.warm_start.tokens, lambda _: self._source.plain())
 
-    def learn_rescored(self) -> None:
-        """Stage 2."""
-        chance, share = np.random.default_rng(self._plan.seed + 2), self._plan.rescored.share
+    def train_rescored(self) -> None:
+        """Run stage 2: cross-entropy weighted by the teacher's logprobs."""
+        rng, share = np.random.default_rng(self._plan.seed + 2), self._plan.rescored.share
 
-        def choose(_: float) -> Lesson:
-            is_plain = chance.random() >= share
-            return self._lessons.plain() if is_plain else self._lessons.rescored()
+        def choose(_: float) -> DistillBatch:
+            is_plain = rng.random() >= share
+            return self._source.plain() if is_plain else self._source.rescored()
 
-        self._learn("rescored", self._plan.rescored.tokens, choose)
+        self._train("rescored", self._plan.rescored.tokens, choose)
 
-    def learn_from_answers(self, teacher: Teacher) -> None:
-        """Stage 3."""
-        chance, anchor = np.random.default_rng(self._plan.seed + 3), self._plan.on_policy.anchor
-        with ThreadPoolExecutor(2, thread_name_prefix="answers") as workers:
-            writer = Writer(self.student, self._plan, self._lessons, teacher, workers, self._emit)
+    def train_on_policy(self, teacher: Teacher) -> None:
+        """Run stage 3: reverse KL on the student's rollouts."""
+        rng, anchor = np.random.default_rng(self._plan.seed + 3), self._plan.on_policy.anchor
+        with ThreadPoolExecutor(2, thread_name_prefix="rollouts") as workers:
+            worker = RolloutWorker(
+                self.student, self._plan, self._source, teacher, workers, self._emit
+            )
 
-            def choose(share: float) -> Lesson:
-                is_anchor = chance.random() < anchor
-                return self._lessons.plain() if is_anchor else writer.next(share)
+            def choose(share: float) -> DistillBatch:
+                is_anchor = rng.random() < anchor
+                return self._source.plain() if is_anchor else worker.next(share)
 
-            self._learn("on policy", self._plan.on_policy.tokens, choose)
+            self._train("on policy", self._plan.on_policy.tokens, choose)
 
-    def _learn(self, stage: str, budget: int, choose: Callable[[float], Lesson]) -> None:
-        """Steps until so many tokens are learned; `choose` is told which share of them is."""
+    def _train(self, stage: str, budget: int, choose: Callable[[float], DistillBatch]) -> None:
+        """Train on `budget` tokens; `choose` maps the stage's progress to the next batch."""
         plan, student = self._plan, self.student.train()
         optimizer = torch.optim.AdamW(student.parameters(), betas=_BETAS, weight_decay=0.0)
         precision = _choose_precision(student)
         step = done = 0
         began_s = time.monotonic()
-        with BusyExperts(student) as experts:
+        with RouterBalancer(student) as experts:
             while done < budget:
-                lesson = choose(done / budget).to(student.device)
-                rise = min(1.0, (step + 1) / (plan.warmup_steps + 1))
-                fall = 1 - (1 - _LAST_RATE) * done / budget
-                optimizer.param_groups[0]["lr"] = plan.learning_rate * rise * fall
+                batch = choose(done / budget).to(student.device)
+                warmup = min(1.0, (step + 1) / (plan.warmup_steps + 1))
+                decay = 1 - (1 - _FINAL_LR_FRACTION) * done / budget
+                optimizer.param_groups[0]["lr"] = plan.learning_rate * warmup * decay
                 with precision.autocast(student.device):
-                    loss = learn(student, lesson, plan.conversations_at_once)
-                torch.nn.utils.clip_grad_norm_(student.parameters(), _MOST_GRADIENT)
+                    loss = accumulate_batch(student, batch, plan.micro_batch_size)
+                torch.nn.utils.clip_grad_norm_(student.parameters(), _MAX_GRAD_NORM)
                 optimizer.step()
                 optimizer.zero_grad(set_to_none=True)
-                experts.settle()
-                done += int((lesson.shares_bt > 0).sum())
+                experts.update_biases()
+                done += int((batch.shares_bt > 0).sum())
                 step += 1
                 if step % plan.evaluate_every == 0 or done >= budget:
-                    learned = DistillProgressed(
+                    progress = DistillProgressed(
                         stage=stage,
                         step=step,
                         tokens=done,
@@ -116,32 +117,32 @@ class StagedDistiller:
                         expert_loads=experts.loads,
                         free_bytes=available_bytes(student.device),
                     )
-                    self._report(learned, is_last=done >= budget)
+                    self._report(progress, is_last=done >= budget)
 
-    def _report(self, learned: DistillProgressed, *, is_last: bool) -> None:
-        self._emit(learned)
+    def _report(self, progress: DistillProgressed, *, is_last: bool) -> None:
+        self._emit(progress)
         now_s = time.monotonic()
         if now_s < self._next_line_s and not is_last:
             return
-        self._next_line_s = now_s + _BETWEEN_LINES_S
-        losses = {"loss": learned.loss, "heldout": learned.heldout}
+        self._next_line_s = now_s + _LOG_INTERVAL_S
+        losses = {"loss": progress.loss, "heldout": progress.heldout}
         if self._canary is not None:
-            losses["canary"] = learned.canary
+            losses["canary"] = progress.canary
         _log.info(
             "distillation",
-            stage=learned.stage,
-            tokens=learned.tokens,
-            tokens_per_s=learned.tokens_per_s,
-            **{name: round(one, 4) for name, one in losses.items()},
+            stage=progress.stage,
+            tokens=progress.tokens,
+            tokens_per_s=progress.tokens_per_s,
+            **{name: round(loss, 4) for name, loss in losses.items()},
         )
 
     def heldout_loss(self) -> float:
-        """The loss of stage 1 on conversations that are never learned from."""
-        return self._measure(self._lessons.heldout())
+        """Return the stage 1 loss on the held-out conversations."""
+        return self._measure(self._source.heldout())
 
     @torch.no_grad()
-    def _measure(self, lesson: Lesson) -> float:
-        parts = lesson.portions(self._plan.conversations_at_once)
+    def _measure(self, batch: DistillBatch) -> float:
+        parts = batch.split(self._plan.micro_batch_size)
         return sum(
             compute_loss(self.student, part.to(self.student.device)).item() for part in parts
         )

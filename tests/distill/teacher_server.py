@@ -1,4 +1,4 @@
-"""A server that scores as vLLM and SGLang do, and can be told to answer badly."""
+"""A fake vLLM and SGLang scoring server, whose responses a test can corrupt."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ import numpy.typing as npt
 
 Table = npt.NDArray[np.float32]
 """Log-probabilities of the next token, by the token before it."""
-Spoil = Callable[[Any], Any]
-"""Gets an answer; gives another, or raises `Refusal`."""
+Corrupt = Callable[[Any], Any]
+"""Maps a response to a corrupted one, or raises `Refusal`."""
 
 
 class Refusal(Exception):
-    """An HTTP status instead of an answer."""
+    """An HTTP error status to send instead of a response."""
 
 
 @contextmanager
-def serve(table: Table, spoil: Spoil = lambda answer: answer) -> Iterator[str]:
-    """The address of a teacher."""
+def serve(table: Table, corrupt: Corrupt = lambda response: response) -> Iterator[str]:
+    """Run the server, and yield its URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, *_: object) -> None:
             pass
 
         def do_GET(self) -> None:
-            self._answer({"data": [{"id": "tiny"}]})
+            self._respond({"data": [{"id": "tiny"}]})
 
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             score = _as_vllm if self.path == "/v1/completions" else _as_sglang
             try:
-                self._answer(spoil(score(table, body)))
+                self._respond(corrupt(score(table, body)))
             except Refusal as refusal:
                 self.send_error(int(str(refusal)), "no")
 
-        def _answer(self, answer: Any) -> None:
-            data = answer if isinstance(answer, bytes) else json.dumps(answer).encode()
-            with suppress(BrokenPipeError):  # whoever asked may have given up
+        def _respond(self, response: Any) -> None:
+            data = response if isinstance(response, bytes) else json.dumps(response).encode()
+            with suppress(BrokenPipeError):  # the client may have timed out
                 self.send_response(200)
                 self.send_header("Content-Length", str(len(data)))
                 self.end_headers()
@@ -63,11 +63,13 @@ def serve(table: Table, spoil: Spoil = lambda answer: answer) -> Iterator[str]:
 def _as_vllm(table: Table, body: dict[str, Any]) -> dict[str, Any]:
     assert (body["model"], body["temperature"]) == ("tiny", 1.0)
     ids, top = body["prompt"], body["prompt_logprobs"]
-    places: list[Any] = [None]
+    positions: list[Any] = [None]
     for before, token in pairwise(ids):
-        named = dict.fromkeys([token, *_likeliest(table[before], top)])
-        places.append({str(one): {"logprob": float(table[before, one])} for one in named})
-    return {"choices": [{"prompt_logprobs": places}]}
+        named = dict.fromkeys([token, *_top_k(table[before], top)])
+        positions.append(
+            {str(listed): {"logprob": float(table[before, listed])} for listed in named}
+        )
+    return {"choices": [{"prompt_logprobs": positions}]}
 
 
 def _as_sglang(table: Table, body: dict[str, Any]) -> dict[str, Any]:
@@ -75,11 +77,11 @@ def _as_sglang(table: Table, body: dict[str, Any]) -> dict[str, Any]:
     own: list[Any] = [[None, ids[start], None]]
     best: list[Any] = [None]
     for before, token in pairwise(ids[start:]):
-        likeliest = _likeliest(table[before], body["top_logprobs_num"])
+        top_k = _top_k(table[before], body["top_logprobs_num"])
         own.append([float(table[before, token]), token, None])
-        best.append([[float(table[before, one]), one, None] for one in likeliest])
+        best.append([[float(table[before, listed]), listed, None] for listed in top_k])
     return {"meta_info": {"input_token_logprobs": own, "input_top_logprobs": best}}
 
 
-def _likeliest(logs: Table, top: int) -> list[int]:
-    return np.argsort(-logs)[:top].tolist() if top else []
+def _top_k(logprobs: Table, top: int) -> list[int]:
+    return np.argsort(-logprobs)[:top].tolist() if top else []

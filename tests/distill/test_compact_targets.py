@@ -1,4 +1,4 @@
-"""What the compact form costs: bytes against the plain form, and the loss it leads to."""
+"""The compact encoding of targets against the plain one: its size, and its effect on the loss."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ VOCAB, K, SAMPLES, POSITIONS = 32_000, 64, 4, 64
 
 
 def teacher_and_student(agreement: float) -> tuple[Tensor, Tensor]:
-    """Logits over 32,000 words as models have them: some words likelier everywhere, peaks here."""
+    """Return realistic logits over 32,000 tokens: a Zipf prior plus per-position noise."""
     generator = torch.Generator().manual_seed(0)
     common = -1.2 * torch.arange(1, VOCAB + 1).log()[torch.randperm(VOCAB, generator=generator)]
     here, other = (
@@ -55,9 +55,9 @@ def received(sealed: SealedBlob) -> TeacherTargets:
 
 
 def kd(student: Tensor, targets: TeacherTargets) -> tuple[float, Tensor]:
-    """The loss and its gradient in the student's logits, by an output layer of one position."""
-    words = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
-    loss = DistilledLoss(words, targets, LossWeights(0.0, 1.0, 1.0))
+    """Return the distillation loss and its gradient in the student's logits."""
+    labels = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
+    loss = DistilledLoss(labels, targets, LossWeights(0.0, 1.0, 1.0))
     logits_nv = student.flatten(0, 1)
     losses, gradient = loss.run(logits_nv, slice(0, len(logits_nv)), wants_gradient=True)
     assert gradient is not None
@@ -65,7 +65,7 @@ def kd(student: Tensor, targets: TeacherTargets) -> tuple[float, Tensor]:
 
 
 @pytest.mark.parametrize("agreement", [0.0, 0.5, 0.8])
-def test_it_is_small_and_leads_to_the_same_loss(agreement: float) -> None:
+def test_compact_targets_are_smaller_and_give_the_same_loss(agreement: float) -> None:
     teacher, student = teacher_and_student(agreement)
     top = teacher.topk(K, dim=2)
     largest = top.values[..., :1]
@@ -84,12 +84,11 @@ def test_it_is_small_and_leads_to_the_same_loss(agreement: float) -> None:
     assert received(compact).mean_top_mass() == pytest.approx(targets.mean_top_mass(), rel=1e-3)
 
 
-def test_the_loss_is_a_linear_loss_too() -> None:
-    """What `kd` above computes is what `linear_loss` weighs."""
+def test_kd_helper_matches_linear_loss() -> None:
     student = torch.randn(SAMPLES, POSITIONS, 50, generator=torch.Generator().manual_seed(1))
     top = student.topk(4, dim=2)
     targets = TeacherTargets(top.indices, top.values * 0.5, student.logsumexp(dim=2))
-    words = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
-    loss = DistilledLoss(words, targets, LossWeights(0.0, 1.0, 1.0))
+    labels = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
+    loss = DistilledLoss(labels, targets, LossWeights(0.0, 1.0, 1.0))
     value = linear_loss(student.flatten(0, 1), torch.eye(50), loss)
     assert value.item() == pytest.approx(kd(student, targets)[0], rel=1e-5)

@@ -1,4 +1,4 @@
-"""What may be changed about the plan for GPT-OSS-120B's student, and what has to stay so."""
+"""Constraints on the default plan, which is for a student of GPT-OSS-120B."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.offline_distill.config import StagedPlan
 
 
-def test_most_is_learned_from_answers_and_never_without_plain_data() -> None:
+def test_default_budget_is_mostly_on_policy_with_anchor_batches() -> None:
     plan = StagedPlan()
     first, second, third = (
         stage.tokens / 1e9 for stage in (plan.warm_start, plan.rescored, plan.on_policy)
@@ -21,14 +21,14 @@ def test_most_is_learned_from_answers_and_never_without_plain_data() -> None:
     assert 0.1 <= plan.on_policy.anchor <= 0.2
 
 
-def test_a_student_is_asked_to_think_for_longer_and_longer() -> None:
+def test_default_phases_increase_reasoning_effort() -> None:
     phases = StagedPlan().on_policy.phases
     assert [phase.low + phase.medium + phase.high for phase in phases] == pytest.approx([1] * 4)
     assert phases[-1].until == 1
     for before, after in pairwise(phases):
         assert before.until < after.until
-        assert before.replies <= after.replies
+        assert before.rollouts_per_prompt <= after.rollouts_per_prompt
         assert before.low >= after.low
         assert before.high <= after.high
-    assert phases[0].high == 0, "which costs the most, and is wasted on a beginner"
+    assert phases[0].high == 0, "high effort costs the most, and is wasted early on"
     assert phases[-1].high > 0.5

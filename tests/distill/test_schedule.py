@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import DistillationConfig, SuffixGateConfig, SynergyConfig
-from psyche_p2p.config.schema import AnswersConfig
+from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_gate_openness,
-    has_answers,
+    is_on_policy_round,
     needs_targets,
 )
 from psyche_p2p.distill.loss import compute_gate
@@ -28,7 +28,7 @@ def settings(gate: dict[str, Any] | None = None, **changes: Any) -> Distillation
 
 
 @pytest.mark.parametrize("shape", ["linear", "cosine"])
-def test_a_ramp_is_exact_at_its_ends_and_rises_between(shape: Any) -> None:
+def test_ramp_is_exact_at_its_ends_and_monotonic(shape: Any) -> None:
     gate = settings({"start_round": 10, "warmup_rounds": 40, "shape": shape})
     heights = [compute_gate_openness(gate, index) for index in range(60)]
     assert heights[:11] == [0.0] * 11
@@ -38,20 +38,20 @@ def test_a_ramp_is_exact_at_its_ends_and_rises_between(shape: Any) -> None:
     assert (heights[20] < 0.2) == (shape == "cosine")
 
 
-def test_without_warm_up_it_is_a_step() -> None:
+def test_ramp_without_warmup_is_a_step() -> None:
     late = settings(beta_max=1.0, start_round=3)
     assert [compute_distillation_beta(late, index) for index in range(5)] == [0, 0, 0, 1, 1]
     assert compute_gate(settings(), MODEL, 0) is None
     assert compute_distillation_beta(settings(), 0) == 0.2
 
 
-def test_what_is_not_enabled_is_not_there() -> None:
+def test_disabled_distillation_has_no_beta_targets_or_gate() -> None:
     assert compute_distillation_beta(DistillationConfig(), 1000) == 0
     assert not needs_targets(DistillationConfig(), 1000)
     assert compute_gate(DistillationConfig(), MODEL, 0) is None
 
 
-def test_the_keys_of_each_count_on_their_own() -> None:
+def test_gate_and_beta_have_independent_schedules() -> None:
     config = settings(
         {"start_round": 4, "warmup_rounds": 10, "prefix_tier": 2}, start_round=20, warmup_rounds=10
     )
@@ -62,7 +62,7 @@ def test_the_keys_of_each_count_on_their_own() -> None:
     assert compute_distillation_beta(config, 25) == pytest.approx(0.1)
 
 
-def test_the_synergy_keys_replace_both_and_move_them_together() -> None:
+def test_synergy_keys_override_and_couple_both_schedules() -> None:
     config = settings(
         {"start_round": 1, "warmup_rounds": 1},
         start_round=2,
@@ -83,10 +83,10 @@ def test_the_synergy_keys_replace_both_and_move_them_together() -> None:
     assert compute_distillation_beta(config, 700) == 0.2
 
 
-def test_the_three_stages_of_a_run_with_a_teacher_of_its_own() -> None:
-    answers = AnswersConfig(enabled=True, start_round=6, anchor_every=4)
-    config = settings(start_round=2, warmup_rounds=0, answers=answers)
-    taught = [needs_targets(config, index) for index in range(12)]
-    answered = [has_answers(config, index) for index in range(12)]
-    assert taught == [False] * 2 + [True] * 4 + [True, False] + [True] * 3 + [False]
-    assert answered == [False] * 6 + [True, False] + [True] * 3 + [False]
+def test_named_teacher_schedule_is_data_then_targets_then_on_policy() -> None:
+    on_policy = OnPolicyConfig(enabled=True, start_round=6, anchor_every=4)
+    config = settings(start_round=2, warmup_rounds=0, on_policy=on_policy)
+    with_targets = [needs_targets(config, index) for index in range(12)]
+    with_rollouts = [is_on_policy_round(config, index) for index in range(12)]
+    assert with_targets == [False] * 2 + [True] * 4 + [True, False] + [True] * 3 + [False]
+    assert with_rollouts == [False] * 6 + [True, False] + [True] * 3 + [False]

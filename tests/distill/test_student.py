@@ -1,4 +1,4 @@
-"""A student's batch: what the teacher's confidence does, and that portions do not matter."""
+"""The student's loss: the effect of the teacher's top-k mass, and micro-batch invariance."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def settings(**changes: Any) -> DistillationConfig:
 
 
 def targets_with_mass(mass: float) -> TeacherTargets:
-    """A teacher that gives two tokens half of `mass` each, everywhere."""
+    """Build targets that give two tokens half of `mass` each, at every position."""
     logits = torch.zeros(6, 12, 2)
     total = -torch.log(torch.tensor(mass / 2)).expand(6, 12)
     return TeacherTargets(torch.tensor([3, 7]).expand(6, 12, 2), logits, total)
@@ -39,7 +39,7 @@ def gradients(
     config = settings(**changes)
     targets = make_targets(TEACHER, tokens, config)
     loss = StudentLoss(plan_distillation(config, 0.5, targets.mean_top_mass()), targets)
-    loss.see_batch(tokens)
+    loss.register_batch(tokens)
     value = accumulate_gradients(student, tokens, micro_batch=micro_batch, batch_loss=loss)
     found = {name: value.grad for name, value in student.named_parameters()}
     return value, {name: grad for name, grad in found.items() if grad is not None}, loss
@@ -47,20 +47,20 @@ def gradients(
 
 @pytest.mark.parametrize("combine", ["add", "mix"])
 def test_micro_batches_change_neither_gradients_nor_statistics(combine: str) -> None:
-    whole, expected, one = gradients(6, combine=combine, logits_to_keep=5)
+    whole, expected, unsplit = gradients(6, combine=combine, logits_to_keep=5)
     value, found, parts = gradients(4, combine=combine, logits_to_keep=5)
     assert value == pytest.approx(whole, rel=1e-5)
     for name, gradient in expected.items():
         torch.testing.assert_close(found[name], gradient, rtol=1e-3, atol=1e-6)
-    for field in fields(one.statistics()):
-        left, right = (getattr(loss.statistics(), field.name) for loss in (one, parts))
+    for field in fields(unsplit.statistics()):
+        left, right = (getattr(loss.statistics(), field.name) for loss in (unsplit, parts))
         assert left == pytest.approx(right, rel=1e-4), field.name
 
 
-def test_nor_do_they_where_some_samples_are_mostly_read_and_not_predicted() -> None:
-    is_read = torch.rand(TOKENS.shape, generator=torch.Generator().manual_seed(1)) < 0.7
-    is_read[:3, 8:] = False
-    tokens = torch.where(is_read, ~TOKENS, TOKENS)
+def test_micro_batches_change_nothing_with_uneven_loss_masks() -> None:
+    is_masked = torch.rand(TOKENS.shape, generator=torch.Generator().manual_seed(1)) < 0.7
+    is_masked[:3, 8:] = False
+    tokens = torch.where(is_masked, ~TOKENS, TOKENS)
     whole, expected, _ = gradients(6, tokens, logits_to_keep=5)
     value, found, _ = gradients(1, tokens, logits_to_keep=5)
     assert value == pytest.approx(whole, rel=1e-5)
@@ -69,7 +69,7 @@ def test_nor_do_they_where_some_samples_are_mostly_read_and_not_predicted() -> N
 
 
 @pytest.mark.parametrize("combine", ["add", "mix"])
-def test_the_loss_is_what_the_statistics_say(combine: str) -> None:
+def test_loss_matches_its_statistics(combine: str) -> None:
     value, _, loss = gradients(6, combine=combine)
     stats = loss.statistics()
     assert stats.kd_raw > 0
@@ -81,7 +81,7 @@ def test_the_loss_is_what_the_statistics_say(combine: str) -> None:
 
 
 @pytest.mark.parametrize(("mass", "scale"), [(1.0, 1.0), (0.5, 2.0), (0.05, 20.0), (0.03, 20.0)])
-def test_an_unsure_teacher_is_strengthened_up_to_a_bound(mass: float, scale: float) -> None:
+def test_low_top_k_mass_scales_kd_up_to_a_bound(mass: float, scale: float) -> None:
     plan = plan_distillation(settings(), 0.2, targets_with_mass(mass).mean_top_mass())
     assert plan.q_topk_mass == pytest.approx(mass, rel=1e-5)
     assert plan.kd_scale == pytest.approx(scale, rel=1e-5)
@@ -89,7 +89,7 @@ def test_an_unsure_teacher_is_strengthened_up_to_a_bound(mass: float, scale: flo
 
 
 @pytest.mark.parametrize("combine", ["add", "mix"])
-def test_too_little_confidence_turns_kd_off_and_says_so(combine: str) -> None:
+def test_top_k_mass_below_minimum_disables_kd(combine: str) -> None:
     targets = targets_with_mass(0.0199)
     plan = plan_distillation(settings(combine=combine), 0.2, targets.mean_top_mass())
     assert (plan.beta_requested, plan.beta) == (0.2, 0.0)
@@ -97,8 +97,8 @@ def test_too_little_confidence_turns_kd_off_and_says_so(combine: str) -> None:
     loss = StudentLoss(plan, targets)
     value = accumulate_gradients(student, TOKENS, batch_loss=loss)
     assert value == pytest.approx(accumulate_gradients(plain, TOKENS), rel=1e-6)
-    for one, other in zip(student.parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(one.grad, other.grad, rtol=1e-4, atol=1e-7)
+    for parameter, other in zip(student.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-4, atol=1e-7)
     assert loss.statistics().beta == 0
     assert loss.statistics().kd_raw > 0
 
@@ -110,7 +110,7 @@ def test_there_are_eight_statistics() -> None:
     ]  # fmt: skip
 
 
-def test_in_bfloat16_it_is_nearly_the_same() -> None:
+def test_bf16_loss_and_gradient_are_close_to_fp32() -> None:
     config, values, gradients_found = settings(), [], []
     for precision in (Precision.FLOAT32, Precision.BFLOAT16):
         student = initial_model(CONFIG, seed=2)
@@ -128,7 +128,7 @@ def _trained(model: torch.nn.Module) -> list[Any]:
     return [parameter for parameter in model.parameters() if parameter.grad is not None]
 
 
-def test_padding_is_neither_predicted_nor_taught() -> None:
+def test_padding_affects_neither_ce_nor_kd() -> None:
     student, config = initial_model(CONFIG, seed=2, held_tier=Tier(1)), settings()
     losses = []
     for tokens in (TOKENS, torch.nn.functional.pad(TOKENS, (0, 4), value=~0)):

@@ -1,4 +1,4 @@
-"""What a teacher sends: its largest logits, exactly, whatever the portions they are made in."""
+"""Teacher targets: exact top-k logits, for any micro-batch size."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def tokens(samples: int = 4, length: int = 17) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("temperature", [1.0, 2.0])
-def test_the_targets_are_the_softmax_of_the_largest_logits(temperature: float) -> None:
+def test_targets_match_the_softmax_of_the_top_k_logits(temperature: float) -> None:
     settings = DistillationConfig(top_k=6, temperature=temperature)
     with mock.patch.object(targets_module, "_POSITIONS_AT_ONCE", 10):
         targets = make_targets(MODEL, tokens(), settings)
@@ -40,19 +40,19 @@ def test_the_targets_are_the_softmax_of_the_largest_logits(temperature: float) -
     assert targets.mean_top_mass() == pytest.approx(found.sum(dim=2).mean().item(), rel=1e-5)
 
 
-def test_two_opinions_are_as_far_apart_as_their_distributions_at_the_most() -> None:
-    """And no less, where nothing was left out."""
+def test_distance_is_a_lower_bound_on_total_variation() -> None:
+    """The bound is tight when top-k covers the whole vocabulary."""
     models = MODEL, initial_model(CONFIG, seed=4)
-    ours, theirs = (one(tokens()[:, :-1]).softmax(dim=2) for one in models)
+    ours, theirs = (model(tokens()[:, :-1]).softmax(dim=2) for model in models)
     expected = (ours - theirs).abs().sum(dim=2) / 2
     for top_k in (6, CONFIG.vocab_size):
         settings = DistillationConfig(top_k=top_k)
-        one, other = (make_targets(model, tokens(), settings) for model in models)
-        found = one.distance_to(other)
+        first, other = (make_targets(model, tokens(), settings) for model in models)
+        found = first.distance_to(other)
         assert bool((found <= expected + 1e-5).all())
         assert bool((found > 0).all())
-        assert not one.distance_to(one).any()
-        torch.testing.assert_close(found, other.distance_to(one))
+        assert not first.distance_to(first).any()
+        torch.testing.assert_close(found, other.distance_to(first))
     torch.testing.assert_close(found, expected)
 
 
@@ -78,7 +78,7 @@ def test_only_the_last_positions_are_kept_and_computed() -> None:
     torch.testing.assert_close(last.logits_btk, whole.logits_btk[:, -3:])
 
 
-def test_a_teacher_behind_a_closed_gate_is_the_smaller_tier() -> None:
+def test_closed_gate_gives_the_targets_of_the_smaller_tier() -> None:
     model, settings = initial_model(CONFIG, seed=3), DistillationConfig(top_k=6)
     small = make_targets(model, tokens(), settings, model.view_at(Tier(1)))
     model.suffix_gate = SuffixGate(CONFIG.intermediate_size >> 1, 0.0)
@@ -86,7 +86,7 @@ def test_a_teacher_behind_a_closed_gate_is_the_smaller_tier() -> None:
     assert torch.equal(gated.logits_btk, small.logits_btk)
 
 
-def test_targets_survive_the_journey_through_arrays() -> None:
+def test_targets_round_trip_through_arrays() -> None:
     targets = make_targets(MODEL, tokens(), DistillationConfig(top_k=6))
     again = targets.from_arrays(*targets.to_arrays(), torch.device("cpu"))
     assert torch.equal(again.indices_btk, targets.indices_btk)

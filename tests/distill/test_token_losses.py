@@ -1,4 +1,4 @@
-"""What a batch of conversations teaches, against the definitions."""
+"""Per-token losses and weights, against their definitions."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from psyche_p2p.distill.token_losses import (
-    Lesson,
+    DistillBatch,
+    accumulate_batch,
     cross_entropy,
-    learn,
     reverse_divergence,
     sampled_divergence,
     span_shares,
-    trust_in,
+    teacher_weights,
 )
 
 VOCAB, LENGTH = 40, 8
@@ -25,7 +25,7 @@ SPANS_BT = torch.tensor(
 
 
 class Student(nn.Module):
-    """A model whose every state depends on one token alone."""
+    """A bigram model: each hidden state depends on one token."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -40,50 +40,56 @@ class Student(nn.Module):
         return self.head
 
     @torch.no_grad()
-    def logs(self, tokens_bt: Tensor) -> Tensor:
+    def logprobs(self, tokens_bt: Tensor) -> Tensor:
         log_p: Tensor = self.head(self.embedding(tokens_bt)).log_softmax(-1)
         return log_p
 
 
-def words(seed: int = 1) -> Tensor:
+def random_tokens(seed: int = 1) -> Tensor:
     generator = torch.Generator().manual_seed(seed)
     return torch.randperm(VOCAB, generator=generator)[: 3 * LENGTH].view(3, LENGTH)
 
 
-def test_the_loss_is_a_mean_of_each_span() -> None:
-    student, tokens_bt = Student(), words()
+def test_loss_is_the_weighted_sum_of_span_means() -> None:
+    student, tokens_bt = Student(), random_tokens()
     shares_bt = span_shares(SPANS_BT, (0.8, 1.2))
-    loss = learn(student, Lesson(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3)
-    ce_bt = -student.logs(tokens_bt[:, :-1]).gather(2, tokens_bt[:, 1:, None])[..., 0]
+    loss = accumulate_batch(
+        student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3
+    )
+    ce_bt = -student.logprobs(tokens_bt[:, :-1]).gather(2, tokens_bt[:, 1:, None])[..., 0]
     reasoning, answer = (ce_bt[SPANS_BT[:, 1:] == span].mean() for span in (1, 2))
     assert loss == pytest.approx(float(0.8 * reasoning + 1.2 * answer), rel=1e-5)
 
 
-def test_portions_change_nothing() -> None:
+def test_micro_batch_size_does_not_change_the_gradient() -> None:
     gradients = []
     for samples in (1, 2, 3):
-        student, tokens_bt = Student(), words()
+        student, tokens_bt = Student(), random_tokens()
         shares_bt = span_shares(SPANS_BT, (1, 1))
-        learn(student, Lesson(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples)
+        accumulate_batch(
+            student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples
+        )
         assert student.embedding.weight.grad is not None
         gradients.append(student.embedding.weight.grad)
     torch.testing.assert_close(gradients[0], gradients[2])
     torch.testing.assert_close(gradients[1], gradients[2])
 
 
-def test_exactly_the_tokens_before_learned_ones_are_learned_from() -> None:
-    student, tokens_bt = Student(), words()
+def test_only_inputs_of_unmasked_labels_get_gradients() -> None:
+    student, tokens_bt = Student(), random_tokens()
     shares_bt = span_shares(SPANS_BT, (1, 1))
-    learn(student, Lesson(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3)
+    accumulate_batch(
+        student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3
+    )
     assert student.embedding.weight.grad is not None
     learned_from = student.embedding.weight.grad.abs().sum(1).nonzero()[:, 0]
     expected = tokens_bt[:, :-1][SPANS_BT[:, 1:] > 0]
     assert learned_from.tolist() == sorted(expected.tolist())
 
 
-def test_trust_stays_within_its_bounds_and_shares_add_up() -> None:
-    logs_bt = torch.linspace(-12, 0, SPANS_BT.numel()).view(SPANS_BT.shape)
-    trust_bt = trust_in(logs_bt, torch.tensor(-3.0), 1.0, 0.25, 4.0)
+def test_teacher_weights_are_clamped_and_spans_normalized() -> None:
+    logprobs_bt = torch.linspace(-12, 0, SPANS_BT.numel()).view(SPANS_BT.shape)
+    trust_bt = teacher_weights(logprobs_bt, torch.tensor(-3.0), 1.0, 0.25, 4.0)
     assert (float(trust_bt.min()), float(trust_bt.max())) == (0.25, 4.0)
     shares_bt = span_shares(SPANS_BT, (0.5, 2), trust_bt)
     sums = [float(shares_bt[span == SPANS_BT].sum()) for span in (0, 1, 2)]
@@ -94,7 +100,7 @@ def gradient(losses: Tensor, logits: Tensor) -> Tensor:
     return torch.autograd.grad(losses.sum(), logits)[0]
 
 
-def test_both_objectives_have_the_gradient_of_the_divergence() -> None:
+def test_both_objectives_have_the_reverse_kl_gradient() -> None:
     generator = torch.Generator().manual_seed(3)
     logits = torch.randn(1, VOCAB, generator=generator, dtype=torch.float64).requires_grad_()
     teacher = torch.randn(1, VOCAB, generator=generator).double().div(2).log_softmax(1)
@@ -112,7 +118,7 @@ def test_both_objectives_have_the_gradient_of_the_divergence() -> None:
     torch.testing.assert_close(gradient(p_v * sampled, logits), exact)
 
 
-def test_a_sure_student_far_from_its_teacher_gets_a_bounded_push() -> None:
+def test_reverse_kl_is_bounded_for_a_confident_student() -> None:
     logits = torch.zeros(1, VOCAB)
     logits[0, 39] = 60.0  # not among the teacher's tokens, which have all of its probability
     logits.requires_grad_()

@@ -1,0 +1,139 @@
+"""On-policy rollouts: their place in a sample, deterministic sampling, and its check."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from psyche_p2p.config.schema import OnPolicyConfig
+from psyche_p2p.distill.on_policy import (
+    RolloutCheck,
+    choose_tokens,
+    derive_uniforms,
+    find_starts,
+    join_rollouts,
+    measure_rollouts,
+    prepare_prompts,
+)
+from psyche_p2p.distill.stats import RolloutStats
+from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
+
+RUN = RunId(bytes(32))
+GIVEN, PADDING = ~7, ~0
+DATA = torch.tensor([[GIVEN, GIVEN, 5, 6, 7], [3, 4, 5, 6, 7], [GIVEN, PADDING, PADDING, -1, -1]])
+ROLLOUTS = torch.tensor([[0, 0, 8, 2, 9], [0, 1, 2, 3, 2], [0, 0, 0, 0, 0]])
+
+
+def test_prompts_follow_the_phase_in_effort_and_repeats() -> None:
+    low, medium, high = 11, 12, 13
+    data = torch.tensor([[~1, ~medium, ~sample, ~low, high, 5] for sample in range(2000)])
+    data[7, 1] = ~9
+    data[7, 3] = ~9  # no effort token
+    phases = [
+        {"until_round": 10, "low": 0.7, "medium": 0.3},
+        {"until_round": 20, "medium": 0.2, "high": 0.6, "rollouts_per_prompt": 2},
+    ]
+    config = OnPolicyConfig.model_validate(
+        {"reasoning_effort": phases, "reasoning_effort_tokens": (low, medium, high)}
+    )
+    batch = BatchInterval(4, 2004)
+
+    def prepare(index: int) -> torch.Tensor:
+        return prepare_prompts(data, RUN, RoundIndex(index), batch, config)
+
+    first, last = prepare(9), prepare(10)
+    assert (first[7] == data[7]).all()
+    efforts = torch.cat([~first[:7, 1], ~first[8:, 1]])
+    assert torch.bincount(efforts)[low:].tolist() == pytest.approx([1400, 600], abs=80)
+    assert (first[:, 2:] == data[:, 2:]).all()
+    assert (last[::2] == last[1::2]).all()
+    assert (last[::2, 2:] == data[::2, 2:]).all()
+    assert torch.bincount(~last[:, 1])[medium:].tolist() == pytest.approx([500, 1500], abs=120)
+    assert (prepare(10_000)[:, 2] == last[:, 2]).all(), "the last phase never ends"
+    assert (prepare(11) != last).any()
+    assert (prepare_prompts(data, RUN, RoundIndex(0), batch, OnPolicyConfig()) == data).all()
+
+
+def test_rollout_starts_at_the_first_unmasked_token() -> None:
+    assert find_starts(DATA, OnPolicyConfig()).tolist() == [2, 1, 5]
+    assert find_starts(DATA, OnPolicyConfig(prompt_tokens=3)).tolist() == [3, 3, 3]
+
+
+def test_prompts_are_kept_and_masked() -> None:
+    assert join_rollouts(DATA, ROLLOUTS, OnPolicyConfig()).tolist() == [
+        [GIVEN, GIVEN, 8, 2, 9],
+        [~3, 1, 2, 3, 2],
+        [GIVEN, PADDING, PADDING, -1, -1],
+    ]
+
+
+def test_tokens_after_the_stop_token_are_masked() -> None:
+    assert join_rollouts(DATA, ROLLOUTS, OnPolicyConfig(stop_token=2)).tolist() == [
+        [GIVEN, GIVEN, 8, 2, PADDING],
+        [~3, 1, 2, PADDING, PADDING],
+        [GIVEN, PADDING, PADDING, -1, -1],
+    ]
+
+
+def test_rollout_stats_are_grouped_by_reasoning_effort() -> None:
+    low, medium, high, stop = 11, 12, 13, 2
+    joined = torch.tensor(
+        [
+            [~high, GIVEN, 8, low, stop, PADDING],
+            [~high, GIVEN, 8, 9, 8, 0],
+            [GIVEN, ~low, ~medium, 8, stop, PADDING],
+            [~low, GIVEN, GIVEN, PADDING, PADDING, PADDING],  # no rollout
+        ]
+    )
+    curriculum = {
+        "reasoning_effort": [{"until_round": 1, "low": 1.0}],
+        "reasoning_effort_tokens": (low, medium, high),
+    }
+    config = OnPolicyConfig.model_validate({"stop_token": stop} | curriculum)
+    assert measure_rollouts(joined, config) == RolloutStats(
+        ("low", "high"), (1, 2), (2.0, 3.5), 2 / 3
+    )
+    assert measure_rollouts(joined, OnPolicyConfig()) == RolloutStats(("any",), (3,), (3.0,), 0)
+
+
+def test_uniforms_depend_on_round_and_sample_and_are_uniform() -> None:
+    numbers = derive_uniforms(RUN, RoundIndex(3), BatchInterval(4, 8), 5000)
+    assert numbers.shape == (4, 5000)
+    assert 0 <= numbers.min() < numbers.max() < 1
+    np.testing.assert_allclose(numbers.mean(axis=1), 0.5, atol=0.02)
+    single = derive_uniforms(RUN, RoundIndex(3), BatchInterval(6, 7), 10)
+    assert (numbers[2:3, :10] == single).all()
+    assert (
+        numbers[:, 0] != derive_uniforms(RUN, RoundIndex(4), BatchInterval(4, 8), 1)[:, 0]
+    ).all()
+
+
+def test_inverse_cdf_sampling_matches_the_distribution() -> None:
+    probabilities = torch.tensor([0.5, 0.2, 0.0, 0.3])
+    numbers = torch.from_numpy(derive_uniforms(RUN, RoundIndex(0), BatchInterval(0, 1), 20_000)[0])
+    drawn = choose_tokens(probabilities.log().expand(len(numbers), -1), numbers)[:, 0]
+    shares = torch.bincount(drawn, minlength=4) / len(drawn)
+    torch.testing.assert_close(shares, probabilities, atol=0.015, rtol=0)
+    assert shares[2] == 0
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.01])
+@pytest.mark.parametrize("logit_scale", [1, 3, 10])
+def test_check_detects_resampling_and_tolerates_rounding(noise: float, logit_scale: float) -> None:
+    generator = torch.Generator().manual_seed(0)
+    logprobs = (logit_scale * torch.randn(4000, 50, generator=generator)).log_softmax(dim=1)
+    others = (logprobs + noise * torch.randn(logprobs.shape, generator=generator)).log_softmax(
+        dim=1
+    )
+    mine, again = (
+        torch.from_numpy(
+            derive_uniforms(RUN, RoundIndex(index), BatchInterval(0, 1), len(logprobs))[0]
+        )
+        for index in (0, 1)
+    )
+    honest, resampled = RolloutCheck(), RolloutCheck()
+    honest.observe(others, choose_tokens(logprobs, mine)[:, 0], mine)
+    resampled.observe(others, choose_tokens(logprobs, again)[:, 0], mine)
+    assert honest.mismatch == 0
+    assert resampled.mismatch == pytest.approx(1, abs=0.1)
