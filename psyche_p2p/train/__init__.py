@@ -1,1 +1,1 @@
-"""One peer's trainer process; knows no network."""
+"""A peer's trainer process: gradients, optimizer and audits. It does no peer networking."""

@@ -1,7 +1,7 @@
 """The trainer process: `python -m psyche_p2p.train IN OUT` with two inherited file descriptors.
 
-It reads commands and writes events until the peer closes its end, and dies with the peer. Ctrl-C is
-the peer's to handle: it reaches the whole group of processes, and a round may yet be finished.
+It reads commands and writes events until the peer closes the pipe, and dies with the peer. SIGINT
+is ignored: Ctrl-C reaches the whole process group, and the peer may still want to finish a round.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.data_parallel import start_workers
-from psyche_p2p.train.devices.select import find_unused_card
+from psyche_p2p.train.devices.select import find_unused_gpu
 from psyche_p2p.train.dispatcher import CommandDispatcher
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
 
-_WITHOUT_A_WORKER = 1
+_EXIT_WORKER_LOST = 1
 
 
 def run_trainer(trainable: Trainable | None = None) -> NoReturn:
-    """Be a trainer process, of somebody's own model if one is given."""
+    """Run this process as a trainer, of the custom model `trainable` if one is given."""
     exit_code = main(trainable)
     sys.stderr.flush()
-    os._exit(exit_code)  # torch takes seconds to take itself apart, and the peer waits for us
+    os._exit(exit_code)  # torch's teardown takes seconds, and the peer is waiting
 
 
 def main(trainable: Trainable | None = None) -> int:
-    """Serve one peer; 0 when it has closed the pipe, else the exit code of what went wrong."""
+    """Serve one peer's commands; return 0 once it closes the pipe, or an error's exit code."""
     gc.freeze()
     gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -54,7 +54,7 @@ def main(trainable: Trainable | None = None) -> int:
         with os.fdopen(incoming, "rb") as commands, os.fdopen(outgoing, "wb") as events:
             return _serve(MessagePipe(commands, events), trainable)
     except BrokenPipeError:
-        return 0  # it no longer wants what we had to say
+        return 0  # the peer has closed the pipe
 
 
 def _serve(pipe: MessagePipe, trainable: Trainable | None) -> int:
@@ -65,9 +65,9 @@ def _serve(pipe: MessagePipe, trainable: Trainable | None) -> int:
         begun = _begin(pipe, setup, stack, trainable)
         if begun is None:
             return 1
-        lanes = CommandDispatcher(*begun, pipe.send)
+        dispatcher = CommandDispatcher(*begun, pipe.send)
         while (command := pipe.receive()) is not None:
-            lanes.take(command)
+            dispatcher.submit(command)
     return 0
 
 
@@ -77,7 +77,9 @@ def _begin(
     began = time.monotonic()
     try:
         setup = settle_offload(setup)
-        workers = start_workers(setup, stack, pipe.send, _end_with(pipe))  # they load while we do
+        workers = start_workers(
+            setup, stack, pipe.send, _exit_on_worker_loss(pipe)
+        )  # they load while we do
         state = open_training_state(setup, trainable)
         gradients = None if workers is None else workers.join(state, pipe.send, stack)
         trainer = Trainer(state, pipe.send, gradients)
@@ -85,17 +87,17 @@ def _begin(
         pipe.send(Failed.by("Setup", error))
         return None
     pipe.send(trainer.ready(time.monotonic() - began))
-    if hint := find_unused_card(setup.device):
+    if hint := find_unused_gpu(setup.device):
         pipe.send(Warned(hint))
     return trainer, AuditExecutor(state)
 
 
-def _end_with(pipe: MessagePipe) -> Callable[[str], None]:
-    """What ends this process when a worker died: the peer starts all of them again."""
+def _exit_on_worker_loss(pipe: MessagePipe) -> Callable[[str], None]:
+    """Return the callback that exits when a worker dies; the peer then restarts all of them."""
 
     def end(reason: str) -> None:
         pipe.send(Warned(reason))
-        os._exit(_WITHOUT_A_WORKER)
+        os._exit(_EXIT_WORKER_LOST)
 
     return end
 

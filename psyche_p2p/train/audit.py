@@ -1,13 +1,13 @@
-"""Doing a trainer's work again: what it said follows from the run's log, or it did other work.
+"""Audits by re-execution: a trainer's sign updates must be reproducible from the block log.
 
-An honest trainer's votes follow from public things alone: the parameters, its batches, its earlier
-votes since the last round at which all private memory ended. A repetition in float32 gives all but
-a few of the same votes; one wrong sample of eight in a single round changes a sixth and more.
+An honest update depends only on public inputs: the weights, the trainer's batches, and its earlier
+updates since the last optimizer reset. An fp32 re-execution reproduces all but a few signs, while
+one wrong sample of eight in a single round changes a sixth or more.
 
-Large models may be trained in bfloat16, and then a fifth of honest votes differ, too. But those are
-votes that hardly came about, or hardly did not. So each is weighed by how far we were from giving
-it, and the whole is compared with the same sum for our own repetition in bfloat16
-(docs/assumptions.md has the margins).
+Large models may be trained in bf16, and then a fifth of honest signs differ too, but only those
+near the selection threshold. So each differing sign is weighted by our distance from emitting it,
+and the sum is compared with that of our own bf16 re-execution (docs/concepts/threat-model.md has
+the margins).
 """
 
 from __future__ import annotations
@@ -33,34 +33,35 @@ from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.optimizer import OptimizerState
 from psyche_p2p.train.devices.memory import require_audit_memory, return_freed_memory
 from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Train, Work
+from psyche_p2p.train.ipc.messages import Apply, Reexecute, Reexecuted, ReplayStart, Train, Work
 from psyche_p2p.train.state import TrainingState, open_beside
-from psyche_p2p.train.targets_io import load_lesson
+from psyche_p2p.train.targets_io import load_student_batch
 from psyche_p2p.train.trainer import Trainer, open_contributions
 
 SAME = 0.01
-"""If no more of a round's votes differ than this, it was this work."""
-HONEST_DISTANCE, LYING_DISTANCE = 3.0, 6.0
-"""How far from ours other votes may be for it, and must be for it not to be, in what half the
-precision makes of ours. In between nobody can tell."""
+"""An audited round passes if at most this fraction of its signs differ."""
+HONEST_DISTANCE, FAILING_DISTANCE = 3.0, 6.0
+"""The distance up to which a round passes, and above which it fails, in units of our own bf16
+error. In between the audit is inconclusive.
+"""
 OpenState = Callable[[BasePrecision], TrainingState]
-"""Makes a model to do others' work with: of adapters, beside the run's model in this precision."""
+"""Builds the model for an audit; for LoRA, with the base model in the given precision."""
 _EARLIER_EPOCH = -1  # any will do for the round before a window
 _EXACT = 0.001
-"""If no more votes differ than this, its trainer does not compute in half the precision."""
+"""If at most this fraction of signs differ, the trainer did not compute in bf16."""
 _ROUNDED = 0.0001
-"""How far from ours each vote may be in any case: a window's first round has very few."""
+"""A floor on the bf16 error per sign: a window's first round has very few signs."""
 
 
 class AuditExecutor:
-    """What a trainer process repeats of others' work; it distrusts whoever did other work."""
+    """The trainer process's side of audits; it reports the peers that fail one."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._auditor: Auditor | None = None
 
-    def repeat(self, command: Repeat) -> Repeated:
-        """Do a round again, from its beginning or after the last one."""
+    def reexecute(self, command: Reexecute) -> Reexecuted:
+        """Re-execute a round, from `replay_start` or continuing from the previous command."""
         began, replay_start, store = time.monotonic(), command.replay_start, self._state.store
         if replay_start is not None:
             self._auditor = None  # it takes more memory than our own model
@@ -68,16 +69,16 @@ class AuditExecutor:
             self._auditor = Auditor(open_state, store, command.work)
             self._auditor.begin(replay_start)
         if self._auditor is None:
-            raise ModelError(f"round {command.work.round} cannot be repeated without a beginning")
-        found = self._auditor.repeat(command.work)
-        if found.is_same is False:
-            producer = read_layout(store.read(_hash(command.work.said))).header.producer
+            raise ModelError(f"round {command.work.round} cannot be re-executed without a start")
+        result = self._auditor.reexecute(command.work)
+        if result.is_same is False:
+            producer = read_layout(store.read(_hash(command.work.update))).header.producer
             culprit = command.work.settled.principal_of(producer)
             assert culprit is not None, "the log has no update without its trainer"
-            self._state.optimizer.distrust.on_other_work(culprit)
-        if command.is_last or not found.is_same:
+            self._state.optimizer.reputation.on_failed_audit(culprit)
+        if command.is_last or not result.is_same:
             self._auditor = None
-        return replace(found, seconds=time.monotonic() - began)
+        return replace(result, seconds=time.monotonic() - began)
 
     def _open(self, tier: Tier, base: BasePrecision) -> TrainingState:
         if tier < self._state.tier:
@@ -89,34 +90,35 @@ class AuditExecutor:
 
 
 class Auditor:
-    """Repeats a trainer's rounds one after the other, with the run's parameters as it had them.
+    """A replica of an audited trainer, which re-executes its rounds in order.
 
-    When it began a round, up to `pipeline_depth` rounds before it were not applied yet, and it may
-    have forgotten its earlier work: its process died, or the log left some of that out. Its updates
-    say so, and are believed: whoever says it falsely gets other votes than we.
+    When the trainer began a round, up to `pipeline_depth` earlier rounds were not applied yet, and
+    its optimizer state may have been reset: its process died, or the log omitted some of its work.
+    The update's header states both, and is trusted: a false claim gives other signs than ours.
 
-    Beside adapters it holds the model in the precision that the trainer says it has: another would
-    give other votes, and a trainer may come back with another.
+    For LoRA the base model is held in the precision that the header states: another would give
+    other signs, and a trainer may rejoin with another.
     """
 
     def __init__(self, open_state: OpenState, store: BlobStore, first: Work) -> None:
         self._open = open_state
         self._base = _find_base(store, first)
-        self._set_up(open_state(self._base))
-        self._half: OptimizerState | None = None
-        """What we would remember in half the precision, where its trainer seems to use that."""
+        self._state = open_state(self._base)
+        self._trainers = _open_trainers(self._state)
+        self._bf16_state: OptimizerState | None = None
+        """The optimizer state of our bf16 re-execution, if the trainer appears to use bf16."""
         self._unapplied: deque[Apply] = deque()
 
-    def _set_up(self, state: TrainingState) -> None:
-        model, self._state = state.model, state
-        self._trainers = {one: _open_trainer(state, one) for one in Precision}
-        self._may_be_half = may_use_bfloat16((*model.parameters(), *model.buffers()))
+    @property
+    def _may_be_bf16(self) -> bool:
+        model = self._state.model
+        return may_use_bfloat16((*model.parameters(), *model.buffers()))
 
-    def begin(self, replay_start: Beginning) -> None:
-        """Stand where the trainer stood; it may not have had the round before yet."""
+    def begin(self, replay_start: ReplayStart) -> None:
+        """Restore the trainer's starting state; the preceding round may not have been applied."""
         optimizer, before = self._state.optimizer, replay_start.before
-        optimizer.forget()
-        self._half = None
+        optimizer.reset_state()
+        self._bf16_state = None
         self._unapplied.clear()
         arrays = read_dense(read_layout(self._state.store.read(_hash(replay_start.parameters))))
         tensors = {name: torch.from_numpy(array.copy()) for name, array in arrays.items()}
@@ -130,18 +132,19 @@ class Auditor:
             contributions = open_contributions(self._state.store, before)
             optimizer.undo(contributions, rate, before.stretch, before.fault_bound)
             self._unapplied.append(before)
-            if replay_start.said and self._is_of_our_tier(replay_start.said):
+            if replay_start.update and self._is_of_our_tier(replay_start.update):
                 optimizer.begin_round(_EARLIER_EPOCH, before.round, rate, before.stretch)
-                optimizer.say(before.round, self._read(replay_start.said).votes)
+                optimizer.commit_update(before.round, self._read(replay_start.update).signs)
 
-    def repeat(self, work: Work) -> Repeated:
-        """Train a round's batch again, and go on from what was said; after a lie that is no use."""
+    def reexecute(self, work: Work) -> Reexecuted:
+        """Re-execute a round, and continue from the published update; not valid after a failure."""
         base = _find_base(self._state.store, work)
         if base is not self._base:
-            moment, self._base = self._state.optimizer.leave(), base
-            self._set_up(self._open(base))
-            self._state.optimizer.return_to(moment)
-        update = self._read(work.said)
+            saved, self._base = self._state.optimizer.state_dict(), base
+            self._state = self._open(base)
+            self._trainers = _open_trainers(self._state)
+            self._state.optimizer.load_state_dict(saved)
+        update = self._read(work.update)
         self._unapplied.extend(work.missed)
         earliest = work.round - self._state.config.rounds.pipeline_depth
         while self._unapplied and self._unapplied[0].round < max(
@@ -149,40 +152,43 @@ class Auditor:
         ):
             self._apply(self._unapplied.popleft())
         if update.header.is_fresh:
-            self._state.optimizer.forget()
-            self._half = None
+            self._state.optimizer.reset_state()
+            self._bf16_state = None
         self._unapplied.append(work.settled)
         return self._compare(work, update)
 
-    def _compare(self, work: Work, update: Update) -> Repeated:
-        """Do the work from here; where its votes differ, in half the precision as well.
+    def _compare(self, work: Work, update: Update) -> Reexecuted:
+        """Re-execute the work in fp32 and, if its signs differ, in bf16 as well.
 
-        How far that alone gets from ours is the unit in which we measure how far its trainer is.
+        The trainer's distance is measured in units of the distance between our two results.
         """
-        optimizer, said = self._state.optimizer, update.votes
-        begun = optimizer.leave() if self._may_be_half else None
-        differing = _count_differing(self._train(work, Precision.FLOAT32), said) / max(1, len(said))
-        half, distance = None, None
+        optimizer, published = self._state.optimizer, update.signs
+        begun = optimizer.state_dict() if self._may_be_bf16 else None
+        count = max(1, len(published))
+        differing = _count_differing(self._train(work, Precision.FLOAT32), published) / count
+        bf16_state, distance = None, None
         if begun is not None and differing > _EXACT:
-            distance, exact = optimizer.measure_distance(said), optimizer.leave()
-            if self._half is not None:
-                begun = replace(begun, momentum=self._half.momentum, unsaid=self._half.unsaid)
-            optimizer.return_to(begun)
-            votes = self._train(work, Precision.BFLOAT16)
-            optimizer.say(work.round, said)
-            half = optimizer.leave()
-            optimizer.return_to(exact)
-            distance /= optimizer.measure_distance(votes) + _ROUNDED * max(1, len(said))
-        optimizer.say(work.round, said)
-        self._half, is_same = half, _find_verdict(differing, distance)
+            distance, exact = optimizer.measure_distance(published), optimizer.state_dict()
+            if self._bf16_state is not None:
+                begun = replace(
+                    begun, momentum=self._bf16_state.momentum, residual=self._bf16_state.residual
+                )
+            optimizer.load_state_dict(begun)
+            bf16_signs = self._train(work, Precision.BFLOAT16)
+            optimizer.commit_update(work.round, published)
+            bf16_state = optimizer.state_dict()
+            optimizer.load_state_dict(exact)
+            distance /= optimizer.measure_distance(bf16_signs) + _ROUNDED * count
+        optimizer.commit_update(work.round, published)
+        self._bf16_state, is_same = bf16_state, _find_verdict(differing, distance)
         is_fresh = update.header.is_fresh
-        return Repeated(work.round, len(said), differing, is_fresh, is_same, 0.0, distance)
+        return Reexecuted(work.round, len(published), differing, is_fresh, is_same, 0.0, distance)
 
     def _train(self, work: Work, precision: Precision) -> SignUpdate:
-        """The votes that the work gives, with the same lesson if its trainer had one."""
+        """Compute the work's sign update, with the teacher targets that the trainer used."""
         state, batch = self._state, BatchInterval(work.batch_start, work.batch_end)
         data_bt = torch.as_tensor(state.samples.train_samples(batch)).to(state.device)
-        teacher, targets = self._find_lesson(work)
+        teacher, targets = self._find_targets(work)
         command = Train(
             epoch=work.epoch,
             round=work.round,
@@ -194,16 +200,16 @@ class Auditor:
             stretch=work.settled.stretch,
         )
         state.optimizer.dtype = precision.dtype
-        tokens_bt, taught = load_lesson(state, command, data_bt)
-        self._trainers[precision].take_steps(tokens_bt, command, taught)
-        return state.optimizer.choose_votes()
+        tokens_bt, student_loss = load_student_batch(state, command, data_bt)
+        self._trainers[precision].take_steps(tokens_bt, command, student_loss)
+        return state.optimizer.choose_signs()
 
-    def _find_lesson(self, work: Work) -> tuple[str, str]:
-        """Whose targets the trainer had, and their blob; witnesses have checked that."""
-        lesson = read_layout(self._state.store.read(_hash(work.said))).header.lesson
-        if lesson is None:
+    def _find_targets(self, work: Work) -> tuple[str, str]:
+        """Return the teacher and targets blob that the update names, as verified by witnesses."""
+        signed = read_layout(self._state.store.read(_hash(work.update))).header.targets_commitment
+        if signed is None:
             return "", ""
-        targets = lesson.commitment.blob_hash
+        targets = signed.commitment.blob_hash
         teacher = read_layout(self._state.store.read(targets)).header.producer
         return teacher or "", targets.hex()
 
@@ -219,38 +225,42 @@ class Auditor:
 
     def _read(self, blob: str) -> Update:
         if not self._is_of_our_tier(blob):
-            raise ModelError("its trainer has come back with another part of the model")
+            raise ModelError("the audited trainer has rejoined at another tier")
         return read_update(read_layout(self._state.store.read(_hash(blob))))
 
 
-def _open_trainer(state: TrainingState, precision: Precision) -> Trainer:
-    def say_nothing(_: object) -> None:
-        """Nobody waits for news of an audit."""
+def _open_trainers(state: TrainingState) -> dict[Precision, Trainer]:
+    return {precision: _open_trainer(state, precision) for precision in Precision}
 
-    maker = GradientAccumulator(
-        state.config, state.model, state.tier, state.micro_batch, say_nothing, precision
+
+def _open_trainer(state: TrainingState, precision: Precision) -> Trainer:
+    def discard(_: object) -> None:
+        """Drop progress and warnings, which an audit does not report."""
+
+    accumulator = GradientAccumulator(
+        state.config, state.model, state.tier, state.micro_batch, discard, precision
     )
-    return Trainer(state, say_nothing, maker)
+    return Trainer(state, discard, accumulator)
 
 
 def find_tier(store: BlobStore, work: Work) -> Tier:
-    """At which tier this was done: its trainer may have come back with another."""
-    return read_layout(store.read(_hash(work.said))).header.tier
+    """Return the tier at which the work was done; its trainer may have rejoined at another."""
+    return read_layout(store.read(_hash(work.update))).header.tier
 
 
 def _find_base(store: BlobStore, work: Work) -> BasePrecision:
-    """In which precision its trainer says it has the model beside adapters."""
-    said = read_layout(store.read(_hash(work.said))).header.base_precision
-    return BasePrecision(said) if said else BasePrecision.FLOAT32
+    """Return the precision of the LoRA base model that the update's header states."""
+    stated = read_layout(store.read(_hash(work.update))).header.base_precision
+    return BasePrecision(stated) if stated else BasePrecision.FLOAT32
 
 
 def _find_verdict(differing: float, distance: float | None) -> bool | None:
-    """Whether it was this work; None if that cannot be told."""
+    """Return True for a pass, False for a failure, and None if the audit is inconclusive."""
     if differing <= SAME:
         return True
     if distance is None:
         return False
-    return None if HONEST_DISTANCE < distance <= LYING_DISTANCE else distance <= HONEST_DISTANCE
+    return None if HONEST_DISTANCE < distance <= FAILING_DISTANCE else distance <= HONEST_DISTANCE
 
 
 def _hash(blob: str) -> BlobHash:
@@ -261,7 +271,7 @@ def _count_differing(ours: SignUpdate, theirs: SignUpdate) -> int:
     return len(np.setxor1d(_list_signed(ours), _list_signed(theirs), assume_unique=True))
 
 
-def _list_signed(votes: SignUpdate) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
-    """Each vote as a number of its own."""
-    signed: np.ndarray[tuple[int], np.dtype[np.int64]] = 2 * votes.positions + votes.down
+def _list_signed(signs: SignUpdate) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
+    """Encode each (position, sign) pair as a distinct integer."""
+    signed: np.ndarray[tuple[int], np.dtype[np.int64]] = 2 * signs.positions + signs.down
     return signed

@@ -4,8 +4,8 @@ Only pinned files are requested, and only their pinned number of bytes. The hub'
 not used: it would send the operator's token, follow any redirect and write outside the run's
 directory. So a gated model comes from peers, or from the operator's --base.
 
-A run's configuration has one hash for each of its files. So a file comes from one peer for as long
-as that gives it, is checked when all of it is here, and if it is wrong comes again from the next.
+The configuration pins one hash per file. So a file is fetched from one peer for as long as that
+peer serves it, is verified once complete, and on a mismatch is fetched again from the next peer.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from psyche_p2p.model.checkpoint.safetensors import SINGLE_FILE, write_index
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 
 _AT_ONCE = 8
-_TRIED_BYTES = 64 << 10
+_PROBE_BYTES = 64 << 10
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1.0, 30.0
 _HUB_PIECE_BYTES, _HUB_TIMEOUT_S = 32 << 20, 300.0  # hubs limit the rate of requests
 _log = get_logger(__name__)
@@ -61,24 +61,24 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
 def fetch_base(
     folder: Path, model: ModelConfig, peers: str, pause: Callable[[float], None] = time.sleep
 ) -> None:
-    """Have the run's model in a folder, however long that takes.
+    """Download the base model from the run's peers, retrying indefinitely.
 
-    Each number below the address `peers` is a peer.
+    The URL `peers` followed by a number addresses one peer.
     """
-    files, pause_s = _Files(folder, peers), _FIRST_PAUSE_S
+    files, pause_s = _PeerDownloader(folder, peers), _FIRST_PAUSE_S
     for line in model.lora.files:
         while not files.fetch(line):
             if pause_s in (_FIRST_PAUSE_S, _LONGEST_PAUSE_S):
-                _log.warning("no peer gives the run's model yet: if it is here, name it as --base")
+                _log.warning("no peer serves the base model yet; give a local copy with --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
     _write_shard_index(folder, model)
-    for line in model.pretrained.files:  # its tokenizer's: one can train without them
+    for line in model.pretrained.files:  # training works without the tokenizer
         files.fetch(line)
 
 
-class _Files:
-    """What is here of the model, and whose turn it is to give the rest."""
+class _PeerDownloader:
+    """A downloader of pinned files that rotates through the run's peers."""
 
     def __init__(self, folder: Path, peers: str) -> None:
         self._folder = folder
@@ -87,30 +87,30 @@ class _Files:
         self._turn = range(_AT_ONCE)
 
     def fetch(self, line: str) -> bool:
-        """Have a file that a configuration names; False if it is the turn of others to give it."""
+        """Download a pinned file unless it exists; on failure rotate peers and return False."""
         name, size, _ = line.split()
         if (self._folder / name).exists():
             return True
-        seconds, giver = self._find_fastest(name, int(size))
+        seconds, source = self._find_fastest(name, int(size))
         if seconds == math.inf:
             self._turn = range(self._turn.stop, self._turn.stop + len(self._turn))
             return False
-        with closing(Mirrors([f"{self._peers}{giver}"], self._policy)) as peer:
+        with closing(Mirrors([f"{self._peers}{source}"], self._policy)) as peer:
             try:
                 _download_file(self._folder, line, peer, PIECE_BYTES)
             except (DataError, Unavailable) as error:
                 _log.debug("a peer did not provide a file of the base model", cause=error.cause)
             else:
                 return True
-        self._turn = range(giver + 1, giver + 2)  # one after the other: the fastest may be a liar
+        self._turn = range(source + 1, source + 2)  # in turn: the fastest peer may be Byzantine
         return False
 
     def _find_fastest(self, name: str, size: int) -> tuple[float, int]:
-        """Who gives the end of a file soonest, and in how many seconds."""
+        """Probe the current peers for a file's tail; return the best (seconds, peer number)."""
 
         def measure(number: int) -> tuple[float, int]:
             mirror, began_s = Mirror(f"{self._peers}{number}", self._policy), time.monotonic()
-            tried = min((size - 1) % PIECE_BYTES + 1, _TRIED_BYTES)  # within the last piece
+            tried = min((size - 1) % PIECE_BYTES + 1, _PROBE_BYTES)  # within the last piece
             try:
                 mirror.get_range(name, size - tried, tried, size)
             except MirrorFailed:
@@ -137,7 +137,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
                 file.write(source.get_range(name, start, length, size, lambda _: ""))
             os.fsync(file.fileno())
         if digest_file(partial) != FileDigest(size, bytes.fromhex(digest)):
-            _log.warning("a file of the model came with other bytes than the run's", file=name)
+            _log.warning("a downloaded base model file has the wrong hash", file=name)
             partial.unlink()
             raise DataError(f"{name} does not have the hash that the run pins")
         partial.replace(path)

@@ -1,20 +1,21 @@
-"""Training on several devices: the first process shares out the samples and adds up gradients.
+"""Data parallelism across a peer's devices, with one process per device.
 
-Each process takes its share of the samples of a step, and the gradients are summed onto the first,
-which alone has the optimizer, the data and the store. A step broadcasts the working parameters and
-sums gradients, which together is as much traffic as an all-reduce.
+Each rank computes the gradient of its shard of a step's samples. The gradients are reduced onto
+rank 0, which alone has the optimizer, the data and the blob store. The broadcast of the working
+weights and the reduce together cost as much traffic as an all-reduce.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 import torch.distributed as dist
@@ -44,7 +45,7 @@ from psyche_p2p.train.state import TrainingState
 WORKER = (sys.executable, "-m", "psyche_p2p.train.worker")
 GLOO, NCCL = "gloo", "nccl"
 _LOOPBACK = "lo"
-_LAST_WORDS_S = 10.0
+_DEATH_REPORT_TIMEOUT_S = 10.0
 
 
 class WorkerLost(LocalError):
@@ -54,16 +55,16 @@ class WorkerLost(LocalError):
 def start_workers(
     setup: Setup, stack: ExitStack, emit: Emit, on_loss: Callable[[str], None]
 ) -> Workers | None:
-    """Start the workers of a setup's further devices, if any; they end with the stack.
+    """Start a worker for each device after the first; they are killed when `stack` closes.
 
-    Devices that share a model need none.
-    `on_loss` is called, from a thread, when one of them dies; the others are gone by then.
+    Returns None for a single device, and with offload, which splits the layers instead. If a worker
+    dies, the others are killed and `on_loss` is called from a thread.
     """
     devices = choose_devices(setup.device)
     if len(devices) == 1 or setup.offload == "on":
         return None
-    meeting, path = new_meeting_place()
-    stack.callback(os.close, meeting)
+    rendezvous, path = _create_rendezvous_file()
+    stack.callback(os.close, rendezvous)
     group = ProcessGroup(0, len(devices), choose_backend(devices), path, devices[0])
     once = threading.Lock()
 
@@ -75,20 +76,21 @@ def start_workers(
 
     workers: list[WorkerProcess] = []
     for rank in range(1, len(devices)):
-        order = _make_setup(setup, devices, rank, path)
-        workers.append(stack.enter_context(WorkerProcess(order, meeting, emit, end_all)))
+        worker_setup = _make_setup(setup, devices, rank, path)
+        child = start_child((*WORKER, str(os.getpid())), [rendezvous])
+        workers.append(stack.enter_context(WorkerProcess(worker_setup, child, emit, end_all)))
     return Workers(tuple(workers), group)
 
 
 @dataclass(frozen=True, slots=True)
 class Workers:
-    """The processes of a trainer's further devices, while they load."""
+    """The worker processes of a trainer, before they have joined the process group."""
 
     processes: tuple[WorkerProcess, ...]
     group: ProcessGroup
 
     def join(self, state: TrainingState, emit: Emit, stack: ExitStack) -> DataParallel:
-        """Wait until they are there; the group is left with the stack."""
+        """Wait until all workers are ready, and enter the process group on `stack`."""
         for worker in self.processes:
             if not isinstance(worker.receive(), WorkerReady):
                 raise LocalError(f"the training process for {worker.device} is not ready")
@@ -97,7 +99,7 @@ class Workers:
 
 
 class DataParallel(GradientAccumulator):
-    """A `GradientAccumulator` for all of a trainer's devices, of which this process has the first."""
+    """A `GradientAccumulator` over all of a trainer's devices, run by rank 0."""
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class DataParallel(GradientAccumulator):
         workers: Sequence[WorkerProcess],
         group: ProcessGroup,
     ) -> None:
-        """The workers are ready, and the group is entered."""
+        """The workers must be ready, and the group entered."""
         super().__init__(state.config, state.model, state.tier, state.micro_batch, emit)
         self._workers = tuple(workers)
         self._group = group
@@ -120,25 +122,25 @@ class DataParallel(GradientAccumulator):
         *,
         predicted: int | None = None,
     ) -> float:
-        """See `GradientAccumulator`. A failure leaves no answer behind for the next step."""
+        """Shard the samples, compute on all ranks, and reduce the gradients onto this one."""
         if loss is not None:
-            loss.see_batch(tokens_bt)
+            loss.register_batch(tokens_bt)
         predicted = predicted or count_predicted(tokens_bt)
-        self._answers()  # to a step that failed here
-        self._share_out(_make_step(round_index, tokens_bt, loss, predicted), tokens_bt, loss)
+        self._collect_results()  # drain the results of a step that failed on this rank
+        self._broadcast_step(_make_step(round_index, tokens_bt, loss, predicted), tokens_bt, loss)
         own = share_of(len(tokens_bt), 0, 1 + len(self._workers))
         own_loss = None if loss is None else loss.samples(own)
         value = super().compute(round_index, tokens_bt[own], own_loss, predicted=predicted)
-        for answer in self._answers():
-            if isinstance(answer, LocalError):
-                raise answer
-            if loss is not None and answer.distillation is not None:
-                loss.note(answer.distillation, answer.samples)
-            value += math.nan if answer.loss is None else answer.loss
+        for result in self._collect_results():
+            if isinstance(result, LocalError):
+                raise result
+            if loss is not None and result.distillation is not None:
+                loss.record(result.distillation, result.samples)
+            value += math.nan if result.loss is None else result.loss
         self._sum_gradients()
         return value
 
-    def _share_out(self, step: Step, tokens_bt: Tensor, loss: StudentLoss | None) -> None:
+    def _broadcast_step(self, step: Step, tokens_bt: Tensor, loss: StudentLoss | None) -> None:
         for worker in self._workers:
             worker.send(step)
             self._busy.append(worker)
@@ -152,13 +154,13 @@ class DataParallel(GradientAccumulator):
         with self._noticing_death():
             self._group.sum_onto_first(gradients_of(self._model))
 
-    def _answers(self) -> list[StepDone | LocalError]:
+    def _collect_results(self) -> list[StepDone | LocalError]:
         busy, self._busy = self._busy, []
-        return [_answer_of(worker) for worker in busy]
+        return [_result_of(worker) for worker in busy]
 
     @contextmanager
     def _noticing_death(self) -> Iterator[None]:
-        """The process group fails in words of its own when one of it has died: say those last."""
+        """Let a worker's death be reported before the collective's own, less helpful error."""
         try:
             yield
         except RuntimeError:
@@ -167,19 +169,19 @@ class DataParallel(GradientAccumulator):
 
 
 def share_of(samples: int, rank: int, ranks: int) -> slice:
-    """Which of the samples a process computes: equal shares, the first ones longer by one."""
+    """Return a rank's shard of the samples; the first ranks take one extra each."""
     each, rest = divmod(samples, ranks)
     begin = rank * each + min(rank, rest)
     return slice(begin, begin + each + (rank < rest))
 
 
 def tensors_of(targets: TeacherTargets) -> tuple[Tensor, ...]:
-    """What goes through the process group of a teacher's targets."""
+    """Return the tensors of teacher targets, in broadcast order."""
     return targets.indices_btk, targets.logits_btk, targets.logsumexp_bt
 
 
-def _answer_of(worker: WorkerProcess) -> StepDone | LocalError:
-    """What a worker made of a step, or why it made nothing of it."""
+def _result_of(worker: WorkerProcess) -> StepDone | LocalError:
+    """Return a worker's result of a step, or its error."""
     try:
         done: StepDone = worker.receive()
         return done
@@ -188,13 +190,13 @@ def _answer_of(worker: WorkerProcess) -> StepDone | LocalError:
 
 
 def gradients_of(model: Transformer) -> list[Tensor]:
-    """Every parameter's gradient; zero where a process had no samples."""
-    found = []
+    """Return every parameter's gradient, with zeros if this rank had no samples."""
+    gradients = []
     for parameter in model.parameters():
         if parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)
-        found.append(parameter.grad)
-    return found
+        gradients.append(parameter.grad)
+    return gradients
 
 
 def _make_step(
@@ -208,7 +210,7 @@ def _make_step(
 
 
 def _make_setup(
-    setup: Setup, devices: Sequence[torch.device], rank: int, meeting: str
+    setup: Setup, devices: Sequence[torch.device], rank: int, rendezvous: str
 ) -> WorkerSetup:
     return WorkerSetup(
         config=setup.config,
@@ -217,7 +219,7 @@ def _make_setup(
         rank=rank,
         ranks=len(devices),
         backend=choose_backend(devices),
-        meeting=meeting,
+        rendezvous=rendezvous,
         threads=setup.threads,
         micro_batch=setup.micro_batch,
         cpu_processes=count_on_cpu(devices),
@@ -227,31 +229,29 @@ def _make_setup(
 
 
 class WorkerProcess:
-    """A running worker; a context manager, at whose end it is killed: it holds nothing of its own.
+    """A handle on a worker process; a context manager that kills it, since it holds no state.
 
-    `on_death` is called, from a thread, when it dies before. `emit` takes its warnings.
+    `child` is the result of `start_child`. `on_death` is called from a thread if the worker dies
+    unexpectedly. `emit` receives its warnings.
     """
 
     def __init__(
         self,
         setup: WorkerSetup,
-        meeting: int,
+        child: tuple[subprocess.Popen[bytes], BinaryIO, BinaryIO],
         emit: Emit,
         on_death: Callable[[str], None],
     ) -> None:
         self.device = setup.device
         self._setup = setup
-        self._meeting = meeting
+        self._process, self._events, self._commands = child
+        self._pipe = MessagePipe(self._events, self._commands)
         self._emit = emit
         self._on_death = on_death
         self._is_wanted = True
         self._watcher = threading.Thread(target=self._watch, name="worker-watch", daemon=True)
 
     def __enter__(self) -> Self:
-        self._process, self._events, self._commands = start_child(
-            (*WORKER, str(os.getpid())), [self._meeting]
-        )
-        self._pipe = MessagePipe(self._events, self._commands)
         self._watcher.start()
         self.send(self._setup)
         return self
@@ -268,7 +268,7 @@ class WorkerProcess:
         return self._process.pid
 
     def kill(self) -> None:
-        """End it, without `on_death`, and wait until it is gone."""
+        """Kill the worker without calling `on_death`, and wait for it to exit."""
         self._is_wanted = False
         self._process.kill()
         self._process.wait()
@@ -280,7 +280,7 @@ class WorkerProcess:
             raise self.lost() from error
 
     def receive(self) -> Any:
-        """Its next answer; the error it had instead, which says where."""
+        """Return the worker's next response, or raise its error prefixed with its device."""
         while isinstance(message := self._pipe.receive(), Warned):
             self._emit(Warned(f"{self.device}: {message.text}"))
         if message is None:
@@ -291,8 +291,8 @@ class WorkerProcess:
         return message
 
     def lost(self) -> WorkerLost:
-        """The error of whoever finds it dead, once `on_death` was called."""
-        self._watcher.join(_LAST_WORDS_S)
+        """Wait until `on_death` has been called, and return the error for a dead worker."""
+        self._watcher.join(_DEATH_REPORT_TIMEOUT_S)
         return WorkerLost(f"the training process for {self.device} is gone")
 
     def _watch(self) -> None:
@@ -303,42 +303,42 @@ class WorkerProcess:
 
 
 def choose_backend(devices: Sequence[torch.device]) -> str:
-    """NCCL between GPUs of which each has one process, gloo for everything else."""
+    """Choose NCCL if every process has its own GPU, and gloo otherwise."""
     is_all_cuda = all(device.type == "cuda" for device in devices)
     return NCCL if is_all_cuda and len(set(devices)) == len(devices) else GLOO
 
 
-def new_meeting_place() -> tuple[int, str]:
-    """A file without a name, which vanishes with its processes: its descriptor, and its path.
+def _create_rendezvous_file() -> tuple[int, str]:
+    """Create an anonymous file for the rendezvous; return its descriptor and its path.
 
-    Children that inherit the descriptor find the file under the same path.
+    Children that inherit the descriptor see the same path. The file vanishes with the processes.
     """
     descriptor = os.memfd_create("psyche-trainers")
     return descriptor, f"/proc/self/fd/{descriptor}"
 
 
 class ProcessGroup:
-    """This process's place among the others; a context manager. Only loopback is listened on."""
+    """This rank's torch.distributed group; a context manager. It listens on loopback only."""
 
     def __init__(
-        self, rank: int, ranks: int, backend: str, meeting: str, device: torch.device
+        self, rank: int, ranks: int, backend: str, rendezvous: str, device: torch.device
     ) -> None:
         self._rank = rank
         self._ranks = ranks
         self._backend = backend
-        self._meeting = meeting
+        self._rendezvous = rendezvous
         self._device = device
         self._is_staged = backend == GLOO and device.type != "cpu"
 
     def __enter__(self) -> Self:
-        """Wait until all are there."""
+        """Initialize the group, blocking until all ranks have joined."""
         os.environ["GLOO_SOCKET_IFNAME"] = os.environ["NCCL_SOCKET_IFNAME"] = _LOOPBACK
         on_gpu = self._backend == NCCL
         if on_gpu:
             torch.cuda.set_device(self._device)
         dist.init_process_group(
             self._backend,
-            store=dist.FileStore(self._meeting, self._ranks),  # type: ignore[attr-defined]
+            store=dist.FileStore(self._rendezvous, self._ranks),  # type: ignore[attr-defined]
             rank=self._rank,
             world_size=self._ranks,
             device_id=self._device if on_gpu else None,
@@ -351,7 +351,7 @@ class ProcessGroup:
 
     @torch.no_grad()
     def broadcast(self, tensors: Iterable[Tensor]) -> None:
-        """Overwrite these with rank 0's, which has as many of the same shapes."""
+        """Overwrite the tensors with those of rank 0, which must have the same shapes."""
         pairs = [(tensor.detach(), self._movable(tensor)) for tensor in tensors]
         works = [dist.broadcast(moved, src=0, async_op=True) for _, moved in pairs]
         _finish(works)
@@ -360,7 +360,7 @@ class ProcessGroup:
 
     @torch.no_grad()
     def sum_onto_first(self, tensors: Iterable[Tensor]) -> None:
-        """Add up all processes' tensors into those of rank 0; the others' mean nothing then."""
+        """Sum all ranks' tensors onto rank 0; on other ranks they are undefined afterwards."""
         pairs = [(tensor.detach(), self._movable(tensor)) for tensor in tensors]
         works = [dist.reduce(moved, dst=0, async_op=True) for _, moved in pairs]
         _finish(works)
@@ -368,9 +368,9 @@ class ProcessGroup:
             _copy_back(pairs)
 
     def _movable(self, tensor: Tensor) -> Tensor:
-        """The tensor itself, or a copy of it that the backend can move."""
-        found = tensor.detach().contiguous()
-        return found.cpu() if self._is_staged else found
+        """Return the tensor, or a contiguous or CPU copy if the backend needs one."""
+        contiguous = tensor.detach().contiguous()
+        return contiguous.cpu() if self._is_staged else contiguous
 
 
 def _finish(works: Iterable[dist.Work | None]) -> None:

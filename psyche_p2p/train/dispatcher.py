@@ -1,8 +1,8 @@
-"""The two threads of a trainer process: one trains, the other looks after the agreed parameters.
+"""Command dispatch on two threads: one trains, the other maintains the master weights.
 
-A batch reads the agreed parameters once, when it begins. From then on they may be moved by settled
-rounds, hashed, stored and saved, all of which takes seconds where a model is large, while the
-device computes. Everything else is done in the order in which it was asked for.
+A batch reads the master weights once, at its start. After that they can be updated, hashed, stored
+and saved while the device computes, each of which takes seconds for a large model. All other
+commands run in the order received.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from psyche_p2p.train.ipc.messages import (
     Failed,
     Load,
     MakeTargets,
-    Repeat,
+    Reexecute,
     Save,
     Snapshot,
     Train,
 )
 from psyche_p2p.train.trainer import Trainer
 
-_OF_AGREED_PARAMETERS = (Apply, Save, Snapshot)
+_MASTER_WEIGHT_COMMANDS = (Apply, Save, Snapshot)
 
 
 class CommandDispatcher:
-    """Carries out a peer's commands, each answered as soon as it is done."""
+    """An executor of a peer's commands, which sends each response as soon as it is ready."""
 
     def __init__(
         self, trainer: Trainer, audits: AuditExecutor, send: Callable[[object], None]
@@ -44,31 +44,31 @@ class CommandDispatcher:
         self._trainer = trainer
         self._audits = audits
         self._send = send
-        self._training, self._agreeing = (_open_lane(name) for name in ("training", "agreeing"))
+        self._training, self._masters = (_open_lane(name) for name in ("training", "masters"))
         self._last: dict[ThreadPoolExecutor, Future[None]] = {}
 
-    def take(self, command: object) -> None:
-        """Have a command carried out; returns once the next may come."""
-        if isinstance(command, _OF_AGREED_PARAMETERS):
+    def submit(self, command: object) -> None:
+        """Schedule a command, blocking until the commands that it depends on allow that."""
+        if isinstance(command, _MASTER_WEIGHT_COMMANDS):
             self._trainer.has_begun.wait()
-            lane = self._agreeing
+            lane = self._masters
         else:
             wait(self._last.values())
             self._trainer.has_begun.clear()
             lane = self._training
-        self._last[lane] = lane.submit(self._answer, command)
+        self._last[lane] = lane.submit(self._respond, command)
         self._last[lane].add_done_callback(_end_if_broken)
 
-    def _answer(self, command: object) -> None:
+    def _respond(self, command: object) -> None:
         try:
-            answer = self._carry_out(command)
+            response = self._execute(command)
         except PsycheError as error:
-            answer = Failed.by(type(command).__name__, error)
+            response = Failed.by(type(command).__name__, error)
         finally:
             self._trainer.has_begun.set()
-        self._send(answer)
+        self._send(response)
 
-    def _carry_out(self, command: object) -> object:
+    def _execute(self, command: object) -> object:
         match command:
             case Train():
                 return self._trainer.train(command)
@@ -78,9 +78,9 @@ class CommandDispatcher:
                 return self._trainer.compare_targets(command)
             case Apply():
                 return self._trainer.apply(command)
-            case Repeat():
+            case Reexecute():
                 self._trainer.has_begun.set()  # an auditor has parameters of its own
-                return self._audits.repeat(command)
+                return self._audits.reexecute(command)
             case Evaluate():
                 return self._trainer.evaluate(command)
             case Save():
@@ -94,15 +94,15 @@ class CommandDispatcher:
 
 
 def _open_lane(name: str) -> ThreadPoolExecutor:
-    threads = torch.get_num_threads()  # which every thread would choose for itself
+    threads = torch.get_num_threads()  # a new thread would use torch's default
     return ThreadPoolExecutor(1, name, torch.set_num_threads, (threads,))
 
 
 def _end_if_broken(future: Future[Any]) -> None:
-    """An error that is nobody's answer ends the process, and the peer starts another one."""
+    """Exit on an unexpected exception; the peer then starts a new trainer process."""
     error = future.exception()
     if isinstance(error, BrokenPipeError):
-        os._exit(0)  # the peer no longer wants what we had to say
+        os._exit(0)  # the peer has closed the pipe
     if error is not None:
         traceback.print_exception(error)
         sys.stderr.flush()

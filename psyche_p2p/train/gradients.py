@@ -1,4 +1,4 @@
-"""Gradients of a round's samples on one device, in portions that its memory suffices for."""
+"""Gradient accumulation on one device, with a micro-batch size that adapts to its memory."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from psyche_p2p.train.devices.offload import GradientSums
 from psyche_p2p.train.ipc.messages import Warned
 
 Emit = Callable[[object], None]
-_FIRST_PATIENCE = 32
-"""Rounds until as many samples at once are tried again as there once was memory for."""
+_FIRST_BACKOFF_ROUNDS = 32
+"""Rounds after an out-of-memory error until the original micro-batch size is tried again."""
 
 
 class GradientAccumulator:
-    """Makes a model's gradients; `emit` takes warnings.
+    """A gradient accumulator that recovers from out-of-memory errors; `emit` receives warnings.
 
-    They are computed in what suits the device, unless a precision is given, and are found in the
-    parameters, or in `sums` where those take them from there. `pieces` of a portion are on their
-    way at once, where several devices share the model.
+    `precision` defaults to the best for the device. Gradients end up in the parameters, or in
+    `sums` with offload. With layers split across devices, a micro-batch is pipelined in `pieces`
+    chunks.
     """
 
     def __init__(
@@ -43,9 +43,9 @@ class GradientAccumulator:
         pieces: int = 1,
     ) -> None:
         self.micro_batch = micro_batch
-        self._once = 0
-        """What it was before memory ran out; 0 if it never did."""
-        self._patience, self._grows_from = _FIRST_PATIENCE, 0
+        self._full_micro_batch = 0
+        """The micro-batch size before memory ran out; 0 if it has not been reduced."""
+        self._backoff_rounds, self._grows_from = _FIRST_BACKOFF_ROUNDS, 0
         self._config = config
         self._model = model
         self._tier = tier
@@ -55,11 +55,11 @@ class GradientAccumulator:
         self._pieces = pieces
 
     def read(self) -> Mapping[str, Tensor]:
-        """The gradients that were computed last, by parameter; they may be overwritten."""
+        """Return the last gradients by parameter name; the caller may overwrite them."""
         if self._sums is not None:
             return self._sums.tensors
         named = self._model.named_parameters()
-        return {name: one.grad for name, one in named if one.grad is not None}
+        return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
     def compute(
         self,
@@ -69,26 +69,29 @@ class GradientAccumulator:
         *,
         predicted: int | None = None,
     ) -> float:
-        """The samples' mean gradient, and their mean loss: cross-entropy unless one is given.
+        """Compute the mean gradient and return the mean loss: cross-entropy unless one is given.
 
-        If they are only a part of a batch, `predicted` is the number of the batch's predictions,
-        over which the mean is taken. All is computed again if memory did not suffice.
+        For a shard of a batch, `predicted` is the whole batch's label count, over which the mean is
+        taken. After an out-of-memory error the samples are recomputed.
         """
         if loss is not None and predicted is None:
-            loss.see_batch(tokens_bt)
+            loss.register_batch(tokens_bt)
         config = self._config
         self._model.suffix_gate = compute_gate(config.distillation, config.model, round_index)
-        if self._once and round_index >= self._grows_from:
-            self.micro_batch, self._once = self._once, 0  # who else had the memory may be gone
+        if self._full_micro_batch and round_index >= self._grows_from:
+            self.micro_batch, self._full_micro_batch = (
+                self._full_micro_batch,
+                0,
+            )  # the memory may be free again
         while (value := self._try(round_index, tokens_bt, loss, predicted)) is None:
-            # what torch keeps is of no use to libraries that ask the card themselves
+            # libraries that allocate on the GPU themselves cannot use torch's cache
             return_freed_memory(self._model.output_weight.device)
         return value
 
     def _try(
         self, round_index: int, tokens_bt: Tensor, loss: StudentLoss | None, predicted: int | None
     ) -> float | None:
-        """The same; None if memory did not suffice, and there is another way."""
+        """Accumulate once; return None after an out-of-memory error that a retry may avoid."""
         self._model.zero_grad(set_to_none=True)
         if self._sums is not None:
             self._sums.clear()
@@ -104,17 +107,17 @@ class GradientAccumulator:
             )
         except (torch.OutOfMemoryError, RuntimeError) as error:
             self._shrink(error)
-            self._grows_from = round_index + self._patience
-            self._patience *= 2
+            self._grows_from = round_index + self._backoff_rounds
+            self._backoff_rounds *= 2
             return None
 
     def _shrink(self, error: RuntimeError) -> None:
-        """Halve the micro-batch after an out-of-memory error; any other error goes on upwards."""
+        """Stop pipelining, or halve the micro-batch, after running out of memory; else raise."""
         if not is_out_of_memory(error):
             raise error
-        if self._pieces > 1:  # no gradient leaves its card before the last of them has passed
+        if self._pieces > 1:  # gradients stay on the GPUs until the last piece has passed
             self._pieces = 1
-            self._emit(Warned("out of memory: now the devices take turns"))
+            self._emit(Warned("out of memory; pipelining across GPUs disabled"))
             return
         if self.micro_batch == 1:
             device = self._model.output_weight.device
@@ -122,19 +125,24 @@ class GradientAccumulator:
                 f"not even one sample fits into the memory of {device}",
                 f"use --tier {self._tier + 1}" if self._tier < self._model.config.max_tier else "",
             ) from error
-        self._once = self._once or self.micro_batch
+        self._full_micro_batch = self._full_micro_batch or self.micro_batch
         self.micro_batch = (self.micro_batch + 1) // 2
-        self._emit(Warned(f"out of memory: now {self.micro_batch} samples at once"))
+        self._emit(Warned(f"out of memory; micro-batch size reduced to {self.micro_batch}"))
 
 
 def is_out_of_memory(error: RuntimeError) -> bool:
-    """CUDA has an exception of its own for this; Metal, the CPU's allocator, and libraries like
-    cuBLAS, which want some memory for each thread, only a sentence."""
-    said = ("can't allocate memory", "out of memory", "_STATUS_ALLOC_FAILED")
-    return isinstance(error, torch.OutOfMemoryError) or any(one in str(error) for one in said)
+    """Return whether an error means out of memory.
+
+    Only CUDA has an exception type for it. Metal, the CPU allocator and libraries such as cuBLAS,
+    which allocate per thread, are recognized by their message.
+    """
+    markers = ("can't allocate memory", "out of memory", "_STATUS_ALLOC_FAILED")
+    return isinstance(error, torch.OutOfMemoryError) or any(
+        marker in str(error) for marker in markers
+    )
 
 
 def compile_blocks(model: Transformer) -> None:
-    """Have torch.compile make each decoder block's code when it first runs."""
-    for block in [model.module] if isinstance(model, CustomModel) else model.model.layers:
-        block.compile()
+    """Apply torch.compile to each decoder layer; compilation happens on the first call."""
+    for layer in [model.module] if isinstance(model, CustomModel) else model.model.layers:
+        layer.compile()

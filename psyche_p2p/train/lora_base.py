@@ -1,4 +1,4 @@
-"""Training adapters: the model beside them, which is not trained, as this machine has it."""
+"""The frozen base model of a LoRA run: finding it, verifying it and attaching the adapters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
-from psyche_p2p.model.spec.tokenizer_files import read_companions
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.train.base_files import download_base, fetch_base
 from psyche_p2p.train.devices.memory import choose_base_form, return_freed_memory
 from psyche_p2p.train.ipc.messages import Setup
@@ -29,7 +29,7 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class FrozenBase:
-    """The model that a run's adapters are for."""
+    """The base model's checkpoint, and the form in which this machine holds it."""
 
     checkpoint: Checkpoint
     form: BaseForm
@@ -38,7 +38,12 @@ class FrozenBase:
 def open_frozen_base(
     config: RunConfig, setup: Setup, devices: Sequence[torch.device]
 ) -> FrozenBase:
-    """The run's own, or an error that says why this machine cannot train beside it."""
+    """Open the run's base model, downloading it if necessary.
+
+    Raises:
+        ResourceError: Several devices were given, or the model does not fit.
+        ModelError: The model is unavailable, or is not the declared one.
+    """
     if len(devices) > 1:
         raise ResourceError(
             "a peer trains adapters on one device", "name one, and start a peer for each other"
@@ -93,9 +98,9 @@ def load_adapted(
     base: FrozenBase | None,
     device: torch.device,
 ) -> Transformer:
-    """The model with a checkpoint's adapters, or the run's first ones.
+    """Build the LoRA model with a checkpoint's adapters, or with the run's initial ones.
 
-    Without a base nothing can be computed with it: for who only applies what others say.
+    Without a base the model cannot run; that suffices for a peer that only applies updates.
     """
     adapters = (
         initial_state(config.model, config.run.seed)
@@ -115,10 +120,10 @@ def load_adapted(
 def save_adapters(
     folder: Path, model: ModelConfig, masters: Mapping[str, Tensor], base: FrozenBase | None
 ) -> None:
-    """Write the agreed adapters, with the tokenizer of the model that they are for."""
+    """Write the adapters' master weights in peft's format, with the base model's tokenizer."""
     if base is None:
         write_adapter(folder, model, masters, model.pretrained.name, {})
         return
     place = base.checkpoint.folder
     name = model.pretrained.name or str(place.resolve())
-    write_adapter(folder, model, masters, name, read_companions(place))
+    write_adapter(folder, model, masters, name, read_tokenizer_files(place))

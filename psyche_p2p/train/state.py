@@ -1,4 +1,4 @@
-"""A trainer's model, optimizer, data and store, and its parameters as blobs."""
+"""Construction of a trainer's state, and conversion of its weights to and from blobs."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_
 from psyche_p2p.model.spec.tiers import tier_width, view_slice
 from psyche_p2p.model.spec.tokenizer_files import (
     bundled_files,
-    pack_companions,
-    read_companions,
-    split_companions,
+    pack_tokenizer_files,
+    read_tokenizer_files,
+    split_tokenizer_files,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.optim.optimizer import SignMuon
@@ -70,23 +70,23 @@ class TrainingState:
     peer: PeerId
     tier: Tier
     devices: tuple[torch.device, ...]
-    """Of all processes of this trainer; the first is this one's. Or all that share its model."""
+    """The devices of all ranks, this process's first; with offload, those that share the layers."""
     micro_batch: int
-    """Samples at once on a device, to begin with."""
+    """The initial micro-batch size per device."""
     model: Transformer
     optimizer: SignMuon
     samples: SampleSource
     store: BlobStore
     first_roots: tuple[ParamRoot, ...]
-    """Of all tiers, the smallest first, of the checkpoint that this began with, if any."""
-    companions: dict[str, bytes]
-    """What the run's model has beside its parameters; empty until parameters come from others."""
+    """The initial checkpoint's parameter roots, smallest tier first; empty without one."""
+    tokenizer_files: dict[str, bytes]
+    """The run's tokenizer files; empty until they come with a checkpoint or a peer's weights."""
     base: FrozenBase | None = None
-    """In runs of adapters."""
+    """The base model of a LoRA run."""
     teacher: RunTeacher | None = None
-    """Of a peer that teaches by a model of its own."""
+    """The teacher model, if this peer is one of the run's named teachers."""
     sums: GradientSums | None = None
-    """Where the gradients are of a model that is on its device without its optimizer."""
+    """The gradients in host memory, with offload."""
 
     @property
     def device(self) -> torch.device:
@@ -94,7 +94,7 @@ class TrainingState:
 
     @property
     def precision(self) -> Precision:
-        """What the model is computed in."""
+        """The compute precision."""
         return best_precision(self.model) if self.sums is None else Precision.BFLOAT16
 
     @cached_property
@@ -107,9 +107,12 @@ class TrainingState:
 
 
 def open_training_state(setup: Setup, trainable: Trainable | None = None) -> TrainingState:
-    """Load the model and the data; an error that names the cause if this machine cannot.
+    """Load the model, optimizer, data and blob store that a setup describes.
 
-    The run may be one of somebody's own model, which then is `trainable`.
+    `trainable` supplies the model and data of a run with a custom architecture.
+
+    Raises:
+        PsycheError: This machine lacks the memory, the device, the data or the model.
     """
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     require_possible_size(config.model)
@@ -118,11 +121,11 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     device = devices[0]
     set_threads(setup.threads, count_on_cpu(devices))
     refuse_tf32(count_parameters(config.model, tier))
-    base, is_apart = None, False
+    base, is_offloaded = None, False
     if config.model.lora.rank and not setup.only_applies:
         base = open_frozen_base(config, setup, devices)
     elif not setup.only_applies:
-        is_apart = choose_offload(config, tier, devices, setup.offload)
+        is_offloaded = choose_offload(config, tier, devices, setup.offload)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
@@ -131,15 +134,15 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         if trainable is None and setup.only_applies:
             trainable = ParametersOnly(config.model)
         if len(devices) > 1:
-            raise ModelError("a model of your own trains on one device", "name one with --device")
+            raise ModelError("a custom model trains on one device", "name one with --device")
         model = _load_custom(config, trainable, checkpoint).to(device)
     else:
         model = _load_model(config, tier, checkpoint)
-        model = model if is_apart else model.to(device)
+        model = model if is_offloaded else model.to(device)
     if setup.compile:
         compile_blocks(model)
-    places = assign_layers(config.model, tier, devices) if is_apart else None
-    micro_batch = setup.micro_batch or _choose_micro_batch(config, tier, devices, is_apart)
+    places = assign_layers(config.model, tier, devices) if is_offloaded else None
+    micro_batch = setup.micro_batch or _choose_micro_batch(config, tier, devices, is_offloaded)
     parameters = dict(model.named_parameters())
     optimizer = SignMuon(config.optimizer, config.model, parameters, tier, places=places)
     return TrainingState(
@@ -153,28 +156,31 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         samples=_load_samples(config, setup, trainable),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
-        companions=dict(read_companions(checkpoint.folder))
+        tokenizer_files=dict(read_tokenizer_files(checkpoint.folder))
         if checkpoint is not None and bundled_files(config.model)
         else {},
         base=base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, base),
-        sums=enable_offload(model) if is_apart else None,
+        sums=enable_offload(model) if is_offloaded else None,
     )
 
 
 def settle_offload(setup: Setup) -> Setup:
-    """Decide whether the optimizer stays in main memory, for everybody who reads the setup."""
-    config, is_apart = decode_run_config(setup.config.encode(), "the run's configuration"), False
+    """Resolve `offload` to `on` or `off`, so that all readers of the setup agree."""
+    config, is_offloaded = (
+        decode_run_config(setup.config.encode(), "the run's configuration"),
+        False,
+    )
     if not (config.model.lora.rank or setup.only_applies):
         devices = choose_devices(setup.device)
-        is_apart = choose_offload(config, Tier(setup.tier), devices, setup.offload)
-    return replace(setup, offload="on" if is_apart else "off")
+        is_offloaded = choose_offload(config, Tier(setup.tier), devices, setup.offload)
+    return replace(setup, offload="on" if is_offloaded else "off")
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
-    """Another model on the same device, data and store, to do other trainers' work with.
+    """Build a second model and optimizer for audits, sharing the device, data and store.
 
-    Where adapters are trained, that is beside the run's model in this precision.
+    `precision` is that of the base model in a LoRA run.
     """
     config, base = state.config, None
     if state.base is None:
@@ -187,21 +193,24 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
 
 
 def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
-    """The agreed parameters, cut to a tier; nothing in the blob says whose they were."""
+    """Serialize the master weights, sliced to a tier, as a blob that is identical on all peers."""
     if tier < state.tier:
         raise ModelError(f"a trainer at tier {state.tier} has no parameters of tier {tier}")
     held = state.optimizer.masters
     cut = view_slice(held, tier_width(state.config.model, tier)) if tier > state.tier else held
     origin = Origin(state.run_id, ANY_EPOCH, param_round, tier, state.schema_hash)
-    arrays: dict[str, NDArray[np.generic]] = {name: one.numpy() for name, one in cut.items()}
-    return seal_dense(BlobKind.PARAMETERS, origin, arrays | pack_companions(state.companions))
+    arrays: dict[str, NDArray[np.generic]] = {name: tensor.numpy() for name, tensor in cut.items()}
+    return seal_dense(
+        BlobKind.PARAMETERS, origin, arrays | pack_tokenizer_files(state.tokenizer_files)
+    )
 
 
 @torch.no_grad()
 def load_parameters(state: TrainingState, blob: BlobHash) -> int:
-    """Overwrite the agreed parameters with a blob's; how many rounds those have had.
+    """Overwrite the weights with a blob's, and return the number of rounds applied to them.
 
-    ModelError if it does not hold exactly this trainer's tensors; nothing is changed then.
+    Raises:
+        ModelError: The blob does not hold exactly this trainer's tensors. Nothing is changed.
     """
     data = state.store.read(blob)
     masters = state.optimizer.masters
@@ -210,9 +219,9 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> int:
     if reasons:
         raise ModelError(f"blob {short_id(blob)} is not this peer's parameters: {reasons[0]}")
     view = read_layout(data)
-    parameters, files = split_companions(read_dense(view))
+    parameters, files = split_tokenizer_files(read_dense(view))
     require_sanitized(files)
-    state.companions.update(files)
+    state.tokenizer_files.update(files)
     for name, array in parameters.items():
         masters[name].copy_(torch.from_numpy(array.copy()))
     for name, parameter in state.model.named_parameters():
@@ -221,12 +230,14 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> int:
 
 
 def _choose_micro_batch(
-    config: RunConfig, tier: Tier, devices: Sequence[torch.device], is_apart: bool
+    config: RunConfig, tier: Tier, devices: Sequence[torch.device], is_offloaded: bool
 ) -> int:
-    """As many samples as fit at once: of the whole batch, or of this process' share of it."""
+    """Return the largest micro-batch that fits, at most this rank's shard of the batch."""
     batch, device = config.rounds.global_batch_size_end, devices[0]
-    if is_apart:
-        return largest_micro_batch(config, tier, device, batch, is_apart=True, cards=len(devices))
+    if is_offloaded:
+        return largest_micro_batch(
+            config, tier, device, batch, is_offloaded=True, gpus=len(devices)
+        )
     share = math.ceil(batch / len(devices))
     return largest_micro_batch(config, tier, device, share, devices.count(device))
 
@@ -253,10 +264,10 @@ def _load_model(config: RunConfig, tier: Tier, checkpoint: Checkpoint | None) ->
 def _load_custom(
     config: RunConfig, trainable: Trainable | None, checkpoint: Checkpoint | None
 ) -> Transformer:
-    """Somebody's own model; without a checkpoint its parameters come from other peers."""
+    """Build a custom model; without a checkpoint its weights come from other peers."""
     if trainable is None:
         raise ModelError(
-            "this run trains a model of somebody's own",
+            "this run trains a custom model",
             "start the peer with the program that the model is in: python PROGRAM join ...",
         )
     model = CustomModel(config.model, trainable)
@@ -266,7 +277,7 @@ def _load_custom(
 
 
 def _open_checkpoint(config: RunConfig, folder: str) -> Checkpoint | None:
-    """The checkpoint to begin with, if it is of a model like the run's; ModelError if not."""
+    """Open the initial checkpoint, if any; raise ModelError unless it matches the run's model."""
     if not folder:
         return None
     checkpoint = open_checkpoint(Path(folder), base_width=config.model.intermediate_size)

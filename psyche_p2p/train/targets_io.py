@@ -1,4 +1,4 @@
-"""Targets between two trainers: a teacher's into a blob, a student's out of one."""
+"""Teacher targets as blobs: sealing by the teacher, validation and loading by the student."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ from psyche_p2p.blobs import (
     Origin,
     SealedBlob,
     expect_run_targets,
-    read_answers,
     read_layout,
+    read_rollouts,
     read_teacher_targets,
     seal_run_targets,
     validate_blob,
 )
 from psyche_p2p.codec import TopLogits
-from psyche_p2p.coordinator.state.schedule import has_answers, needs_targets
+from psyche_p2p.coordinator.state.schedule import is_on_policy_round, needs_targets
 from psyche_p2p.distill.loss import StudentLoss, plan_round
-from psyche_p2p.distill.on_policy import Doubt, draw_numbers, join_answers, pose_questions
+from psyche_p2p.distill.on_policy import (
+    RolloutCheck,
+    derive_uniforms,
+    join_rollouts,
+    prepare_prompts,
+)
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import ExitCode, RemoteError, StorageError, Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
@@ -31,7 +36,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.train.ipc.messages import Compare, MakeTargets, Train
 from psyche_p2p.train.state import TrainingState
 
-_LOOKED_AT, _POSITIONS_AT_ONCE = 1024, 128
+_MAX_CHECKED_TOKENS, _POSITIONS_AT_ONCE = 1024, 128
 
 
 class MissingTargets(Unavailable):
@@ -63,73 +68,76 @@ def seal_targets(
     state: TrainingState,
     command: MakeTargets,
     targets: TeacherTargets,
-    answers_bt: Tensor | None = None,
+    rollouts_bt: Tensor | None = None,
 ) -> SealedBlob:
-    """The blob of this trainer's targets for a student's batch."""
+    """Serialize this trainer's targets for a student's batch as a blob."""
     top = TopLogits(*targets.to_arrays())
-    answers = None if answers_bt is None else answers_bt.cpu().numpy()
-    return seal_run_targets(state.config, _origin(state, command, state.peer), top, answers)
+    rollouts = None if rollouts_bt is None else rollouts_bt.cpu().numpy()
+    return seal_run_targets(state.config, _origin(state, command, state.peer), top, rollouts)
 
 
-def load_lesson(
+def load_student_batch(
     state: TrainingState, command: Train, tokens_bt: Tensor
 ) -> tuple[Tensor, StudentLoss | None]:
-    """What a trainer learns from in this round, and with which loss; None for plain training.
+    """Return the round's training tokens and distillation loss; None for plain cross-entropy.
 
-    MissingTargets or InvalidTargets if it needs targets and cannot have them: then it does not
-    train at all. But the data will do in place of a teacher with a model of its own.
+    With named teachers, a student without targets falls back to the plain data.
+
+    Raises:
+        MissingTargets: Required targets have not arrived; the student skips the round.
+        InvalidTargets: The targets fail validation.
     """
     config = state.config.distillation
-    is_taught = bool(command.targets) if config.teachers else state.tier != UNIVERSAL
-    if not is_taught or not needs_targets(config, command.round):
+    is_student = bool(command.targets) if config.teachers else state.tier != UNIVERSAL
+    if not is_student or not needs_targets(config, command.round):
         return tokens_bt, None
-    tokens_bt, targets = read_lesson(state, command, tokens_bt)
+    tokens_bt, targets = read_scored_batch(state, command, tokens_bt)
     plan = plan_round(config, command.round, targets.mean_top_mass())
     return tokens_bt, StudentLoss(plan, targets)
 
 
-def read_lesson(
+def read_scored_batch(
     state: TrainingState, command: Train | Compare, tokens_bt: Tensor
 ) -> tuple[Tensor, TeacherTargets]:
-    """What a teacher has judged, the batch's data or answers to it, and what it said."""
+    """Return the tokens that the teacher scored (the data, or rollouts) and its targets."""
     config, view = state.config.distillation, _read_targets(state, command)
-    if has_answers(config, command.round):
-        answers_bt = torch.from_numpy(read_answers(view)).to(tokens_bt.device)
+    if is_on_policy_round(config, command.round):
+        rollouts_bt = torch.from_numpy(read_rollouts(view)).to(tokens_bt.device)
         round_index, batch = RoundIndex(command.round), _batch(command)
-        tokens_bt = pose_questions(tokens_bt, state.run_id, round_index, batch, config.answers)
-        tokens_bt = join_answers(tokens_bt, answers_bt, config.answers)
+        tokens_bt = prepare_prompts(tokens_bt, state.run_id, round_index, batch, config.on_policy)
+        tokens_bt = join_rollouts(tokens_bt, rollouts_bt, config.on_policy)
     top = read_teacher_targets(view)
     arrays = top.indices, top.logits, top.logsumexp
     return tokens_bt, TeacherTargets.from_arrays(*arrays, tokens_bt.device)
 
 
 @torch.no_grad()
-def doubt_answers(state: TrainingState, command: Train, tokens_bt: Tensor) -> float:
-    """Look at one answer of a batch, whichever: did the run's model say that by its numbers?
+def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> float:
+    """Check that one random rollout of the batch was sampled from the run's model as prescribed.
 
-    The model's parameters are the agreed ones; what comes is `Doubt.share`.
+    The model must hold the master weights. Returns `RolloutCheck.mismatch`.
     """
-    place = secrets.randbelow(len(tokens_bt))
-    inputs_bt, words_bt = split_tokens(tokens_bt[place : place + 1])
-    counts_t = words_bt[0] != IGNORED
-    sample = BatchInterval(command.batch_start + place, command.batch_start + place + 1)
-    count = min(_LOOKED_AT, int(counts_t.sum()))
-    numbers_t = torch.from_numpy(
-        draw_numbers(state.run_id, RoundIndex(command.round), sample, count)[0]
+    row = secrets.randbelow(len(tokens_bt))
+    inputs_bt, labels_bt = split_tokens(tokens_bt[row : row + 1])
+    mask_t = labels_bt[0] != IGNORED
+    sample = BatchInterval(command.batch_start + row, command.batch_start + row + 1)
+    count = min(_MAX_CHECKED_TOKENS, int(mask_t.sum()))
+    uniforms_t = torch.from_numpy(
+        derive_uniforms(state.run_id, RoundIndex(command.round), sample, count)[0]
     )
-    hidden_td = state.model.hidden(inputs_bt)[0, counts_t][:count]
-    words_t, doubt = words_bt[0, counts_t][:count], Doubt()
+    hidden_td = state.model.hidden(inputs_bt)[0, mask_t][:count]
+    labels_t, check = labels_bt[0, mask_t][:count], RolloutCheck()
     for first in range(0, count, _POSITIONS_AT_ONCE):
         part = slice(first, first + _POSITIONS_AT_ONCE)
         logits_tv = F.linear(hidden_td[part], state.model.output_weight)
-        doubt.look(logits_tv.float().log_softmax(dim=1), words_t[part], numbers_t[part])
-    return doubt.share
+        check.observe(logits_tv.float().log_softmax(dim=1), labels_t[part], uniforms_t[part])
+    return check.mismatch
 
 
 def _read_targets(state: TrainingState, command: Train | Compare) -> BlobView:
     batch, teacher = _batch(command), PeerId(command.teacher)
     if not command.teacher:
-        raise MissingTargets(batch, None, "nobody of tier 0 trains in this round")
+        raise MissingTargets(batch, None, "no tier 0 peer trains in this round")
     if not command.targets:
         raise MissingTargets(batch, teacher, "they did not come in time")
     try:

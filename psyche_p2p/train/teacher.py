@@ -1,6 +1,6 @@
-"""A trainer that teaches its run by a model of its own, which may be far larger than the run's.
+"""A run's named teacher, which has a model of its own that may be far larger than the run's.
 
-It judges the students' data, or has the run's model answer the data's prompts and judges that.
+It scores the students' data, or generates rollouts of the run's model and scores those.
 """
 
 from __future__ import annotations
@@ -16,45 +16,54 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import ModelConfig, RunConfig, run_id
-from psyche_p2p.coordinator.state.schedule import has_answers
+from psyche_p2p.coordinator.state.schedule import is_on_policy_round
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.distill.on_policy import (
     choose_tokens,
-    draw_numbers,
+    derive_uniforms,
     find_starts,
-    join_answers,
-    measure_answers,
-    pose_questions,
+    join_rollouts,
+    measure_rollouts,
+    prepare_prompts,
 )
-from psyche_p2p.distill.rollouts import draw_replies
-from psyche_p2p.distill.stats import AnswerStats
+from psyche_p2p.distill.rollouts import generate_rollouts
+from psyche_p2p.distill.stats import RolloutStats
 from psyche_p2p.distill.targets import TeacherTargets
-from psyche_p2p.distill.teachers import Api, ModelTeacher, Reply, ServerTeacher, Teacher
+from psyche_p2p.distill.teachers import (
+    Api,
+    ModelTeacher,
+    Reply,
+    ServerTeacher,
+    Teacher,
+    require_plain_logits,
+)
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
-from psyche_p2p.model.nn.hf_decoder import build_library_model, read_library_values
+from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
 from psyche_p2p.model.nn.lora import add_adapters
 from psyche_p2p.model.nn.moe import fuse_experts
-from psyche_p2p.model.spec.hf_names import with_library_names
+from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.train.devices.select import choose_device
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.lora_base import FrozenBase
 
 _NO_STOP = -1
-_ANSWERS_AT_ONCE = 64
+_ROLLOUT_BATCH_SIZE = 64
 _PAUSES_S = (1.0,)
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
-    """The model in a folder, or the one behind an address."""
+    """Open the teacher at `place`: a server's URL, or a local model directory."""
     if place.startswith(("http://", "https://")):
         return ServerTeacher(place, api, vocab_size)
-    return ModelTeacher(load_library_model(Path(place), vocab_size).to(choose_device(device)))
+    model = load_hf_model(Path(place), vocab_size).to(choose_device(device))
+    require_plain_logits(model, "serve it with vLLM or SGLang, and give the URL as --teacher")
+    return ModelTeacher(model)
 
 
-def load_library_model(folder: Path, vocab_size: int) -> Any:
-    """A causal language model of the transformers library, which knows this vocabulary."""
+def load_hf_model(folder: Path, vocab_size: int) -> Any:
+    """Load a transformers causal LM; raise ModelError unless it has this vocabulary size."""
     from transformers import AutoModelForCausalLM
 
     try:
@@ -63,10 +72,10 @@ def load_library_model(folder: Path, vocab_size: int) -> Any:
     except (OSError, ValueError) as error:
         reason = str(error).splitlines()[0][:200]
         cause = f"transformers cannot open {str(folder)!r}: {reason}"
-        raise ModelError(cause, "give the folder of a checkpoint") from error
-    found = model.get_output_embeddings().weight.shape[0]
-    if found != vocab_size:
-        cause = f"{str(folder)!r} has a vocabulary of {found} tokens, the data one of {vocab_size}"
+        raise ModelError(cause, "give the directory of a checkpoint") from error
+    rows = model.get_output_embeddings().weight.shape[0]
+    if rows != vocab_size:
+        cause = f"{str(folder)!r} has a vocabulary of {rows} tokens, the data one of {vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")
     return model
 
@@ -74,7 +83,7 @@ def load_library_model(folder: Path, vocab_size: int) -> Any:
 def open_run_teacher(
     config: RunConfig, setup: Setup, device: torch.device, base: FrozenBase | None
 ) -> RunTeacher | None:
-    """What this trainer teaches with; None for one that learns."""
+    """Open this trainer's teacher model; None if the peer is not a named teacher."""
     if not setup.teacher:
         return None
     api: Api = "sglang" if setup.teacher_api == "sglang" else "vllm"
@@ -85,87 +94,91 @@ def open_run_teacher(
 
 
 class RunTeacher:
-    """What a teacher says of students' batches."""
+    """A producer of teacher targets for students' batches."""
 
     def __init__(self, config: RunConfig, teacher: Teacher, base: FrozenBase | None = None) -> None:
-        """`base` is the model beside which the run trains adapters, if it does."""
+        """`base` is the frozen base model of a LoRA run."""
         self._config = config
         self._run_id = run_id(config)
         self._teacher = teacher
-        speaks = config.distillation.answers.enabled
-        self._speaker = Speaker(config.model, base) if speaks else None
-        self._answers: dict[tuple[RoundIndex, BatchInterval], Tensor] = {}
-        """What the run's model said to batches that are still to be taught."""
+        is_on_policy = config.distillation.on_policy.enabled
+        self._rollout_model = RolloutModel(config.model, base) if is_on_policy else None
+        self._rollouts: dict[tuple[RoundIndex, BatchInterval], Tensor] = {}
+        """Generated rollouts of the batches that have not been scored yet."""
 
-    def follow(self, masters: Mapping[str, Tensor], device: torch.device) -> None:
-        """From now on the run's model answers with these parameters."""
-        if self._speaker is not None:
-            self._speaker.follow(masters, device)
+    def sync_weights(self, masters: Mapping[str, Tensor], device: torch.device) -> None:
+        """Sync the rollout model to the run's master weights."""
+        if self._rollout_model is not None:
+            self._rollout_model.sync_weights(masters, device)
 
-    def teach(
+    def make_targets(
         self,
         round_index: RoundIndex,
         batch: BatchInterval,
-        lessons: Sequence[BatchInterval],
+        round_batches: Sequence[BatchInterval],
         samples: SampleSource,
-    ) -> tuple[TeacherTargets, Tensor | None, AnswerStats | None]:
-        """The targets of a batch, and the answers that they are about, if there are any.
+    ) -> tuple[TeacherTargets, Tensor | None, RolloutStats | None]:
+        """Return a batch's targets and, in on-policy rounds, its rollouts and their statistics.
 
-        Those to all `lessons` of the round are written together, which takes hardly longer.
+        Rollouts for all `round_batches` are generated together, which costs little extra.
         """
-        if not has_answers(self._config.distillation, round_index):
-            return self._judge(torch.from_numpy(samples.train_samples(batch))), None, None
-        if (round_index, batch) not in self._answers:
-            self._answers = self._have_answered(round_index, {batch, *lessons}, samples)
-        answers_bt = self._answers.pop((round_index, batch))
-        questions_bt, config = self._pose(round_index, batch, samples), self._config.distillation
-        joined_bt = join_answers(questions_bt, answers_bt, config.answers)
-        return self._judge(joined_bt), answers_bt, measure_answers(joined_bt, config.answers)
+        if not is_on_policy_round(self._config.distillation, round_index):
+            return self._score(torch.from_numpy(samples.train_samples(batch))), None, None
+        if (round_index, batch) not in self._rollouts:
+            self._rollouts = self._generate_rollouts(round_index, {batch, *round_batches}, samples)
+        rollouts_bt = self._rollouts.pop((round_index, batch))
+        prompts_bt, config = self._prompts(round_index, batch, samples), self._config.distillation
+        joined_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
+        return self._score(joined_bt), rollouts_bt, measure_rollouts(joined_bt, config.on_policy)
 
     def compare(self, tokens_bt: Tensor, theirs: TeacherTargets) -> float:
-        """How far another teacher's opinion of one of these samples, whichever, is from ours.
+        """Return the mean distance between our targets and another teacher's on a random sample.
 
-        0 where none of its tokens count.
+        The distance is 0 if all of the sample's tokens are masked.
         """
-        place = secrets.randbelow(len(tokens_bt))
-        sample = slice(place, place + 1)
-        counts_bt = tokens_bt[sample, 1:] >= 0
-        distance_bt = self._judge(tokens_bt[sample]).distance_to(theirs.samples(sample))
-        return float(distance_bt[counts_bt].sum() / counts_bt.sum().clamp(min=1))
+        row = secrets.randbelow(len(tokens_bt))
+        sample = slice(row, row + 1)
+        mask_bt = tokens_bt[sample, 1:] >= 0
+        distance_bt = self._score(tokens_bt[sample]).distance_to(theirs.samples(sample))
+        return float(distance_bt[mask_bt].sum() / mask_bt.sum().clamp(min=1))
 
-    def _pose(self, round_index: RoundIndex, batch: BatchInterval, samples: SampleSource) -> Tensor:
+    def _prompts(
+        self, round_index: RoundIndex, batch: BatchInterval, samples: SampleSource
+    ) -> Tensor:
         data_bt = torch.from_numpy(samples.train_samples(batch))
-        config = self._config.distillation.answers
-        return pose_questions(data_bt, self._run_id, round_index, batch, config)
+        config = self._config.distillation.on_policy
+        return prepare_prompts(data_bt, self._run_id, round_index, batch, config)
 
-    def _have_answered(
+    def _generate_rollouts(
         self, round_index: RoundIndex, batches: Collection[BatchInterval], samples: SampleSource
     ) -> dict[tuple[RoundIndex, BatchInterval], Tensor]:
-        assert self._speaker is not None, "the configuration asks for answers"
-        config = self._config.distillation.answers
-        tokens_bt = torch.cat([self._pose(round_index, one, samples) for one in batches])
+        assert self._rollout_model is not None, "the configuration enables on-policy distillation"
+        config = self._config.distillation.on_policy
+        tokens_bt = torch.cat([self._prompts(round_index, batch, samples) for batch in batches])
         length = tokens_bt.shape[1]
-        numbers = [draw_numbers(self._run_id, round_index, one, length) for one in batches]
-        numbers_bt = torch.from_numpy(np.concatenate(numbers))
+        uniforms = [derive_uniforms(self._run_id, round_index, batch, length) for batch in batches]
+        uniforms_bt = torch.from_numpy(np.concatenate(uniforms))
         starts = find_starts(tokens_bt, config).tolist()
         read_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt).numpy()
-        answers_bt = torch.zeros_like(tokens_bt)
-        # those that are alike in length together: who has less room waits for who has more
-        asked = sorted((start, row) for row, start in enumerate(starts) if start < length)
-        for first in range(0, len(asked), _ANSWERS_AT_ONCE):
-            rows = [row for _, row in asked[first : first + _ANSWERS_AT_ONCE]]
+        rollouts_bt = torch.zeros_like(tokens_bt)
+        # group prompts by length: a micro-batch runs until its longest rollout ends
+        by_length = sorted((start, row) for row, start in enumerate(starts) if start < length)
+        for first in range(0, len(by_length), _ROLLOUT_BATCH_SIZE):
+            rows = [row for _, row in by_length[first : first + _ROLLOUT_BATCH_SIZE]]
             prompts = [read_bt[row, : starts[row]] for row in rows]
-            longest = length - min(map(len, prompts))
-            drawn = self._speaker.answer(prompts, numbers_bt[rows], config.stop_token, longest)
-            for row, tokens in zip(rows, drawn, strict=True):
-                said = torch.from_numpy(tokens[: length - starts[row]])
-                answers_bt[row, starts[row] : starts[row] + len(said)] = said
-        sizes = [one.size for one in batches]
-        parts = torch.split(answers_bt, sizes)
-        return {(round_index, one): part for one, part in zip(batches, parts, strict=True)}
+            max_new_tokens = length - min(map(len, prompts))
+            rollouts = self._rollout_model.generate(
+                prompts, uniforms_bt[rows], config.stop_token, max_new_tokens
+            )
+            for row, tokens in zip(rows, rollouts, strict=True):
+                generated = torch.from_numpy(tokens[: length - starts[row]])
+                rollouts_bt[row, starts[row] : starts[row] + len(generated)] = generated
+        sizes = [batch.size for batch in batches]
+        parts = torch.split(rollouts_bt, sizes)
+        return {(round_index, batch): part for batch, part in zip(batches, parts, strict=True)}
 
-    def _judge(self, tokens_bt: Tensor) -> TeacherTargets:
-        """An opinion wherever a token counts; elsewhere one that claims all and says nothing."""
+    def _score(self, tokens_bt: Tensor) -> TeacherTargets:
+        """Score the unmasked span of each sample; other positions get uniform top-k targets."""
         samples, length = tokens_bt.shape
         top_k = self._config.distillation.top_k
         shape = (samples, length - 1, top_k)
@@ -173,50 +186,60 @@ class RunTeacher:
         logits = np.zeros(shape, np.float32)
         logsumexp = np.full(shape[:2], math.log(top_k), np.float32)
         read_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt).numpy()
-        places = {row: np.flatnonzero(one[1:] >= 0) for row, one in enumerate(tokens_bt.numpy())}
-        judged = {row: one for row, one in places.items() if len(one)}
-        replies = [Reply(read_bt[row, : at[-1] + 2], int(at[0]) + 1) for row, at in judged.items()]
-        opinions = self._teacher.judge(replies, top_k) if replies else []
-        for (row, at), found in zip(judged.items(), opinions, strict=True):
+        positions = {
+            row: np.flatnonzero(sample[1:] >= 0) for row, sample in enumerate(tokens_bt.numpy())
+        }
+        unmasked = {row: at for row, at in positions.items() if len(at)}
+        replies = [
+            Reply(read_bt[row, : at[-1] + 2], int(at[0]) + 1) for row, at in unmasked.items()
+        ]
+        results = self._teacher.score(replies, top_k) if replies else []
+        for (row, at), result in zip(unmasked.items(), results, strict=True):
             part = slice(int(at[0]), int(at[-1]) + 1)
-            order_tk, best_t1 = found.top_ids_tk.argsort(axis=1), found.top_logs_tk.max(axis=1)
-            indices[row, part] = np.take_along_axis(found.top_ids_tk, order_tk, axis=1)
-            sorted_tk = np.take_along_axis(found.top_logs_tk, order_tk, axis=1)
+            order_tk, best_t1 = (
+                result.top_ids_tk.argsort(axis=1),
+                result.top_logprobs_tk.max(axis=1),
+            )
+            indices[row, part] = np.take_along_axis(result.top_ids_tk, order_tk, axis=1)
+            sorted_tk = np.take_along_axis(result.top_logprobs_tk, order_tk, axis=1)
             logits[row, part], logsumexp[row, part] = sorted_tk - best_t1[:, None], -best_t1
         return TeacherTargets.from_arrays(indices, logits, logsumexp, tokens_bt.device)
 
 
-class Speaker:
-    """The run's own model as the transformers library has it, which remembers what it has read."""
+class RolloutModel:
+    """The run's model in transformers' implementation, for generation with a KV cache."""
 
     def __init__(self, config: ModelConfig, base: FrozenBase | None = None) -> None:
         plain = without_adapter(config)
-        self._model = build_library_model(plain, config.intermediate_size, has_head=True)
-        self._values, self._experts = read_library_values(config), config.num_experts
+        self._model = build_hf_model(plain, config.intermediate_size, has_head=True)
+        self._values, self._experts = read_hf_config(config), config.num_experts
         if base is not None:
             self._fill(base.checkpoint.read_state())
             self._model.tie_weights()
             add_adapters(self._model, config, base.form.precision)
 
-    def follow(self, masters: Mapping[str, Tensor], device: torch.device) -> None:
+    def sync_weights(self, masters: Mapping[str, Tensor], device: torch.device) -> None:
         self._model.to(device)
         self._fill(masters)
         self._model.tie_weights()
 
     def _fill(self, state: Mapping[str, Tensor]) -> None:
-        named = with_library_names(fuse_experts(state, self._experts), self._values)
-        found = self._model.load_state_dict(named, strict=False)
-        if found.unexpected_keys:
-            cause = f"the transformers library does not know {found.unexpected_keys[0]!r}"
+        named = with_hf_names(fuse_experts(state, self._experts), self._values)
+        report = self._model.load_state_dict(named, strict=False)
+        if report.unexpected_keys:
+            cause = f"transformers does not know {report.unexpected_keys[0]!r}"
             raise ModelError(f"{cause} of this run's model", "install the version in the lock")
 
-    def answer(
-        self, prompts: list[Any], numbers_bt: Tensor, stop_token: int, longest: int
+    def generate(
+        self, prompts: list[Any], uniforms_bt: Tensor, stop_token: int, max_new_tokens: int
     ) -> list[Any]:
-        """What it says to each prompt, drawn by these numbers."""
+        """Generate a rollout for each prompt, sampling with the given uniforms."""
 
         def choose(log_p_bv: Tensor, step: int) -> Tensor:
-            return choose_tokens(log_p_bv, numbers_bt[:, step])
+            return choose_tokens(log_p_bv, uniforms_bt[:, step])
 
         stop = stop_token or _NO_STOP
-        return [one.tokens for one in draw_replies(self._model, prompts, stop, longest, choose)]
+        return [
+            rollout.tokens
+            for rollout in generate_rollouts(self._model, prompts, stop, max_new_tokens, choose)
+        ]

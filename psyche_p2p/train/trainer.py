@@ -1,7 +1,7 @@
-"""One peer's training, command by command: gradients, contributions, exact application.
+"""The trainer's commands: training a batch, making targets, applying rounds, saving and loading.
 
-Nothing here waits for anyone: the peer decides what comes next, and a command either succeeds or
-leaves the parameters as they were.
+No command waits for another peer. The node decides what comes next, and a command either succeeds
+or leaves the weights unchanged.
 """
 
 from __future__ import annotations
@@ -69,18 +69,23 @@ from psyche_p2p.train.ipc.messages import (
 )
 from psyche_p2p.train.lora_base import save_adapters
 from psyche_p2p.train.state import TrainingState, load_parameters, seal_parameters
-from psyche_p2p.train.targets_io import doubt_answers, load_lesson, read_lesson, seal_targets
+from psyche_p2p.train.targets_io import (
+    check_rollouts,
+    load_student_batch,
+    read_scored_batch,
+    seal_targets,
+)
 from psyche_p2p.wire import SignedCommitment, decode
 
-_EVALUATED_AT_ONCE = 8
+_EVAL_BATCH_SIZE = 8
 _PIECES_EACH = 2
-"""Of a portion of samples, for each device that shares the model: more keep them busier."""
+"""Pipeline chunks per micro-batch and device, with layers split: more keep the devices busier."""
 
 
 class Trainer:
-    """Carries out a peer's commands on its state; `emit` takes progress and warnings.
+    """An executor of a peer's commands on its state; `emit` receives progress and warnings.
 
-    `gradients` is given by a trainer with several devices.
+    `gradients` is a `DataParallel` for a trainer with several devices.
     """
 
     def __init__(
@@ -101,10 +106,10 @@ class Trainer:
         self._precision = state.precision
         self._tree = ParamTree(state.config.model, state.tier, torch.get_num_threads())
         self._tree.update(state.optimizer.masters)
-        self._param_round = 0  # how many rounds the agreed parameters have had
-        self._is_fresh = True  # no earlier work is remembered
+        self._param_round = 0  # rounds applied to the master weights
+        self._is_fresh = True  # the optimizer state is empty
         self.has_begun = threading.Event()
-        """What is being done no longer reads the agreed parameters: they may move meanwhile."""
+        """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
 
     def ready(self, seconds: float) -> Ready:
@@ -124,27 +129,27 @@ class Trainer:
         )
 
     def train(self, command: Train) -> Trained:
-        """The contribution for a batch, put into the store."""
+        """Train on a batch, and put the resulting sign update into the store."""
         began, state = time.monotonic(), self._state
         if command.is_fresh:
-            state.optimizer.forget()
+            state.optimizer.reset_state()
             self._is_fresh = True
-        # a round that closed without us may have been applied before we had said anything in it
+        # a round that closed without us may have been applied before we made its update
         state.optimizer.forget_before(self._param_round)
         param_round = self._param_round  # a round may be applied while we train
         batch = BatchInterval(command.batch_start, command.batch_end)
         data_bt = self._tensor(state.samples.train_samples(batch))
-        tokens_bt, taught = load_lesson(state, command, data_bt)
-        are_answers = taught is not None and taught.plan.are_answers
-        misdrawn: float | None = None
-        if are_answers and state.tier == UNIVERSAL:  # a smaller model would say something else
+        tokens_bt, student_loss = load_student_batch(state, command, data_bt)
+        is_on_policy = student_loss is not None and student_loss.plan.is_on_policy
+        rollout_mismatch: float | None = None
+        if is_on_policy and state.tier == UNIVERSAL:  # a smaller tier has another distribution
             self._load_working(state.optimizer.masters)
-            misdrawn = doubt_answers(state, command, tokens_bt)
-        loss = self.take_steps(tokens_bt, command, taught)
-        stats = None if taught is None else taught.statistics()
+            rollout_mismatch = check_rollouts(state, command, tokens_bt)
+        loss = self.take_steps(tokens_bt, command, student_loss)
+        stats = None if student_loss is None else student_loss.statistics()
         loss, tokens = loss if stats is None else stats.ce, tokens_bt[:, 1:].numel()
-        votes = state.optimizer.make_update(command.round)
-        sealed = self.seal(command, votes, tokens, loss, param_round)
+        signs = state.optimizer.make_update(command.round)
+        sealed = self.seal(command, signs, tokens, loss, param_round)
         self._is_fresh = False
         return Trained(
             round=command.round,
@@ -157,15 +162,15 @@ class Trainer:
             distillation=stats,
             expert_loads=measure_loads(state.model),
             free_bytes=available_bytes(state.device),
-            misdrawn=misdrawn,
+            rollout_mismatch=rollout_mismatch,
         )
 
     def seal(
-        self, command: Train, votes: SignUpdate, tokens: int, loss: float, param_round: int = 0
+        self, command: Train, signs: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
-        """The update that says these votes for the command's batch."""
+        """Serialize a sign update as the blob for the command's batch."""
         state = self._state
-        lesson = bytes.fromhex(command.lesson)
+        targets_commitment = bytes.fromhex(command.targets_commitment)
         return seal_update(
             Origin(
                 run_id=state.run_id,
@@ -177,18 +182,20 @@ class Trainer:
                 producer=state.peer,
             ),
             VectorLayout.of(parameter_shapes(state.config.model, state.tier)),
-            votes,
+            signs,
             tokens=tokens,
             loss=loss,
-            distrusted=state.optimizer.distrust.peers,
-            lesson=decode(SignedCommitment, lesson) if lesson else None,
+            distrusted=state.optimizer.reputation.peers,
+            targets_commitment=decode(SignedCommitment, targets_commitment)
+            if targets_commitment
+            else None,
             base_precision="" if state.base is None else state.base.form.precision.value,
             param_round=param_round,
             is_fresh=self._is_fresh,
         )
 
     def make_targets(self, command: MakeTargets) -> TargetsMade:
-        """What the agreed parameters say about a student's batch, put into the store."""
+        """Compute teacher targets for a student's batch, and put them into the store."""
         began, state = time.monotonic(), self._state
         batch = BatchInterval(command.batch_start, command.batch_end)
         if state.teacher is None:
@@ -203,16 +210,16 @@ class Trainer:
                 micro_batch=self._gradients.micro_batch,
                 precision=self._precision,
             )
-            answers_bt = answers = None
+            rollouts_bt = rollouts = None
         else:
-            state.teacher.follow(state.optimizer.masters, state.device)
+            state.teacher.sync_weights(state.optimizer.masters, state.device)
             self.has_begun.set()
-            lessons = tuple(BatchInterval(*one) for one in command.lessons)
+            round_batches = tuple(BatchInterval(*bounds) for bounds in command.round_batches)
             round_index = RoundIndex(command.round)
-            targets, answers_bt, answers = state.teacher.teach(
-                round_index, batch, lessons, state.samples
+            targets, rollouts_bt, rollouts = state.teacher.make_targets(
+                round_index, batch, round_batches, state.samples
             )
-        sealed = seal_targets(state, command, targets, answers_bt)
+        sealed = seal_targets(state, command, targets, rollouts_bt)
         return TargetsMade(
             round=command.round,
             batch_start=batch.start,
@@ -222,19 +229,19 @@ class Trainer:
             size_bytes=sealed.manifest.size_bytes,
             top_mass=targets.mean_top_mass(),
             seconds=time.monotonic() - began,
-            answers=answers,
+            rollouts=rollouts,
         )
 
     def compare_targets(self, command: Compare) -> Compared:
-        """Whether the model that we teach with says what another teacher said."""
+        """Measure how far another teacher's targets are from those of our teacher model."""
         self.has_begun.set()
         state, batch = self._state, BatchInterval(command.batch_start, command.batch_end)
         assert state.teacher is not None, "only teachers compare"
         data_bt = torch.from_numpy(state.samples.train_samples(batch))
-        return Compared(state.teacher.compare(*read_lesson(state, command, data_bt)))
+        return Compared(state.teacher.compare(*read_scored_batch(state, command, data_bt)))
 
     def apply(self, command: Apply) -> Applied:
-        """Move the parameters by a round's accepted contributions."""
+        """Aggregate a round's accepted updates into the master weights."""
         began = time.monotonic()
         contributions = open_contributions(self._state.store, command)
         rate = learning_rate_from_bits(command.learning_rate_bits)
@@ -253,18 +260,20 @@ class Trainer:
         )
 
     def evaluate(self, command: Evaluate) -> Evaluated:
-        """The held-out loss of the agreed parameters, not of the working copy."""
+        """Compute the held-out loss of the master weights, not of the working copy."""
         count = min(command.samples, self._state.samples.heldout_count)
         batches = (
             self._tensor(
-                self._state.samples.heldout_samples(start, min(_EVALUATED_AT_ONCE, count - start))
+                self._state.samples.heldout_samples(start, min(_EVAL_BATCH_SIZE, count - start))
             )
-            for start in range(0, count, _EVALUATED_AT_ONCE)
+            for start in range(0, count, _EVAL_BATCH_SIZE)
         )
         self._load_working(self._state.optimizer.masters)
         self._state.model.suffix_gate = self._gate_of(self._param_round)
-        found = evaluate(self._state.model, batches, self._precision)
-        return Evaluated(tuple(one.tier for one in found), tuple(one.loss for one in found))
+        results = evaluate(self._state.model, batches, self._precision)
+        return Evaluated(
+            tuple(result.tier for result in results), tuple(result.loss for result in results)
+        )
 
     def save(self, command: Save) -> Saved:
         model, masters = self._state.config.model, self._state.optimizer.masters
@@ -273,14 +282,14 @@ class Trainer:
             return Saved(command.folder, self._roots()[-1])
         options = WriteOptions(
             replace=True,
-            companions=self._state.companions,
+            tokenizer_files=self._state.tokenizer_files,
             suffix_gate=self._gate_of(self._param_round),
         )
         write_checkpoint(Path(command.folder), model, masters, self._state.tier, options)
         return Saved(command.folder, self._roots()[-1])
 
     def snapshot(self, command: Snapshot) -> Snapshotted:
-        """Put the parameters at a tier into the store; the same bytes on every peer."""
+        """Put the weights at a tier into the store, as a blob that is identical on all peers."""
         began = time.monotonic()
         sealed = seal_parameters(self._state, RoundIndex(command.param_round), Tier(command.tier))
         blob = self._state.store.add(sealed)
@@ -293,7 +302,7 @@ class Trainer:
         )
 
     def load(self, command: Load) -> Loaded:
-        """Take the parameters of a blob; what the optimizer has not said yet stays."""
+        """Load the weights from a blob; the error-feedback residual is kept."""
         blob = BlobHash(bytes.fromhex(command.blob))
         self._param_round = load_parameters(self._state, blob)
         self._state.optimizer.forget_before(self._param_round)
@@ -301,9 +310,9 @@ class Trainer:
         return Loaded(self._param_round, self._roots())
 
     def take_steps(
-        self, tokens_bt: Tensor, command: Train, taught: StudentLoss | None = None
+        self, tokens_bt: Tensor, command: Train, student_loss: StudentLoss | None = None
     ) -> float:
-        """Give the optimizer the batch's gradients, in as many steps as it wants; the mean loss."""
+        """Run the round's local optimizer steps on the batch, and return the mean loss."""
         optimizer, count = self._state.optimizer, len(tokens_bt)
         rate = learning_rate_from_bits(command.learning_rate_bits)
         optimizer.begin_round(command.epoch, command.round, rate, command.stretch)
@@ -311,10 +320,10 @@ class Trainer:
         done, total = 0, 0.0
         for part_bt in torch.tensor_split(tokens_bt, min(optimizer.local_steps, count)):
             end = done + len(part_bt)
-            part_loss = None if taught is None else taught.samples(slice(done, end))
+            part_loss = None if student_loss is None else student_loss.samples(slice(done, end))
             loss = self._gradients.compute(command.round, part_bt, part_loss)
             if not math.isfinite(loss):
-                # before the gradient can reach the private memory, and with it later rounds
+                # before the gradient can reach the optimizer state, and through it later rounds
                 batch = BatchInterval(command.batch_start, command.batch_end)
                 raise ModelError(f"the loss of batch {batch} is {loss}", "lower the learning rate")
             optimizer.step(self._gradients.read())
@@ -324,13 +333,13 @@ class Trainer:
         return total / count
 
     def _memory_bytes(self) -> int:
-        """What this trainer and its workers are expected to need."""
+        """Estimate the memory of this trainer and its workers."""
         state, micro_batch = self._state, self._gradients.micro_batch
         if state.base is not None:
             return estimate_adapter_bytes(state.config, micro_batch, state.base.form, state.device)
         if state.sums is not None:
-            cards = len(state.devices)
-            return cards * estimate_offloaded_bytes(state.config, state.tier, micro_batch, cards)
+            gpus = len(state.devices)
+            return gpus * estimate_offloaded_bytes(state.config, state.tier, micro_batch, gpus)
         worker = estimate_worker_bytes(state.config, state.tier, micro_batch, state.device)
         own = estimate_bytes(state.config, state.tier, micro_batch, state.device)
         return own + (len(state.devices) - 1) * worker
@@ -340,7 +349,7 @@ class Trainer:
         return compute_gate(config.distillation, config.model, round_index)
 
     def _roots(self) -> tuple[str, ...]:
-        """The param roots from the smallest tier's, which everyone has, to this peer's own."""
+        """Return the parameter roots from the smallest tier, which all peers hold, to ours."""
         tiers = range(self._state.config.model.max_tier, self._state.tier - 1, -1)
         return tuple(self._tree.root(Tier(tier)).hex() for tier in tiers)
 
@@ -354,17 +363,18 @@ class Trainer:
 
 
 def open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[SignSource]]:
-    """A round's updates, whose votes stay on the disk until they are counted."""
+    """Open a round's updates lazily; their signs stay on disk until they are aggregated."""
     updates = (
-        open_update(read_layout(store.read(BlobHash(bytes.fromhex(one))))) for one in settled.blobs
+        open_update(read_layout(store.read(BlobHash(bytes.fromhex(blob)))))
+        for blob in settled.blobs
     )
     return [
         Contribution(
-            one.header.tier,
-            one.votes,
-            settled.principal_of(one.header.producer),
-            one.header.distrusted,
-            is_trusted=one.header.producer not in settled.unproven,
+            update.header.tier,
+            update.signs,
+            settled.principal_of(update.header.producer),
+            update.header.distrusted,
+            is_trusted=update.header.producer not in settled.unproven,
         )
-        for one in updates
+        for update in updates
     ]

@@ -1,7 +1,7 @@
-"""One further device of a trainer: `python -m psyche_p2p.train.worker PARENT IN OUT`.
+"""A data-parallel worker process: `python -m psyche_p2p.train.worker PARENT IN OUT`.
 
-It computes the gradients of its share of every step and keeps nothing from one to the next: the
-parameters come with the step, and only the trainer has an optimizer.
+It computes the gradients of its shard of every step, and is stateless: the weights come with each
+step, and only rank 0 has an optimizer.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent, is_child_of
 
 
 class Worker:
-    """The model on this device, and its share of every step."""
+    """A model replica on one device, which computes its shard of every step."""
 
     def __init__(
         self,
@@ -48,13 +48,13 @@ class Worker:
         self._group = group
 
     def step(self, step: Step) -> StepDone:
-        """Gradients for parameters, samples and targets that come through the group."""
-        tokens_bt, taught = self._receive(step)
+        """Receive a step's weights, samples and targets, and compute this shard's gradients."""
+        tokens_bt, student_loss = self._receive(step)
         own = share_of(step.samples, self._setup.rank, self._setup.ranks)
         if own.start == own.stop:
             self._model.zero_grad(set_to_none=True)
             return StepDone(loss=0.0, samples=0)
-        own_loss = None if taught is None else taught.samples(own)
+        own_loss = None if student_loss is None else student_loss.samples(own)
         value = self._gradients.compute(
             step.round, tokens_bt[own], own_loss, predicted=step.predicted
         )
@@ -68,7 +68,7 @@ class Worker:
         self._group.sum_onto_first(gradients_of(self._model))
 
     def _receive(self, step: Step) -> tuple[Tensor, StudentLoss | None]:
-        """A step's samples, and the loss of a student that is taught."""
+        """Receive the broadcasts of a step; return its samples and distillation loss, if any."""
         self._group.broadcast(self._model.parameters())
         device = next(self._model.parameters()).device
         tokens_bt = torch.empty(step.samples, step.length, dtype=torch.int64, device=device)
@@ -84,7 +84,7 @@ class Worker:
         self._group.broadcast((tokens_bt, *tensors_of(targets)))
         plan = plan_round(self._config.distillation, step.round, step.top_mass)
         loss = StudentLoss(plan, targets)
-        loss.see_batch(tokens_bt)
+        loss.register_batch(tokens_bt)
         return tokens_bt, loss
 
 
@@ -104,11 +104,13 @@ def main() -> int:
             config, model, gradients = _prepare(setup, pipe)
         except PsycheError as error:
             pipe.send(Failed.by("WorkerSetup", error))
-            pipe.receive()  # the trainer ends us once it has read why
+            pipe.receive()  # the trainer kills us once it has read the error
             return 1
         pipe.send(WorkerReady())
         device = choose_device(setup.device)
-        with ProcessGroup(setup.rank, setup.ranks, setup.backend, setup.meeting, device) as group:
+        with ProcessGroup(
+            setup.rank, setup.ranks, setup.backend, setup.rendezvous, device
+        ) as group:
             _serve(pipe, Worker(setup, config, model, gradients, group))
     return 0
 
@@ -116,7 +118,7 @@ def main() -> int:
 def _prepare(
     setup: WorkerSetup, pipe: MessagePipe
 ) -> tuple[RunConfig, Transformer, GradientAccumulator]:
-    """The model without its parameters' values, which come with every step."""
+    """Build the model with uninitialized weights, which arrive with every step."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     tier, device = Tier(setup.tier), choose_device(setup.device)
     set_threads(setup.threads, setup.cpu_processes)

@@ -24,7 +24,7 @@ PEER = Identity.from_seed(b"s" * 32).peer_id
 
 
 def make_setup(folder: Path, config: RunConfig, tier: int, **given: Any) -> Setup:
-    """Of a trainer whose store, in this folder, is that of all others here."""
+    """Build the setup of a trainer; all trainers in `folder` share one store."""
     return Setup(
         config=canonical_bytes(config).decode(),
         store=str(folder / "store"),
@@ -35,7 +35,7 @@ def make_setup(folder: Path, config: RunConfig, tier: int, **given: Any) -> Setu
 
 
 class UnevenlyMasked:
-    """Samples of which some predict all of their tokens, some a few, and one none."""
+    """A sample source with uneven loss masks, from no labels to all."""
 
     _KEPT = (32, 0, 20, 7, 31, 13)
 
@@ -73,7 +73,7 @@ def trainer_on(
     is_masked: bool = False,
     data_dir: str = "",
 ) -> Iterator[Trainer]:
-    """A trainer, with workers if its devices are several."""
+    """Yield a trainer, with workers if `device` names several."""
     given = {"device": device, "micro_batch": micro_batch, "data_dir": data_dir}
     setup = make_setup(folder, config, tier, **given)
     lost: list[str] = []

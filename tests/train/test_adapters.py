@@ -1,4 +1,4 @@
-"""Runs of adapters: peers with unlike copies of one model, and results that open elsewhere."""
+"""LoRA runs: peers with different base precisions agree, and the result loads in peft."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.identity import Identity
-from psyche_p2p.model.checkpoint.base_model import load_folded
+from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
-from tests.model.known_models import make_known_run
+from tests.model.pretrained_models import make_pretrained_run
 from tests.train.teams import make_setup
 
 TOKENS = torch.arange(20)[None]
@@ -45,7 +45,7 @@ def make_trainer(
 
 
 def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[tuple[str, ...]]:
-    """The roots of all, after so many rounds of one sample each."""
+    """Train rounds of one sample per trainer, and return the set of final roots."""
     roots: set[tuple[str, ...]] = set()
     for number in range(rounds):
         rate = learning_rate_to_bits(compute_learning_rate(config.schedule, rounds, number))
@@ -54,40 +54,42 @@ def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[tuple[
             trainer.train(Train(0, number, at + place, at + place + 1, learning_rate_bits=rate))
             for place, trainer in enumerate(trainers)
         ]
-        blobs = tuple(one.blob for one in trained)
-        roots = {one.apply(Apply(number, blobs, rate)).roots for one in trainers}
+        blobs = tuple(result.blob for result in trained)
+        roots = {trainer.apply(Apply(number, blobs, rate)).roots for trainer in trainers}
     return roots
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma3_text"])
-def test_unlike_copies_of_a_model_train_the_same_adapters(tmp_path: Path, family: str) -> None:
-    config = make_known_run(tmp_path, family, lora=4)
-    trainers = [make_trainer(tmp_path, config, one.value) for one in BasePrecision]
+def test_peers_with_different_base_precisions_get_the_same_adapters(
+    tmp_path: Path, family: str
+) -> None:
+    config = make_pretrained_run(tmp_path, family, lora=4)
+    trainers = [make_trainer(tmp_path, config, precision.value) for precision in BasePrecision]
     first = initial_roots(config.model, config.run.seed)[-1].hex()
     assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
     (roots,) = train(trainers, config, rounds=2)
     assert roots != (first,)
 
 
-def test_results_open_in_peft_and_fold_into_their_model(tmp_path: Path) -> None:
+def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    config = make_known_run(tmp_path, "qwen3", lora=4)
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     trainer = make_trainer(tmp_path, config, "float32")
     train([trainer], config, rounds=2)
     taken, merged = tmp_path / "taken", tmp_path / "merged"
     trainer.save(Save(str(taken)))
     assert (taken / "chat_template.jinja").exists()
-    words = [str(taken), str(tmp_path / "known"), str(merged)]
-    result = CliRunner().invoke(merge, words)
+    arguments = [str(taken), str(tmp_path / "known"), str(merged)]
+    result = CliRunner().invoke(merge, arguments)
     assert result.exit_code == 0, result.output
-    ours = load_folded(taken)(TOKENS)
+    ours = load_merged(taken)(TOKENS)
     known, whole = (
-        AutoModelForCausalLM.from_pretrained(tmp_path / one) for one in ("known", "merged")
+        AutoModelForCausalLM.from_pretrained(tmp_path / name) for name in ("known", "merged")
     )
     torch.testing.assert_close(whole(TOKENS).logits, ours)
     assert (known(TOKENS).logits - ours).abs().max() > 0.1
-    trainer.evaluate(Evaluate(samples=1))  # with the agreed adapters, not with its own wishes
+    trainer.evaluate(Evaluate(samples=1))  # loads the master weights over the lookahead weights
     trained = trainer._state.model
     torch.testing.assert_close(trained(TOKENS), ours, rtol=1e-3, atol=1e-3)
     peft = pytest.importorskip("peft")
@@ -98,8 +100,8 @@ def test_results_open_in_peft_and_fold_into_their_model(tmp_path: Path) -> None:
     assert "tier 0: loss" in result.output
 
 
-def test_another_model_is_refused_before_it_trains(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "qwen3", lora=4)
+def test_modified_base_model_is_refused(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     path = tmp_path / "known" / "model.safetensors"
     tensors = load_file(path)
     tensors["model.norm.weight"][0] += 1
@@ -108,7 +110,7 @@ def test_another_model_is_refused_before_it_trains(tmp_path: Path) -> None:
         make_trainer(tmp_path, config, "float32")
 
 
-def test_what_a_run_of_adapters_cannot_do_is_one_line(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "qwen3", lora=4)
+def test_lora_on_several_devices_is_refused(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     with pytest.raises(ResourceError, match="trains adapters on one device"):
         make_trainer(tmp_path, config, "float32", device="cpu,cpu")

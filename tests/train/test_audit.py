@@ -1,4 +1,4 @@
-"""A trainer's rounds done again by somebody else: honest work is told from lies."""
+"""Audits by re-execution: honest work passes, and work on a swapped sample fails."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Signature
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train.audit import HONEST_DISTANCE, LYING_DISTANCE, SAME, AuditExecutor
+from psyche_p2p.train.audit import FAILING_DISTANCE, HONEST_DISTANCE, SAME, AuditExecutor
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Apply,
-    Beginning,
     Load,
     MakeTargets,
-    Repeat,
-    Repeated,
+    Reexecute,
+    Reexecuted,
+    ReplayStart,
     Setup,
     Snapshot,
     Train,
@@ -31,7 +31,7 @@ from psyche_p2p.train.ipc.messages import (
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import Commitment, SignedCommitment, encode
-from tests.model.known_models import make_known_run
+from tests.model.pretrained_models import make_pretrained_run
 from tests.train.teams import make_setup
 from tests.train.test_distillation import config_with
 
@@ -41,8 +41,8 @@ TIERS = (0, 0, 1)
 BASES = ("bfloat16", "nf4", "float32")
 STRETCH = (1, 2)
 """How many times the usual local steps the rounds of each window have."""
-LIE_SHOWS = 0.1
-"""From this share of differing votes on it was other work."""
+CHEATING_DIFFERS = 0.1
+"""The fraction of differing signs that a swapped sample must at least cause."""
 
 
 @pytest.fixture
@@ -54,16 +54,21 @@ def config() -> RunConfig:
 
 
 def setup_of(
-    folder: Path, config: RunConfig, tier: int, peer: int, portions: int = 8, base: str = "float32"
+    folder: Path,
+    config: RunConfig,
+    tier: int,
+    peer: int,
+    micro_batch: int = 8,
+    base: str = "float32",
 ) -> Setup:
-    """A trainer's, who holds the model beside adapters in the precision `base`."""
+    """Build a trainer's setup; `base` is its base model's precision in a LoRA run."""
     has_base = bool(config.model.lora.rank)
     return make_setup(
         folder,
         config,
         tier,
         peer=Identity.from_seed(bytes([peer]) * 32).peer_id,
-        micro_batch=portions,
+        micro_batch=micro_batch,
         data_dir=str(folder / "tokens") if has_base else "",
         base=str(folder / "known") if has_base else "",
         base_precision=base,
@@ -71,7 +76,7 @@ def setup_of(
 
 
 def tier_of(config: RunConfig, peer: int) -> int:
-    """Adapters have none."""
+    """Return a peer's tier; LoRA runs have only tier 0."""
     return min(TIERS[peer], config.model.max_tier)
 
 
@@ -82,23 +87,23 @@ def open_trainer(
     devices = "cpu,cpu" if offload == "on" else "cpu"  # which share the model
     state = open_training_state(replace(setup, device=devices, offload=offload))
     state.optimizer.dtype = precision.dtype
-    maker = GradientAccumulator(
+    accumulator = GradientAccumulator(
         config, state.model, state.tier, 8, lambda _: None, precision, state.sums, pieces=3
     )
-    return Trainer(state, lambda _: None, maker)
+    return Trainer(state, lambda _: None, accumulator)
 
 
 def prove(index: int, batch: BatchInterval, targets: str) -> str:
-    """What a student's update says of its lesson; only witnesses look at the signature."""
+    """Encode a teacher's commitment to targets; only witnesses check its signature."""
     if not targets:
         return ""
     blob = BlobHash(bytes.fromhex(targets))
-    promise = Commitment(EpochIndex(0), RoundIndex(index), batch, blob, 1, blob, 0)
-    return encode(SignedCommitment(promise, Signature(bytes(64)))).hex()
+    commitment = Commitment(EpochIndex(0), RoundIndex(index), batch, blob, 1, blob, 0)
+    return encode(SignedCommitment(commitment, Signature(bytes(64)))).hex()
 
 
 class Run:
-    """Rounds of three trainers, one late, whose updates and parameters end in one store."""
+    """A run of three trainers that share one store, with a staleness of one round."""
 
     def __init__(
         self,
@@ -124,27 +129,27 @@ class Run:
         self,
         rounds: int,
         *,
-        liar: int | None = None,
+        cheater: int | None = None,
         restarted: int | None = None,
         is_prompt: bool = False,
     ) -> None:
-        """Round after round; in the sixth the liar replaces a sample, and one dies before it.
+        """Train `rounds` rounds; `cheater` swaps a sample in the sixth, `restarted` dies after it.
 
-        Each round is trained before the last one is applied, unless everybody is prompt.
+        Each round is trained before the previous one is applied, unless `is_prompt`.
         """
         for index in range(rounds):
             if index == WINDOW + 2 and restarted is not None:
                 self._restart(restarted, index)
-            self.works.append(self._train(index, liar if index == WINDOW + 1 else None))
+            self.works.append(self._train(index, cheater if index == WINDOW + 1 else None))
             if index or is_prompt:
                 self._apply(index - 1 + is_prompt)
 
-    def _train(self, index: int, liar: int | None) -> list[Work]:
+    def _train(self, index: int, cheater: int | None) -> list[Work]:
         made = []
         for peer, trainer in enumerate(self.trainers):
             start = (index * len(TIERS) + peer) * SAMPLES
             batch = BatchInterval(start, start + SAMPLES)
-            moved = int(peer == liar)
+            moved = int(peer == cheater)
             trained = BatchInterval(batch.start + moved, batch.end + moved)
             command = Train(
                 0,
@@ -154,7 +159,7 @@ class Run:
                 BITS,
                 teacher=self._teacher,
                 targets=self._teach(index, peer, trained),
-                lesson=prove(index, batch, self._teach(index, peer, batch)),
+                targets_commitment=prove(index, batch, self._teach(index, peer, batch)),
                 stretch=STRETCH[index // WINDOW],
                 is_fresh=peer > 0 and index - 1 == self.lost,
             )
@@ -167,7 +172,7 @@ class Run:
         ]
 
     def _teach(self, index: int, peer: int, batch: BatchInterval) -> str:
-        """The blob of what the first trainer says of a batch, if another learns from it."""
+        """Return the first trainer's targets blob for a batch, if `peer` is a student."""
         if TIERS[peer] == 0 or not self._config.distillation.enabled:
             return ""
         return self.trainers[0].make_targets(MakeTargets(0, index, batch.start, batch.end)).blob
@@ -182,155 +187,156 @@ class Run:
         return self.works[index][0].settled
 
     def _restart(self, peer: int, index: int) -> None:
-        """A new process with the parameters of the moment, and less room for the model."""
+        """Replace a trainer by a new one with the current weights and an int8 base model."""
         made = self.trainers[peer].snapshot(Snapshot(index - 1, tier_of(self._config, peer)))
         self.trainers[peer] = self._open(peer, "int8")
         self.trainers[peer].load(Load(made.blob))
 
-    def audit(self, peer: int, snapshot: int = WINDOW) -> list[Repeated]:
-        """What somebody finds who holds the full model, and computes in other portions."""
+    def audit(self, peer: int, snapshot: int = WINDOW) -> list[Reexecuted]:
+        """Audit a peer's second window, with the full model and another micro-batch size."""
         audits = AuditExecutor(
-            open_training_state(setup_of(self._folder, self._config, 0, 9, portions=3))
+            open_training_state(setup_of(self._folder, self._config, 0, 9, micro_batch=3))
         )
         settled = tuple(self.settled(index) for index in range(snapshot, WINDOW))
         before = self.works[WINDOW - 1][peer]
-        replay_start: Beginning | None = Beginning(
+        replay_start: ReplayStart | None = ReplayStart(
             self.snapshots[snapshot],
             settled,
             self.settled(WINDOW - 1),
-            before.said if before.said in before.settled.blobs else "",
+            before.update if before.update in before.settled.blobs else "",
         )
-        found, missed = [], list[Apply]()
+        results, missed = [], list[Apply]()
         for works in self.works[WINDOW : 2 * WINDOW]:
             work = replace(works[peer], missed=tuple(missed))
-            if work.said not in work.settled.blobs:
+            if work.update not in work.settled.blobs:
                 missed.append(self.settled(work.round))
                 continue
             missed.clear()
-            found.append(audits.repeat(Repeat(work, replay_start)))
-            if not found[-1].is_same:
-                break  # nobody goes on from there
+            results.append(audits.reexecute(Reexecute(work, replay_start)))
+            if not results[-1].is_same:
+                break  # an audit ends at the first failure
             replay_start = None
-        return found
+        return results
 
 
-def test_honest_work_is_recognised_and_a_lie_is_not(tmp_path: Path, config: RunConfig) -> None:
+def test_honest_work_passes_and_a_swapped_sample_fails(tmp_path: Path, config: RunConfig) -> None:
     run = Run(tmp_path, config)
-    run.play(2 * WINDOW, liar=1, restarted=2)
+    run.play(2 * WINDOW, cheater=1, restarted=2)
     for peer in (0, 2):
-        assert max(one.differing for one in run.audit(peer)) <= SAME
-        assert all(one.is_same for one in run.audit(peer, snapshot=WINDOW - 2))
-    assert [one.is_fresh for one in run.audit(2)] == [False, False, True, False]
+        assert max(result.differing for result in run.audit(peer)) <= SAME
+        assert all(result.is_same for result in run.audit(peer, snapshot=WINDOW - 2))
+    assert [result.is_fresh for result in run.audit(2)] == [False, False, True, False]
     first, second, *_ = run.audit(1)
     assert first.differing <= SAME
-    assert second.differing > LIE_SHOWS
+    assert second.differing > CHEATING_DIFFERS
     assert second.is_same is False
 
 
 @pytest.mark.parametrize("lost", [WINDOW - 1, WINDOW, WINDOW + 2])
-def test_a_round_that_the_log_lacks_hides_no_lie_and_makes_none(
+def test_round_missing_from_the_log_changes_no_verdict(
     tmp_path: Path, config: RunConfig, lost: int
 ) -> None:
     run = Run(tmp_path, config)
     run.lost = lost
-    run.play(2 * WINDOW, liar=1)
-    honest, lie = run.audit(2), run.audit(1)[-1]
-    assert {one.round for one in honest if one.is_same} == set(range(WINDOW, 2 * WINDOW)) - {lost}
-    assert (lie.round, lie.is_same) == (WINDOW + 1, False)
+    run.play(2 * WINDOW, cheater=1)
+    honest, cheating = run.audit(2), run.audit(1)[-1]
+    assert {result.round for result in honest if result.is_same} == set(
+        range(WINDOW, 2 * WINDOW)
+    ) - {lost}
+    assert (cheating.round, cheating.is_same) == (WINDOW + 1, False)
 
 
-def test_work_that_takes_more_of_the_model_than_we_hold_is_not_judged(
-    tmp_path: Path, config: RunConfig
-) -> None:
-    """Its trainer may have come back with less, and then we are drawn to repeat what it did."""
+def test_work_of_a_larger_tier_is_not_audited(tmp_path: Path, config: RunConfig) -> None:
+    """An auditor may be assigned such work after it has rejoined at a smaller tier."""
     run = Run(tmp_path, config)
     run.play(WINDOW + 1)
     smaller = AuditExecutor(open_training_state(setup_of(tmp_path, config, 1, 9)))
-    replay_start = Beginning(run.snapshots[WINDOW], (), None)
+    replay_start = ReplayStart(run.snapshots[WINDOW], (), None)
     with pytest.raises(ModelError, match="more of the model than we hold"):
-        smaller.repeat(Repeat(run.works[WINDOW][0], replay_start))
+        smaller.reexecute(Reexecute(run.works[WINDOW][0], replay_start))
 
 
-def test_who_had_applied_every_round_did_its_work_as_well(
-    tmp_path: Path, config: RunConfig
-) -> None:
+def test_trainer_without_staleness_passes(tmp_path: Path, config: RunConfig) -> None:
     run = Run(tmp_path, config)
     run.play(2 * WINDOW, is_prompt=True)
     for peer in range(len(TIERS)):
-        assert max(one.differing for one in run.audit(peer)) <= SAME
+        assert max(result.differing for result in run.audit(peer)) <= SAME
 
 
 @pytest.mark.parametrize("offload", ["off", "on"])
-def test_half_the_precision_explains_what_differs_and_no_lie(
+def test_bf16_rounding_passes_and_a_swapped_sample_fails(
     tmp_path: Path, config: RunConfig, monkeypatch: pytest.MonkeyPatch, offload: str
 ) -> None:
-    """The auditor computes in float32, and everybody whom it audits in bfloat16.
+    """The auditor computes in fp32, and the audited trainers in bf16.
 
-    So does who has the parameters themselves in half the precision, and the optimizer elsewhere.
-    With more layers, and a momentum that lasts long, there is more to explain.
+    With offload their weights are bf16 too. More layers and more momentum enlarge the difference.
     """
     monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
     deeper = config.model.model_copy(update={"num_layers": 3})
     lasting = config.optimizer.model_copy(update={"momentum": 0.95})
     config = config.model_copy(update={"optimizer": lasting, "model": deeper})
     run = Run(tmp_path, config, Precision.BFLOAT16, offload)
-    run.play(2 * WINDOW, liar=1, restarted=2)
+    run.play(2 * WINDOW, cheater=1, restarted=2)
     for peer in (0, 2):
-        found = run.audit(peer)
-        assert max(one.differing for one in found) > 2 * SAME, "there was nothing to explain"
-        assert all(one.is_same for one in found)
-        assert max(one.distance or 0 for one in found) < HONEST_DISTANCE * 2 / 3  # of few votes
+        results = run.audit(peer)
+        assert max(result.differing for result in results) > 2 * SAME, (
+            "there was nothing to explain"
+        )
+        assert all(result.is_same for result in results)
+        assert (
+            max(result.distance or 0 for result in results) < HONEST_DISTANCE * 2 / 3
+        )  # noisy: few signs
     first, second, *_ = run.audit(1)
     assert first.is_same
     assert second.is_same is False
     assert second.distance is not None
-    assert second.distance > 2 * LYING_DISTANCE
+    assert second.distance > 2 * FAILING_DISTANCE
 
 
 @pytest.mark.parametrize("precision", Precision)
-def test_adapters_are_repeated_beside_the_model_as_their_trainer_has_it(
+def test_lora_is_reexecuted_with_the_trainers_base_precision(
     tmp_path: Path, precision: Precision, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if precision is Precision.BFLOAT16:
         monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
-    known = make_known_run(tmp_path, "qwen3", lora=4)
+    known = make_pretrained_run(tmp_path, "qwen3", lora=4)
     optimizer = known.optimizer.model_copy(update={"reset_interval_rounds": WINDOW})
     data = known.data.model_copy(update={"sequence_length": 128})
     short = known.model_copy(update={"optimizer": optimizer, "data": data})
     run = Run(tmp_path, short, precision)
-    run.play(2 * WINDOW, liar=1, restarted=2)
+    run.play(2 * WINDOW, cheater=1, restarted=2)
     for peer in (0, 2):
-        found = run.audit(peer)
-        assert all(one.is_same for one in found)
+        results = run.audit(peer)
+        assert all(result.is_same for result in results)
     first, second, *_ = run.audit(1)
     assert first.is_same
-    assert not second.is_same  # the texts are so much alike that half the precision may hide it
+    assert not second.is_same  # the texts are so much alike that bf16 rounding may hide it
 
 
-def test_peers_of_a_mixture_agree_and_their_routing_is_repeated(tmp_path: Path) -> None:
+def test_moe_peers_agree_and_pass_their_audits(tmp_path: Path) -> None:
     config = config_with(
         distillation={"enabled": False},
         optimizer={"reset_interval_rounds": WINDOW},
         model={"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64},
     )
     run = Run(tmp_path, config)
-    run.play(2 * WINDOW, liar=1)
+    run.play(2 * WINDOW, cheater=1)
     last = run.settled(2 * WINDOW - 1)
     assert len({trainer.apply(last).roots[0] for trainer in run.trainers}) == 1
     for peer in (0, 2):
-        assert all(one.is_same for one in run.audit(peer))
+        assert all(result.is_same for result in run.audit(peer))
     assert run.audit(1)[-1].is_same is False
 
 
-def test_a_student_is_repeated_with_its_own_lesson(tmp_path: Path) -> None:
-    """Who trained another batch, with a lesson for that one, is found out as others are."""
+def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path) -> None:
+    """A student that trains on another batch, with targets for that batch, fails as well."""
     config = config_with(
         distillation={"start_round": 0, "warmup_rounds": 1},
         optimizer={"reset_interval_rounds": WINDOW},
     )
     run = Run(tmp_path, config)
-    run.play(2 * WINDOW, liar=2)
+    run.play(2 * WINDOW, cheater=2)
     first, second = run.audit(2)
     assert first.differing <= SAME
-    assert second.differing > LIE_SHOWS
+    assert second.differing > CHEATING_DIFFERS
     assert second.is_same is False

@@ -1,4 +1,4 @@
-"""A machine without the model beside adapters has it from the run's peers, of whom one lies."""
+"""Downloading the LoRA base model from a hub, or from peers of which one is Byzantine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from psyche_p2p.train.base_files import download_base, fetch_base
 from psyche_p2p.train.lora_base import open_frozen_base
 from tests.data.web_server import Request, WebServer
 from tests.model.configs import tiny_config
-from tests.model.known_models import make_known_run
+from tests.model.pretrained_models import make_pretrained_run
 from tests.train.teams import make_setup
 
 NAME = "model.safetensors"
@@ -38,28 +38,28 @@ def model() -> ModelConfig:
 
 
 class Peers:
-    """Some have the file on their shelf; the first may give other bytes, until it has given all."""
+    """A server for numbered peers: peer 1 has the file; peer 0 may serve a corrupt copy once."""
 
     def __init__(self, folder: Path) -> None:
         (folder / NAME).write_bytes(DATA)
-        self._shelf = BaseModelServer(folder, [LINE])
-        self.has_liar = False
+        self._server = BaseModelServer(folder, [LINE])
+        self.serves_corrupt = False
         self.given: list[int] = []
-        """From which byte on."""
-        self.web = WebServer(folder, self._answer)
+        """The offsets of the pieces served."""
+        self.web = WebServer(folder, self._respond)
 
-    def _answer(self, request: Request) -> None:
+    def _respond(self, request: Request) -> None:
         number, name = request.name.split("/")
         assert request.span is not None
         start, stop = request.span
-        data = self._shelf.read(name, start)
+        data = self._server.read(name, start)
         assert len(data) == stop - start
-        if number != ("0" if self.has_liar else "1"):
+        if number != ("0" if self.serves_corrupt else "1"):
             request.answer(b"", 404)
             return
         if stop < len(DATA) or start % PIECE_BYTES == 0:
             self.given.append(start)
-            self.has_liar &= stop < len(DATA)
+            self.serves_corrupt &= stop < len(DATA)
         data = data if number == "1" else bytes(len(data))
         request.answer(data, Content_Range=f"bytes {start}-{stop - 1}/*")
 
@@ -73,7 +73,7 @@ def peers(tmp_path: Path) -> Iterator[Peers]:
 
 
 def fetch(folder: Path, model: ModelConfig, peers: Peers) -> None:
-    """Without waiting, and not for ever."""
+    """Fetch the model without pauses, failing after three retries."""
     pauses: list[float] = []
 
     def pause(seconds: float) -> None:
@@ -83,25 +83,25 @@ def fetch(folder: Path, model: ModelConfig, peers: Peers) -> None:
     fetch_base(folder, model, peers.web.address, pause)
 
 
-def test_what_a_liar_gave_comes_again_from_another(
+def test_corrupt_file_is_fetched_again_from_another_peer(
     tmp_path: Path, model: ModelConfig, peers: Peers
 ) -> None:
-    peers.has_liar = True
+    peers.serves_corrupt = True
     fetch(tmp_path / "base", model, peers)
     assert peers.given == 2 * [0, PIECE_BYTES, 2 * PIECE_BYTES]
     assert [path.read_bytes() for path in (tmp_path / "base").iterdir()] == [DATA]
 
 
-def test_a_file_goes_on_where_it_was(tmp_path: Path, model: ModelConfig, peers: Peers) -> None:
+def test_partial_download_is_resumed(tmp_path: Path, model: ModelConfig, peers: Peers) -> None:
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / f"{NAME}.partial").write_bytes(DATA[:PIECE_BYTES])
     for _ in range(2):
         fetch(tmp_path / "base", model, peers)
-    assert peers.given == [PIECE_BYTES, 2 * PIECE_BYTES], "and is asked for once"
+    assert peers.given == [PIECE_BYTES, 2 * PIECE_BYTES], "a complete file is not requested again"
     assert (tmp_path / "base" / NAME).read_bytes() == DATA
 
 
-def test_a_model_in_several_files_opens_where_it_arrives(tmp_path: Path) -> None:
+def test_sharded_model_opens_after_download(tmp_path: Path) -> None:
     config = tiny_config()
     options = WriteOptions(max_shard_bytes=16 << 10, plain=True)
     write_checkpoint(tmp_path / "1", config, initial_state(config, seed=0), options=options)
@@ -153,7 +153,7 @@ def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     tmp_path: Path, hub: WebServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the operator's --base and an accepted URL are sources of the base model."""
-    values = make_known_run(tmp_path, "llama", lora=4).model_dump()
+    values = make_pretrained_run(tmp_path, "llama", lora=4).model_dump()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.address)
     cpu = [torch.device("cpu")]

@@ -1,4 +1,4 @@
-"""Devices: what was asked for, or one line that says why not."""
+"""Device selection: the requested device, or a one-line error."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from psyche_p2p.train.devices.select import (
 )
 
 
-def test_auto_and_cpu_are_always_there() -> None:
+def test_auto_and_cpu_are_always_available() -> None:
     assert choose_device("cpu") == torch.device("cpu")
     assert choose_device("auto").type in ("cpu", "cuda", "mps")
 
 
 @pytest.mark.parametrize("wanted", ["gpu", "cpu:0", "cuda:x", "cuda:-1", ""])
-def test_a_device_that_is_none_is_refused(wanted: str) -> None:
+def test_unknown_device_is_refused(wanted: str) -> None:
     with pytest.raises(ResourceError, match=r"there is no device|torch sees no CUDA"):
         choose_device(wanted)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a CUDA device")
-def test_a_missing_cuda_device_says_what_to_do() -> None:
+def test_missing_cuda_device_error_has_a_hint() -> None:
     with pytest.raises(ResourceError, match="use --device cpu, or see docs"):
         choose_device("cuda")
 
 
-def test_threads_leave_room_for_others() -> None:
+def test_thread_count_is_within_the_available_cores() -> None:
     before = torch.get_num_threads()
     try:
         set_threads(1)
@@ -44,7 +44,7 @@ def test_threads_leave_room_for_others() -> None:
         torch.set_num_threads(before)
 
 
-def test_several_devices_are_a_list() -> None:
+def test_comma_separated_devices_are_parsed() -> None:
     devices = choose_devices("cpu,cpu,cpu")
     assert devices == (torch.device("cpu"),) * 3
     assert describe_devices(devices) == "cpu,cpu,cpu"
@@ -54,12 +54,12 @@ def test_several_devices_are_a_list() -> None:
 
 
 @pytest.mark.parametrize("wanted", ["cpu,abacus", "cpu,", ",", "auto,auto", "cpu,auto"])
-def test_a_list_with_something_else_is_refused(wanted: str) -> None:
+def test_list_with_an_invalid_device_is_refused(wanted: str) -> None:
     with pytest.raises(ResourceError, match=r"there is no device|auto is one device"):
         choose_devices(wanted)
 
 
-def test_processes_on_the_processor_share_its_threads() -> None:
+def test_cpu_processes_share_the_threads() -> None:
     before = torch.get_num_threads()
     try:
         set_threads(6, processes=2)

@@ -28,7 +28,7 @@ from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.inference import evaluate
-from psyche_p2p.train import gradients as gradient_maker
+from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import (
     Apply,
     Evaluate,
@@ -97,7 +97,7 @@ def never_trains(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> float:
         raise AssertionError("a student trained without its teacher")
 
-    monkeypatch.setattr(gradient_maker, "accumulate_gradients", fail)
+    monkeypatch.setattr(gradients, "accumulate_gradients", fail)
 
 
 def train(targets: str = "", teacher: str = TEACHER, round_index: int = ROUND) -> Train:
@@ -113,7 +113,7 @@ def add(trainer: Trainer, sealed: SealedBlob) -> str:
 
 
 @pytest.mark.parametrize("form", ["compact", "plain"])
-def test_a_student_trains_on_what_its_teacher_says(tmp_path: Path, form: str) -> None:
+def test_student_trains_on_teacher_targets(tmp_path: Path, form: str) -> None:
     config = config_with(distillation={"targets_form": form})
     teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
     made = made_by(teacher)
@@ -128,18 +128,18 @@ def test_a_student_trains_on_what_its_teacher_says(tmp_path: Path, form: str) ->
     assert made.size_bytes > 0
 
 
-def test_what_it_learns_is_not_what_it_would_learn_alone(
+def test_distillation_changes_the_update(
     tmp_path: Path, teacher: Trainer, student: Trainer
 ) -> None:
-    taught = student.train(train(made_by(teacher).blob))
+    distilled = student.train(train(made_by(teacher).blob))
     alone = trainer_in(tmp_path, 2, config_with(distillation={"enabled": False}))
-    untaught = alone.train(train())
-    assert untaught.distillation is None
-    assert taught.loss == pytest.approx(untaught.loss, rel=1e-5)
-    assert taught.payload != untaught.payload
+    plain = alone.train(train())
+    assert plain.distillation is None
+    assert distilled.loss == pytest.approx(plain.loss, rel=1e-5)
+    assert distilled.payload != plain.payload
 
 
-def test_the_statistics_do_not_depend_on_the_portions(
+def test_statistics_do_not_depend_on_micro_batch_size(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
     found: list[DistillationStats | None] = []
@@ -157,12 +157,12 @@ def test_the_statistics_do_not_depend_on_the_portions(
     ("command", "reason"),
     [
         (train(), f"no targets for batch {BATCH} from teacher {TEACHER}: they did not come"),
-        (train(teacher=""), f"no targets for batch {BATCH} from teacher \\(none\\): nobody"),
+        (train(teacher=""), f"no targets for batch {BATCH} from teacher \\(none\\): no tier 0"),
         (train("ab" * 32), f"no targets for batch {BATCH} from teacher {TEACHER}: blob abab"),
     ],
-    ids=["late", "nobody", "lost"],
+    ids=["late", "no teacher", "lost"],
 )
-def test_without_targets_a_student_fails_and_says_whose(
+def test_missing_targets_error_names_batch_and_teacher(
     student: Trainer, command: Train, reason: str
 ) -> None:
     with pytest.raises(MissingTargets, match=reason.replace("[8, 12)", r"\[8, 12\)")) as caught:
@@ -172,7 +172,7 @@ def test_without_targets_a_student_fails_and_says_whose(
 
 
 def forged(change: Callable[[TopLogits], TopLogits]) -> Callable[[Trainer, TopLogits], SealedBlob]:
-    """Plain targets with something changed, all hashes made to fit."""
+    """Return a sealer of modified plain targets, with consistent hashes."""
 
     def seal(teacher: Trainer, top: TopLogits) -> SealedBlob:
         found = change(top)
@@ -189,13 +189,13 @@ def forged(change: Callable[[TopLogits], TopLogits]) -> Callable[[Trainer, TopLo
 
 
 def origin_of(teacher: Trainer, **changes: Any) -> Origin:
-    shop = teacher._state
+    state = teacher._state
     origin = Origin(
-        run_id=shop.run_id,
+        run_id=state.run_id,
         epoch=EpochIndex(0),
         round=RoundIndex(ROUND),
-        tier=shop.tier,
-        schema_hash=shop.schema_hash,
+        tier=state.tier,
+        schema_hash=state.schema_hash,
         batch=BATCH,
         producer=TEACHER,
     )
@@ -203,7 +203,7 @@ def origin_of(teacher: Trainer, **changes: Any) -> Origin:
 
 
 def elsewhere(**changes: Any) -> Callable[[Trainer, TopLogits], SealedBlob]:
-    """Good targets for something else."""
+    """Return a sealer of valid targets with another origin."""
 
     def seal(teacher: Trainer, top: TopLogits) -> SealedBlob:
         return seal_run_targets(teacher._state.config, origin_of(teacher, **changes), top)
@@ -240,9 +240,9 @@ def test_invalid_targets_are_never_trained_on(tmp_path: Path, case: str) -> None
     seal, reason = INVALID[case]
     config = config_with(distillation={"targets_form": "plain"})
     teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
-    shop = teacher._state
+    state = teacher._state
     honest = BlobHash(bytes.fromhex(made_by(teacher).blob))
-    top = read_teacher_targets(read_layout(shop.store.read(honest)))
+    top = read_teacher_targets(read_layout(state.store.read(honest)))
     with pytest.raises(InvalidTargets, match=reason) as caught:
         student.train(train(add(teacher, seal(teacher, top))))
     assert caught.value.batch == BATCH
@@ -261,10 +261,10 @@ def test_compact_targets_of_too_much_mass_are_invalid(teacher: Trainer, student:
         student.train(train(add(teacher, sealed)))
 
 
-def test_after_a_failed_round_it_trains_again(
+def test_student_trains_again_after_a_failed_round(
     tmp_path: Path, config: RunConfig, teacher: Trainer, student: Trainer
 ) -> None:
-    """And as if nothing had been: its optimizer has seen nothing of the round."""
+    """The failed round leaves no trace in the optimizer state."""
     with pytest.raises(MissingTargets):
         student.train(train())
     command = train(made_by(teacher, ROUND + 1).blob, round_index=ROUND + 1)
@@ -273,17 +273,17 @@ def test_after_a_failed_round_it_trains_again(
     assert again.payload == trainer_in(tmp_path, 2, config).train(command).payload
 
 
-def test_before_its_start_and_at_tier_0_nobody_is_taught(
+def test_no_distillation_before_start_round_or_at_tier_0(
     teacher: Trainer, student: Trainer
 ) -> None:
     assert student.train(train(round_index=3)).distillation is None
     assert teacher.train(train()).distillation is None
 
 
-def test_targets_are_of_the_agreed_parameters_whatever_was_trained_before(
+def test_targets_come_from_the_master_weights(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
-    """Lookahead moves the working copy; a second teacher with the same masters says the same."""
+    """Lookahead moves the working copy, but equal master weights give equal targets."""
     teacher.train(train())
     blob = made_by(teacher).payload
     assert blob == made_by(trainer_in(tmp_path, 0, config)).payload
@@ -310,7 +310,7 @@ def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_p
         assert stored.loss == pytest.approx(full, rel=1e-6), round_index
 
 
-def test_a_closed_gate_sends_nothing_of_the_suffix(tmp_path: Path) -> None:
+def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config())
     trained: Trained = trainer.train(Train(0, 0, 0, 4, BITS))
     before = {name: value.clone() for name, value in trainer._state.optimizer.masters.items()}
@@ -321,7 +321,7 @@ def test_a_closed_gate_sends_nothing_of_the_suffix(tmp_path: Path) -> None:
     assert torch.equal(after[name][128:], before[name][128:])
 
 
-def test_the_loss_reaches_accumulation_only_when_taught(
+def test_student_loss_is_used_only_in_distillation_rounds(
     teacher: Trainer, student: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     losses: list[object] = []
@@ -330,7 +330,7 @@ def test_the_loss_reaches_accumulation_only_when_taught(
         losses.append(options["batch_loss"])
         return accumulate_gradients(*arguments, **options)
 
-    monkeypatch.setattr(gradient_maker, "accumulate_gradients", noted)
+    monkeypatch.setattr(gradients, "accumulate_gradients", noted)
     student.train(train(made_by(teacher).blob))
     student.train(train(round_index=2))
     assert [loss is None for loss in losses] == [False, True]

@@ -14,14 +14,14 @@ from psyche_p2p.errors import ConfigError, ModelError, ResourceError
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
-from psyche_p2p.model.nn.hf_decoder import build_library_model
+from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.model.spec.tokenizer_files import describe_companions, read_companions
+from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
 from tests.config.test_families import make_run
 from tests.coordinator.world import make_config
-from tests.model import known_models
-from tests.model.known_models import make_known_run, store_known_model
+from tests.model import pretrained_models
+from tests.model.pretrained_models import make_pretrained_run, store_pretrained_model
 from tests.train.teams import make_setup
 
 PACKAGE = Path(__file__).parents[2] / "psyche_p2p"
@@ -56,7 +56,7 @@ def test_hub_is_offline_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr("transformers.AutoConfig.for_model", lambda *_, **__: model_info("a/b"))
     with pytest.raises(ModelError, match="offline mode is enabled"):
-        build_library_model(make_config().model, 8, has_head=False)
+        build_hf_model(make_config().model, 8, has_head=False)
     assert not constants.is_offline_mode(), "a consented download must still work"
 
 
@@ -83,36 +83,36 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def store(directory: Path, family: str) -> None:
-        store_known_model(directory, family)
+        store_pretrained_model(directory, family)
         (directory / "tokenizer_config.json").write_text(json.dumps(CODE | {"eos_token": "a"}))
 
-    monkeypatch.setattr(known_models, "store_known_model", store)
-    config = make_known_run(tmp_path, "qwen3")
-    written = read_companions(tmp_path / "run" / "checkpoint")
+    monkeypatch.setattr(pretrained_models, "store_pretrained_model", store)
+    config = make_pretrained_run(tmp_path, "qwen3")
+    written = read_tokenizer_files(tmp_path / "run" / "checkpoint")
     assert json.loads(written["tokenizer_config.json"]) == {"eos_token": "a"}
-    assert config.model.pretrained.files == describe_companions(written)
+    assert config.model.pretrained.files == describe_tokenizer_files(written)
 
-    hostile = read_companions(tmp_path / "known")
-    config = with_model(config, "pretrained", files=describe_companions(hostile))
+    hostile = read_tokenizer_files(tmp_path / "known")
+    config = with_model(config, "pretrained", files=describe_tokenizer_files(hostile))
     founder, joiner = (
         open_training_state(make_setup(tmp_path, config, 0, only_applies=True)) for _ in range(2)
     )
-    founder.companions.update(hostile)
+    founder.tokenizer_files.update(hostile)
     sealed = seal_parameters(founder, RoundIndex(0), Tier(0))
     with pytest.raises(ModelError, match=r"tokenizer_config\.json sets 'auto_map'"):
         load_parameters(joiner, joiner.store.add(sealed))
-    assert not joiner.companions
+    assert not joiner.tokenizer_files
 
 
 def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> None:
-    config, base = make_known_run(tmp_path, "qwen3", lora=4), tmp_path / "known"
+    config, base = make_pretrained_run(tmp_path, "qwen3", lora=4), tmp_path / "known"
 
     def start(base: Path) -> None:
         places = {"base": str(base), "data_dir": str(tmp_path / "tokens")}
         open_training_state(make_setup(tmp_path, with_base(config, base), 0, **places))
 
     start(base)
-    store_known_model(tmp_path / "larger", "qwen3", intermediate_size=128)
+    store_pretrained_model(tmp_path / "larger", "qwen3", intermediate_size=128)
     with pytest.raises(ModelError, match="not the model that its configuration declares"):
         start(tmp_path / "larger")
     scratch, model = tmp_path / "scratch", make_config().model

@@ -1,4 +1,4 @@
-"""Models of eight billion parameters, of which no test machine has to hold more than a part."""
+"""Models of 8B parameters, tested without holding more than a part of one in memory."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from tests.train.teams import make_setup
 
 QWEN_8B = LLAMA_8B | {"vocab_size": 151_936, "intermediate_size": 12_288, "num_layers": 36}
 SPARE_BYTES = 8 << 30
-"""What the disk keeps free for others."""
+"""Disk space to leave free."""
 
 
 def of_shape(**shape: Any) -> RunConfig:
@@ -58,22 +58,24 @@ def make_origin(config: RunConfig) -> Origin:
 
 
 @pytest.mark.parametrize("shape", [LLAMA_8B, QWEN_8B])
-def test_a_snapshot_of_8b_parameters_can_be_described(shape: dict[str, Any]) -> None:
+def test_header_and_manifest_of_an_8b_snapshot_round_trip(shape: dict[str, Any]) -> None:
     config = of_shape(**shape)
-    shapes = {name: tuple(one.shape) for name, one in empty_model(config.model).named_parameters()}
+    shapes = {
+        name: tuple(weight.shape) for name, weight in empty_model(config.model).named_parameters()
+    }
     tensors = list_tensors(shapes)
     assert tensors == list_tensors(parameter_shapes(config.model))
-    sections = tuple(Section(one.name, 4 * math.prod(one.shape)) for one in tensors)
+    sections = tuple(Section(tensor.name, 4 * math.prod(tensor.shape)) for tensor in tensors)
     draft = draft_header(BlobKind.PARAMETERS, make_origin(config), tensors)
     header = replace(draft, sections=sections)
     assert decode(BlobHeader, encode(header)) == header
-    size_bytes = len(encode(header)) + sum(one.size_bytes for one in sections)
+    size_bytes = len(encode(header)) + sum(section.size_bytes for section in sections)
     manifest = ChunkManifest(size_bytes, (BlobHash(b"\xff" * 32),) * count_chunks(size_bytes))
     found = decode_manifest(encode(manifest), compute_blob_hash(manifest), MAX_BLOB_BYTES)
     assert found == manifest
 
 
-def test_a_trainer_refuses_a_model_of_which_it_could_make_no_snapshot(tmp_path: Path) -> None:
+def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
     setup = Setup(
         config=canonical_bytes(of_shape(**LLAMA_8B | {"num_layers": 35})).decode(),
         store=str(tmp_path),
@@ -91,8 +93,8 @@ def test_a_trainer_refuses_a_model_of_which_it_could_make_no_snapshot(tmp_path: 
         open_training_state(setup)
 
 
-def test_a_mixture_of_thousands_of_tensors_is_handed_on(tmp_path: Path) -> None:
-    """Whose header is longer than that of any other run may be."""
+def test_moe_snapshot_with_thousands_of_tensors_round_trips(tmp_path: Path) -> None:
+    """Its header exceeds the size limit of other runs' headers."""
     shape = {"num_layers": 12, "num_experts": 64, "hidden_size": 16, "intermediate_size": 16}
     config = of_shape(**shape, max_tier=0)
     state = open_training_state(make_setup(tmp_path, config, 0, micro_batch=1))
@@ -106,7 +108,7 @@ def test_a_mixture_of_thousands_of_tensors_is_handed_on(tmp_path: Path) -> None:
     assert load_parameters(state, blob) == 16
 
 
-def test_a_model_of_more_tensors_than_can_be_listed_is_refused() -> None:
+def test_model_with_too_many_tensors_is_refused() -> None:
     require_possible_size(of_shape(num_layers=48, num_experts=128).model)
     with pytest.raises(ModelError, match=r"this model has 77903 tensors, .*; choose"):
         require_possible_size(of_shape(num_layers=100, num_experts=256, hidden_size=16).model)
@@ -114,7 +116,7 @@ def test_a_model_of_more_tensors_than_can_be_listed_is_refused() -> None:
 
 @pytest.mark.long
 def test_a_snapshot_of_8b_parameters_is_stored_and_read_back_in_parts() -> None:
-    """From a file without content, mapped into memory, to one that takes 32 GB for a while."""
+    """The source is a sparse memory-mapped file; the blob takes 32 GB of disk for a while."""
     config = of_shape(**LLAMA_8B)
     layout = VectorLayout.of(parameter_shapes(config.model))
     if shutil.disk_usage(tempfile.gettempdir()).free < 4 * layout.size + SPARE_BYTES:
@@ -124,19 +126,19 @@ def test_a_snapshot_of_8b_parameters_is_stored_and_read_back_in_parts() -> None:
         vector = np.asarray(file)
         last = layout.split(vector)[max(layout.shapes)]
         last[-1] = 0.5
-        masters = {name: torch.from_numpy(one) for name, one in layout.split(vector).items()}
+        masters = {name: torch.from_numpy(array) for name, array in layout.split(vector).items()}
         origin = make_origin(config)
         state: Any = SimpleNamespace(
             config=config,
             tier=Tier(0),
             run_id=origin.run_id,
             schema_hash=origin.schema_hash,
-            companions={},
+            tokenizer_files={},
             optimizer=SimpleNamespace(masters=masters),
         )
         store = BlobStore.open(Path(folder, "store"), MAX_BLOB_BYTES)
         blob_hash = store.add(seal_parameters(state, RoundIndex(16), Tier(0)))
         tensors = read_dense(read_layout(store.read(blob_hash)))
-        assert {name: one.shape for name, one in tensors.items()} == layout.shapes
+        assert {name: array.shape for name, array in tensors.items()} == layout.shapes
         assert tensors[max(layout.shapes)][-1] == 0.5
         assert not tensors[min(layout.shapes)][-1].any()

@@ -1,4 +1,4 @@
-"""The memory check: larger needs more, and a refusal names the tier that fits."""
+"""Memory estimates and checks: a refusal names the tier or precision that fits."""
 
 from __future__ import annotations
 
@@ -49,40 +49,42 @@ def test_a_larger_tier_or_batch_needs_more(config: RunConfig) -> None:
     assert estimate_bytes(config, Tier(0), 2) > needs[0]
 
 
-def test_a_card_has_no_masters_but_matrices_in_half_the_precision(config: RunConfig) -> None:
+def test_gpu_estimate_has_bf16_copies_instead_of_master_weights(config: RunConfig) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    card, processor = (estimate_bytes(large, Tier(0), 1, torch.device(one)) for one in KINDS)
-    logits = (loss._ON_CARDS - loss._POSITIONS_AT_ONCE) * large.model.vocab_size * 12
-    assert processor - card == 2 * count_parameters(large.model) - logits
+    gpu, cpu = (estimate_bytes(large, Tier(0), 1, torch.device(kind)) for kind in KINDS)
+    logits = (loss._GPU_POSITIONS_AT_ONCE - loss._POSITIONS_AT_ONCE) * large.model.vocab_size * 12
+    assert cpu - gpu == 2 * count_parameters(large.model) - logits
 
 
-def test_attention_on_metal_keeps_what_every_token_thinks_of_every_other(config: RunConfig) -> None:
+def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> None:
     def estimate_sample(kind: str, length: int) -> int:
         data = config.data.model_copy(update={"sequence_length": length})
         longer = config.model_copy(update={"data": data})
-        one, two = (estimate_bytes(longer, Tier(0), count, torch.device(kind)) for count in (1, 2))
-        return two - one
+        single, two = (
+            estimate_bytes(longer, Tier(0), count, torch.device(kind)) for count in (1, 2)
+        )
+        return two - single
 
     assert estimate_sample("cuda", 2048) == 2 * estimate_sample("cuda", 1024)
     kept = 4 * 1024**2 * config.model.num_attention_heads * config.model.num_layers
     assert estimate_sample("mps", 1024) == estimate_sample("cuda", 1024) + kept
 
 
-def test_metal_says_itself_what_memory_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mps_reports_its_available_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12)
     monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: 5)
     assert memory.available_bytes(torch.device("mps")) == 7
 
 
-def test_logits_count_once_for_as_many_positions_as_the_device_has_at_a_time(
+def test_logits_estimate_depends_on_chunk_size_not_micro_batch(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cases = [(samples, torch.device(kind)) for kind in ("cpu", "cuda") for samples in (1, 8)]
     before = [estimate_bytes(config, Tier(0), *case) for case in cases]
-    monkeypatch.setattr(loss, "_ON_CARDS", loss._ON_CARDS + 100)
+    monkeypatch.setattr(loss, "_GPU_POSITIONS_AT_ONCE", loss._GPU_POSITIONS_AT_ONCE + 100)
     after = [estimate_bytes(config, Tier(0), *case) for case in cases]
     more = 100 * config.model.vocab_size * 12
-    assert [one - other for one, other in zip(after, before, strict=True)] == [0, 0, more, more]
+    assert [new - old for new, old in zip(after, before, strict=True)] == [0, 0, more, more]
 
 
 def test_too_little_memory_names_the_tier_that_fits(
@@ -106,31 +108,31 @@ LLAMA_3B = {
 }
 
 
-def have(monkeypatch: pytest.MonkeyPatch, card_gb: float, main_gb: float) -> None:
-    sizes = {"cuda": card_gb, "cpu": main_gb}
+def have(monkeypatch: pytest.MonkeyPatch, gpu_gb: float, host_gb: float) -> None:
+    sizes = {"cuda": gpu_gb, "cpu": host_gb}
     monkeypatch.setattr(memory, "available_bytes", lambda device: int(sizes[device.type] * 1e9))
 
 
-def test_a_card_of_24_gb_trains_3b_parameters_if_main_memory_has_the_rest(
+def test_24_gb_gpu_trains_3b_parameters_with_offload(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    card = (torch.device("cuda"),)
+    gpu = (torch.device("cuda"),)
     have(monkeypatch, 24, 56)
-    assert choose_offload(large, Tier(0), card, "auto")
-    assert largest_micro_batch(large, Tier(0), *card, 32, is_apart=True) >= 4
-    assert not choose_offload(config, Tier(0), card, "auto"), "a small model stays on the card"
-    for wanted, devices in (("off", card), ("auto", card * 2), ("auto", (CPU,))):
+    assert choose_offload(large, Tier(0), gpu, "auto")
+    assert largest_micro_batch(large, Tier(0), *gpu, 32, is_offloaded=True) >= 4
+    assert not choose_offload(config, Tier(0), gpu, "auto"), "a small model stays on the GPU"
+    for wanted, devices in (("off", gpu), ("auto", gpu * 2), ("auto", (CPU,))):
         with pytest.raises(ResourceError, match=r"tier 0 needs about .* GB"):
             choose_offload(large, Tier(0), devices, wanted)
     have(monkeypatch, 24, 32)
-    with pytest.raises(ResourceError, match=r"51\.4 GB of main memory, where 32\.0 GB are free"):
-        choose_offload(large, Tier(0), card, "auto")
+    with pytest.raises(ResourceError, match=r"51\.4 GB of host memory, where 32\.0 GB are free"):
+        choose_offload(large, Tier(0), gpu, "auto")
     have(monkeypatch, 80, 256)
-    assert not choose_offload(large, Tier(0), card, "auto"), "all of it fits"
+    assert not choose_offload(large, Tier(0), gpu, "auto"), "all of it fits"
 
 
-def test_where_an_optimizer_has_no_room_either_the_tier_that_fits_is_named(
+def test_offload_that_does_not_fit_names_the_tier_that_does(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
@@ -139,7 +141,7 @@ def test_where_an_optimizer_has_no_room_either_the_tier_that_fits_is_named(
         choose_offload(large, Tier(0), (torch.device("cuda"),), "auto")
 
 
-def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
+def test_lora_that_does_not_fit_names_the_precision_that_does(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = config.model.model_copy(update={**LLAMA_3B, "lora": LoRAConfig(rank=8)})
@@ -150,8 +152,8 @@ def test_too_little_memory_beside_adapters_names_the_precision_that_fits(
     assert choose_base_form(adapters, "auto", CPU).precision is not BasePrecision.BFLOAT16
 
 
-def test_adapters_of_8b_parameters_need_10_gb_of_a_processors_memory(config: RunConfig) -> None:
-    """As was measured."""
+def test_lora_of_8b_parameters_needs_10_gb_on_cpu(config: RunConfig) -> None:
+    """The bounds are from a measurement."""
     model = config.model.model_copy(update={**LLAMA_8B, "lora": LoRAConfig(rank=8)})
     data = config.data.model_copy(update={"sequence_length": 32})
     adapters = config.model_copy(update={"model": model, "data": data})
@@ -159,19 +161,19 @@ def test_adapters_of_8b_parameters_need_10_gb_of_a_processors_memory(config: Run
     assert 9e9 < estimate_adapter_bytes(adapters, 2, form) < 10e9
 
 
-def test_two_cards_of_16_gb_share_8b_parameters(
+def test_two_16_gb_gpus_split_8b_parameters(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_8B)})
-    cards = [torch.device("cuda", number) for number in range(2)]
+    gpus = [torch.device("cuda", number) for number in range(2)]
     have(monkeypatch, 16, 130)
-    assert choose_offload(large, Tier(0), cards, "auto")
-    assert not choose_offload(config, Tier(0), cards, "auto"), "each has a copy of a small one"
+    assert choose_offload(large, Tier(0), gpus, "auto")
+    assert not choose_offload(config, Tier(0), gpus, "auto"), "each has a copy of a small one"
     with pytest.raises(ResourceError, match=r"cuda:0, which has 16\.0 GB"):
-        choose_offload(large, Tier(0), cards[:1], "auto")
+        choose_offload(large, Tier(0), gpus[:1], "auto")
 
 
-def test_a_card_of_24_gb_trains_adapters_of_8b_parameters(
+def test_24_gb_gpu_trains_lora_of_8b_parameters(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shape = LLAMA_8B | {"lora": config.model.lora.model_copy(update={"rank": 16})}
@@ -184,10 +186,10 @@ def test_a_card_of_24_gb_trains_adapters_of_8b_parameters(
         choose_base_form(large, "auto", torch.device("cuda"))
 
 
-def test_a_small_models_optimizer_stays_with_it() -> None:
-    """Whoever does its work again computes it in float32."""
+def test_offload_of_a_small_model_is_refused() -> None:
+    """An auditor re-executes a small model in fp32 only, and offload computes in bf16."""
     nano = load_run_config(CONFIGS / "nano.toml")
-    with pytest.raises(ResourceError, match="only a model of 4 million parameters"):
+    with pytest.raises(ResourceError, match="offload needs a model of 4 million parameters"):
         choose_offload(nano, Tier(0), (CPU,), "on")
 
 
@@ -203,11 +205,11 @@ def test_no_tier_that_fits_needs_another_device(
 def test_the_micro_batch_shrinks_until_it_fits(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch, kind: str, share: float
 ) -> None:
-    """What is free when the model is there, and its optimizer still has to come."""
+    """Free memory is measured after the model is loaded, but before the optimizer is."""
     device = torch.device(kind)
-    one, five = (estimate_bytes(config, Tier(0), count, device) for count in (1, 5))
-    sample = (five - one) // 4
-    fixed = one - sample - memory._PROCESS_BYTES
+    single, five = (estimate_bytes(config, Tier(0), count, device) for count in (1, 5))
+    sample = (five - single) // 4
+    fixed = single - sample - memory._PROCESS_BYTES
     to_come = fixed - fixed // (5 if kind == "cpu" else 4)
     with_memory(monkeypatch, int((to_come + 5.1 * sample) / share))
     assert largest_micro_batch(config, Tier(0), device, 32) == 4
@@ -219,7 +221,7 @@ def test_this_machine_has_memory() -> None:
     assert memory.available_bytes(CPU) > 1 << 20
 
 
-def test_a_container_may_leave_less_than_its_machine_has(tmp_path: Path) -> None:
+def test_cgroup_limit_bounds_free_memory(tmp_path: Path) -> None:
     assert memory._free_in_container(tmp_path) > 1 << 60
     (tmp_path / "memory.max").write_text("1000\n")
     (tmp_path / "memory.current").write_text("700\n")
@@ -250,7 +252,7 @@ def test_workers_on_the_same_device_need_room_too(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_what_was_freed_between_tensors_is_given_back() -> None:
+def test_freed_heap_memory_is_returned_to_the_system() -> None:
     def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 

@@ -1,4 +1,4 @@
-"""The typed pipe: what is sent arrives, and nothing else is taken for a message."""
+"""The typed pipe: messages round-trip, and anything else is refused."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def any_message_of(kind: type[Any]) -> st.SearchStrategy[Any]:
 
 
 @given(st.sampled_from(TYPES).flatmap(any_message_of))
-def test_what_is_sent_arrives(message: Any) -> None:
+def test_messages_round_trip(message: Any) -> None:
     assert decode_message(encode_message(message)) == message
 
 
 @given(st.binary(max_size=200))
-def test_anything_else_is_refused(line: bytes) -> None:
+def test_arbitrary_bytes_are_refused(line: bytes) -> None:
     with pytest.raises(PipeError, match="not a message"):
         decode_message(line)
 
@@ -56,14 +56,14 @@ def test_wrong_fields_are_refused(line: bytes) -> None:
         decode_message(line)
 
 
-def test_a_closed_pipe_is_none() -> None:
+def test_closed_pipe_yields_none() -> None:
     pipe = MessagePipe(io.BytesIO(encode_message(messages.Save("x"))), io.BytesIO())
     assert pipe.receive() == messages.Save("x")
     assert pipe.receive() is None
 
 
-def test_a_number_that_is_none_is_not_sent() -> None:
-    with pytest.raises(PipeError, match="holds a number that is none"):
+def test_non_finite_number_is_not_sent() -> None:
+    with pytest.raises(PipeError, match="holds a non-finite number"):
         encode_message(messages.Applied(0, (), float("nan")))
 
 

@@ -88,15 +88,15 @@ def test_a_run_of_every_provider_trains_a_step(
     folder: Path, server: WebServer, tmp_path: Path, make: Make
 ) -> None:
     config = run_config(make(folder, server.address))
-    said: list[object] = []
+    events: list[object] = []
     setup = make_setup(tmp_path, config, tier=2, micro_batch=4, data_dir=str(folder))
     setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
-    trainer = Trainer(open_training_state(setup), said.append)
+    trainer = Trainer(open_training_state(setup), events.append)
     manifest = trainer.ready(0.0).data_manifest
     pinned = config.data.model_copy(update={"manifest": manifest})
     config = config.model_copy(update={"data": pinned})
     setup = replace(setup, config=canonical_bytes(config).decode())
-    trainer = Trainer(open_training_state(setup), said.append)
+    trainer = Trainer(open_training_state(setup), events.append)
     assert trainer.ready(0.0).data_manifest == manifest
     command = Train(epoch=0, round=0, batch_start=0, batch_end=10, learning_rate_bits=BITS)
     trained = trainer.train(command)
@@ -106,18 +106,18 @@ def test_a_run_of_every_provider_trains_a_step(
     assert all(4 < loss < 7 for loss in trainer.evaluate(Evaluate(8)).losses)
 
 
-def test_a_trainer_without_its_data_says_why(folder: Path, tmp_path: Path) -> None:
+def test_data_with_another_manifest_is_refused(folder: Path, tmp_path: Path) -> None:
     pinned = {"provider": "tokens", "files": ("tokens/*.bin",), "manifest": "ab" * 32}
     setup = make_setup(tmp_path, run_config(pinned), tier=2, data_dir=str(folder))
     with pytest.raises(DataError, match="the data's manifest is"):
         open_training_state(setup)
 
 
-def test_who_only_applies_rounds_needs_no_data(folder: Path, tmp_path: Path) -> None:
-    """As a witness does, which has none, when it recounts an epoch's parameters."""
+def test_trainer_that_only_applies_needs_no_data(folder: Path, tmp_path: Path) -> None:
+    """A witness has no data, and applies rounds to recompute an epoch's weights."""
     config = run_config(tokens(folder, ""))
     setup = make_setup(tmp_path, config, tier=2, micro_batch=4)
-    with pytest.raises(DataError, match="say where they are with --data-dir"):
+    with pytest.raises(DataError, match="give their directory with --data-dir"):
         open_training_state(setup)
     trainer = Trainer(open_training_state(replace(setup, only_applies=True)), lambda _: None)
     applied = trainer.apply(Apply(0, (), BITS))

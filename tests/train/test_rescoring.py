@@ -1,4 +1,4 @@
-"""A teacher's scores on disk: whole, resumable, and of one teacher and one data alone."""
+"""Stored teacher scores: complete, resumable, and bound to one teacher and one dataset."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psyche_p2p.data.prepare.conversations import Conversations, open_conversati
 from psyche_p2p.data.prepare.harmony import ANSWER, READ
 from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
-from psyche_p2p.distill.teachers import Opinion, Reply
+from psyche_p2p.distill.teachers import Logprobs, Reply
 from psyche_p2p.errors import DataError, Unavailable
 from psyche_p2p.offline_distill import rescoring
 from psyche_p2p.offline_distill.rescoring import Scoring, open_scores, score_conversations
@@ -21,19 +21,19 @@ from tests.data.synth_rows import ROWS, write_synth
 
 
 class Teacher:
-    """Has an opinion of every token, until it falls silent."""
+    """A teacher that becomes unavailable after `calls` calls."""
 
-    def __init__(self, answers: int = 1000) -> None:
-        self.left = answers
+    def __init__(self, calls: int = 1000) -> None:
+        self.left = calls
 
-    def judge(self, replies: Sequence[Reply], top: int) -> list[Opinion]:
+    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
         self.left -= 1
         if self.left < 0:
             raise Unavailable("the teacher does not score")
-        no_ids, no_logs = np.empty((0, top), np.int64), np.empty((0, top), np.float32)
+        no_ids, no_logprobs = np.empty((0, top), np.int64), np.empty((0, top), np.float32)
         return [
-            Opinion(-(one.tokens[one.start :] % 7).astype(np.float32), no_ids, no_logs)
-            for one in replies
+            Logprobs(-(reply.tokens[reply.start :] % 7).astype(np.float32), no_ids, no_logprobs)
+            for reply in replies
         ]
 
 
@@ -52,7 +52,7 @@ def scoring_of(conversations: Conversations) -> Scoring:
     return Scoring("tiny", "high", conversations.manifest.digest.hex(), 10, longest=200)
 
 
-def test_interrupted_anywhere_the_scores_are_the_same(
+def test_resumed_scoring_gives_identical_files(
     conversations: Conversations, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rescoring, "_AT_ONCE", 2)
@@ -61,33 +61,33 @@ def test_interrupted_anywhere_the_scores_are_the_same(
     out = tmp_path / "out"
     for _ in range(4):
         with pytest.raises(Unavailable):
-            score_conversations(conversations, Teacher(answers=1), scoring, out)
+            score_conversations(conversations, Teacher(calls=1), scoring, out)
         with pytest.raises(DataError, match="are not complete"):
             open_scores(out, conversations)
         with (out / "scores.bin").open("ab") as file:
             file.write(b"half of")
     again = score_conversations(conversations, Teacher(), scoring, out)
-    assert again.about == whole.about
+    assert again.scoring == whole.scoring
     for name in ("scores.bin", "scores.json"):
         assert (out / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
 
 
-def test_every_learned_token_has_its_score(conversations: Conversations, tmp_path: Path) -> None:
+def test_every_unmasked_token_has_a_score(conversations: Conversations, tmp_path: Path) -> None:
     scores = score_conversations(conversations, Teacher(), scoring_of(conversations), tmp_path)
     answers = []
     for number in range(10):
-        tokens, found = conversations[number], scores[number]
+        tokens, logprobs = conversations[number], scores[number]
         is_learned = conversations.dialect.spans_of(tokens) != READ
         if len(tokens) > 200:
-            assert np.isnan(found).all()
+            assert np.isnan(logprobs).all()
             continue
-        assert np.array_equal(np.isfinite(found), is_learned)
-        assert np.array_equal(found[is_learned], -(tokens[is_learned] % 7))
-        answers += found[conversations.dialect.spans_of(tokens) == ANSWER].tolist()
-    assert scores.about.answer_mean == pytest.approx(np.mean(answers), abs=1e-6)
+        assert np.array_equal(np.isfinite(logprobs), is_learned)
+        assert np.array_equal(logprobs[is_learned], -(tokens[is_learned] % 7))
+        answers += logprobs[conversations.dialect.spans_of(tokens) == ANSWER].tolist()
+    assert scores.scoring.answer_mean == pytest.approx(np.mean(answers), abs=1e-6)
 
 
-def test_scores_of_something_else_are_refused(conversations: Conversations, tmp_path: Path) -> None:
+def test_scores_of_another_job_are_refused(conversations: Conversations, tmp_path: Path) -> None:
     scoring = scoring_of(conversations)
     score_conversations(conversations, Teacher(), scoring, tmp_path)
     with pytest.raises(DataError, match="by another teacher or mode; choose another --out"):
@@ -100,20 +100,22 @@ def test_scores_of_something_else_are_refused(conversations: Conversations, tmp_
         score_conversations(conversations, Teacher(), too_long, tmp_path / "long")
 
 
-def test_a_changed_score_is_noticed(conversations: Conversations, tmp_path: Path) -> None:
+def test_corrupted_score_is_detected(conversations: Conversations, tmp_path: Path) -> None:
     score_conversations(conversations, Teacher(), scoring_of(conversations), tmp_path)
     with (tmp_path / "scores.bin").open("r+b") as file:
         file.seek(-1, 2)
         file.write(b"\x3f")
-    with pytest.raises(DataError, match="is damaged; remove the folder, and score"):
+    with pytest.raises(DataError, match="is damaged; remove the directory, and score"):
         score_conversations(conversations, Teacher(), scoring_of(conversations), tmp_path)
 
 
-def test_what_gave_no_score_can_be_corrected(conversations: Conversations, tmp_path: Path) -> None:
+def test_job_without_any_score_can_be_changed(conversations: Conversations, tmp_path: Path) -> None:
     scoring, out = scoring_of(conversations), tmp_path / "out"
     with pytest.raises(Unavailable):
         score_conversations(conversations, Teacher(0), replace(scoring, teacher="tony"), out)
     with pytest.raises(DataError, match="raise --longest"):
         score_conversations(conversations, Teacher(), replace(scoring, longest=2), out)
     scores = score_conversations(conversations, Teacher(), scoring, out)
-    assert scores.about == score_conversations(conversations, Teacher(), scoring, tmp_path).about
+    assert (
+        scores.scoring == score_conversations(conversations, Teacher(), scoring, tmp_path).scoring
+    )

@@ -1,4 +1,4 @@
-"""What a trainer loads before it trains."""
+"""The modules that a trainer imports at start-up."""
 
 from __future__ import annotations
 

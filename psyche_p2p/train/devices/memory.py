@@ -1,7 +1,7 @@
-"""How much memory training takes and a device has: the check before a peer joins.
+"""Memory estimates, the check before a peer joins, and the choices that depend on them.
 
-An estimate, not a promise: buffers are counted exactly, activations by what a decoder block keeps
-for its backward pass.
+Buffers are counted exactly. Activations are estimated from what a decoder layer saves for its
+backward pass.
 """
 
 from __future__ import annotations
@@ -23,39 +23,37 @@ from psyche_p2p.model.nn.loss import positions_at_once
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_bytes, without_adapter
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
-from psyche_p2p.optim.aggregation import MOST_KEPT
+from psyche_p2p.optim.aggregation import MAX_CACHED_SUMS
 from psyche_p2p.train.devices.offload import assign_layers
 
 _FLOAT_BYTES = 4
-# the working copy, its gradient, momentum, and what is not said yet; the masters are in main memory
+# working copy, gradient, momentum and residual; the master weights are in host memory
 _COPIES = 4
-_HALF_BYTES = 2
-_CPU, _CARD = torch.device("cpu"), torch.device("cuda")
-# where only the model is on a card: there in half the precision, and the largest tensor's gradient
-# in both; in main memory masters, momentum, what is not said, and the sum of gradients
-_APART_LARGEST_BYTES, _APART_MAIN_BYTES = 6, 16
+_BF16_BYTES = 2
+_CPU, _GPU = torch.device("cpu"), torch.device("cuda")
+# with offload, per parameter: the largest tensor's gradient in bf16 and fp32 on the GPU;
+# master weights, momentum, residual and gradient sums on the host
+_OFFLOAD_LARGEST_BYTES, _OFFLOAD_HOST_BYTES = 6, 16
 _STEP_BYTES = 512 << 20  # matrices that are orthogonalized together
 _WORKER_COPIES = 2
-# masters, momentum and what is not said, before and after a round, in both precisions
+# master weights, momentum and residual, before and after a round, in both precisions
 _AUDIT_COPIES = 12
 _PROCESS_BYTES = 300 << 20  # torch itself
-_TENSOR_BYTES = (
-    24 << 10
-)  # Python objects and autograd nodes of one tensor, however small (measured)
+_TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
 _TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
-_CARD_SHARE = 0.8  # of what is free; the estimate may be wrong
-_EXPERT_COPIES = 3  # of what comes to an expert, and what it says
-_HIDDEN_COPIES, _FFN_COPIES = 12, 4  # of a block's activations that autograd keeps
+_GPU_SHARE = 0.8  # of what is free; the estimate may be wrong
+_EXPERT_COPIES = 3  # of an expert's inputs and outputs
+_HIDDEN_COPIES, _FFN_COPIES = 12, 4  # of a layer's activations that autograd keeps
 
 
 def estimate_bytes(
     config: RunConfig, tier: Tier, micro_batch: int, device: torch.device = _CPU
 ) -> int:
-    """What a trainer at this tier needs of its device, with so many samples at once."""
+    """Estimate a trainer's device memory at this tier and micro-batch size."""
     count = count_parameters(config.model, tier)
     copies = _COPIES + _has_masters(device)
-    fixed = _PROCESS_BYTES + count * copies * _FLOAT_BYTES + _passing_bytes(config, tier, device)
-    sums = count if _has_masters(device) and count <= MOST_KEPT else 0
+    fixed = _PROCESS_BYTES + count * copies * _FLOAT_BYTES + _transient_bytes(config, tier, device)
+    sums = count if _has_masters(device) and count <= MAX_CACHED_SUMS else 0
     return fixed + sums + micro_batch * _sample_bytes(config, tier, device)
 
 
@@ -86,28 +84,26 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
 
 
 def _has_masters(device: torch.device) -> bool:
-    """Whether they are in the same memory: Metal's is the machine's own."""
+    """Return whether the master weights share the device's memory, as on CPUs and Metal."""
     return device.type != "cuda"
 
 
-def estimate_offloaded_bytes(
-    config: RunConfig, tier: Tier, micro_batch: int, cards: int = 1
-) -> int:
-    """What a trainer needs of each card while its optimizer is in main memory."""
-    shapes, held = parameter_shapes(config.model, tier), [0] * cards
-    for name, card in assign_layers(config.model, tier, range(cards)).items():
-        held[card] += math.prod(shapes[name])
+def estimate_offloaded_bytes(config: RunConfig, tier: Tier, micro_batch: int, gpus: int = 1) -> int:
+    """Estimate the memory per GPU with the optimizer state offloaded to the host."""
+    shapes, held = parameter_shapes(config.model, tier), [0] * gpus
+    for name, gpu in assign_layers(config.model, tier, range(gpus)).items():
+        held[gpu] += math.prod(shapes[name])
     largest = max(map(math.prod, shapes.values()))
-    fixed = max(held) * _HALF_BYTES + largest * _APART_LARGEST_BYTES
-    fixed += _logits_bytes(config.model, _CARD)
-    sample = _recomputed_sample_bytes(config, tier, _CARD)
+    fixed = max(held) * _BF16_BYTES + largest * _OFFLOAD_LARGEST_BYTES
+    fixed += _logits_bytes(config.model, _GPU)
+    sample = _recomputed_sample_bytes(config, tier, _GPU)
     return _PROCESS_BYTES + _STEP_BYTES + fixed + micro_batch * sample
 
 
 def estimate_adapter_bytes(
     config: RunConfig, micro_batch: int, form: BaseForm, device: torch.device = _CPU
 ) -> int:
-    """What a trainer of adapters needs, beside the model that it does not train."""
+    """Estimate a LoRA trainer's memory, including the frozen base model."""
     model = config.model
     count = count_parameters(model)
     fixed = _PROCESS_BYTES + count * (_COPIES + 1) * _FLOAT_BYTES + _logits_bytes(model, device)
@@ -121,28 +117,28 @@ def estimate_adapter_bytes(
 def estimate_worker_bytes(
     config: RunConfig, tier: Tier, micro_batch: int, device: torch.device = _CPU
 ) -> int:
-    """What each further process of a trainer needs: parameters, gradients, activations."""
+    """Estimate a data-parallel worker's memory: weights, gradients and activations."""
     count = count_parameters(config.model, tier)
     fixed = _PROCESS_BYTES + count * _WORKER_COPIES * _FLOAT_BYTES
-    fixed += _passing_bytes(config, tier, device)
+    fixed += _transient_bytes(config, tier, device)
     return fixed + micro_batch * _sample_bytes(config, tier, device)
 
 
 def available_bytes(device: torch.device) -> int:
-    """The memory this process could still get."""
+    """Return the memory that this process can still allocate on a device."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0]
     if device.type == "mps":  # macOS does not say what is free
         return torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
-    return _available_main_memory()
+    return _available_host_memory()
 
 
 def require_memory(
     config: RunConfig, tier: Tier, device: torch.device, *, trainers: int = 1, workers: int = 0
 ) -> None:
-    """ResourceError, naming the largest tier that fits, if one sample at a time is too much.
+    """Raise ResourceError, naming the largest tier that fits, if a micro-batch of 1 does not.
 
-    So many processes share the device: `trainers` with an optimizer, `workers` without.
+    `trainers` (with an optimizer) and `workers` (without) count the processes on the device.
     """
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
@@ -163,7 +159,7 @@ def _name_smaller_tier(
     find_needs: Callable[[Tier], tuple[int, ...]],
     have: tuple[int, ...],
 ) -> str:
-    """The cure where one does not fit: the next that does, with what it needs of each memory."""
+    """Return a hint that names the next tier that fits, with its need of each kind of memory."""
     for other in map(Tier, range(tier + 1, config.model.max_tier + 1)):
         needs = find_needs(other)
         if all(need <= free for need, free in zip(needs, have, strict=True)):
@@ -174,10 +170,12 @@ def _name_smaller_tier(
 def choose_offload(
     config: RunConfig, tier: Tier, devices: Sequence[torch.device], wanted: str
 ) -> bool:
-    """Whether the optimizer stays in main memory: if it is wanted, or does not fit on the card.
+    """Decide whether to offload the optimizer state: if `wanted`, or if it does not fit the GPU.
 
-    Several cards then share the model, instead of having a copy each.
-    ResourceError if there is not enough memory either way.
+    With offload, several GPUs split the layers instead of holding a replica each.
+
+    Raises:
+        ResourceError: The model fits neither way, or cannot be offloaded.
     """
     device, sharing = devices[0], devices.count(devices[0])
     count, is_custom = count_parameters(config.model, tier), config.model.architecture == "custom"
@@ -192,49 +190,50 @@ def choose_offload(
             return False
     if not is_possible:
         raise ResourceError(
-            "only a model of 4 million parameters or more that is not of somebody's own can leave "
-            "its optimizer in main memory",
+            "offload needs a model of 4 million parameters or more, and not a custom one",
             "leave out --offload on",
         )
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
-        main_need = _APART_MAIN_BYTES * count_parameters(config.model, tier)
-        return estimate_offloaded_bytes(config, tier, 1, len(devices)), main_need
+        host_need = _OFFLOAD_HOST_BYTES * count_parameters(config.model, tier)
+        return estimate_offloaded_bytes(config, tier, 1, len(devices)), host_need
 
-    need, main_need = find_needs(tier)
-    have, main_have = min(available_bytes(one) for one in devices), available_bytes(_CPU)
-    if need > have or main_need > main_have:
+    need, host_need = find_needs(tier)
+    have, host_have = min(available_bytes(device) for device in devices), available_bytes(_CPU)
+    if need > have or host_need > host_have:
         raise ResourceError(
             f"tier {tier} needs about {_gigabytes(need)} of {_name(devices)}, which has "
-            f"{_gigabytes(have)}, and {_gigabytes(main_need)} of main memory, where "
-            f"{_gigabytes(main_have)} are free",
-            _name_smaller_tier(config, tier, find_needs, (have, main_have)),
+            f"{_gigabytes(have)}, and {_gigabytes(host_need)} of host memory, where "
+            f"{_gigabytes(host_have)} are free",
+            _name_smaller_tier(config, tier, find_needs, (have, host_have)),
         )
     return True
 
 
 def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> BaseForm:
-    """How to hold a model that is not trained; ResourceError if that does not fit.
+    """Choose the LoRA base model's precision and checkpointing; ResourceError if none fits.
 
-    Unless a precision is named it is the first that fits: on graphics cards from bfloat16 on, which
-    they are fastest with, and most models come in. Activations are computed again, which takes half
-    as long again, only where nothing else helps.
+    `auto` takes the highest precision that fits. On GPUs it starts at bf16, which is fastest there
+    and is how most models are stored. Activation checkpointing takes 50% longer, and is the last
+    resort.
     """
-    known = list(BasePrecision)
+    precisions = list(BasePrecision)
     if wanted != "auto":
-        known = [BasePrecision(wanted)]
+        precisions = [BasePrecision(wanted)]
     elif device.type != "cpu":
-        known = known[1:]
+        precisions = precisions[1:]
     have = available_bytes(device)
-    for form in (BaseForm(one, again) for again in (False, True) for one in known):
+    for form in (
+        BaseForm(precision, recomputes) for recomputes in (False, True) for precision in precisions
+    ):
         if estimate_adapter_bytes(config, 1, form, device) <= have:
             return form
     need, smallest = (
-        estimate_adapter_bytes(config, 1, BaseForm(one, recomputes=True), device)
-        for one in (known[-1], BasePrecision.NF4)
+        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
+        for precision in (precisions[-1], BasePrecision.NF4)
     )
     raise ResourceError(
-        f"with the model in {known[-1].value} a trainer needs about {_gigabytes(need)}, this "
+        f"with the model in {precisions[-1].value} a trainer needs about {_gigabytes(need)}, this "
         f"device has {_gigabytes(have)}",
         f"use --base-precision nf4, which needs {_gigabytes(smallest)}"
         if smallest <= have
@@ -245,9 +244,9 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
 def require_audit_memory(
     config: RunConfig, tier: Tier, device: torch.device, precision: BasePrecision
 ) -> None:
-    """ResourceError if there is no room to do a trainer's work again beside our own.
+    """Raise ResourceError if an audit's model does not fit beside our own.
 
-    The precision is that of the model beside adapters, where those are trained.
+    `precision` is that of the base model in a LoRA run.
     """
     count = count_parameters(config.model, tier)
     need = count * _AUDIT_COPIES * _FLOAT_BYTES + (
@@ -269,22 +268,22 @@ def largest_micro_batch(
     batch: int,
     processes: int = 1,
     *,
-    is_apart: bool = False,
-    cards: int = 1,
+    is_offloaded: bool = False,
+    gpus: int = 1,
 ) -> int:
-    """How many of a batch's samples fit at once beside the optimizer; the model is there already.
+    """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
-    A process takes its part of most of what is free on a card, and of half where others live.
-    `is_apart`: the optimizer stays in main memory, and the model is not on its cards yet.
+    The `processes` share 80% of a GPU's free memory, or half of the host's. With `is_offloaded` the
+    optimizer state is in host memory, and the model is not on its GPUs yet.
     """
-    share = _CARD_SHARE if device.type == "cuda" else 0.5
+    share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
-    there = _PROCESS_BYTES + count_parameters(config.model, tier) * _FLOAT_BYTES
+    allocated = _PROCESS_BYTES + count_parameters(config.model, tier) * _FLOAT_BYTES
 
     def fits(size: int) -> bool:
-        if is_apart:
-            return estimate_offloaded_bytes(config, tier, size, cards) <= usable
-        return estimate_bytes(config, tier, size, device) - there <= usable
+        if is_offloaded:
+            return estimate_offloaded_bytes(config, tier, size, gpus) <= usable
+        return estimate_bytes(config, tier, size, device) - allocated <= usable
 
     size = batch
     while size > 1 and not fits(size):
@@ -295,37 +294,37 @@ def largest_micro_batch(
 def _sample_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
     model, length = config.model, config.data.sequence_length
     chosen = model.experts_per_token if model.num_experts else 0
-    block = _HIDDEN_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier)
-    block += chosen * (_EXPERT_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier))
-    if device.type == "mps":  # torch's attention keeps there what each token thinks of each other
-        block += model.num_attention_heads * length
-    return length * block * model.num_layers * _FLOAT_BYTES
+    layer = _HIDDEN_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier)
+    layer += chosen * (_EXPERT_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier))
+    if device.type == "mps":  # torch materializes the attention matrix there
+        layer += model.num_attention_heads * length
+    return length * layer * model.num_layers * _FLOAT_BYTES
 
 
 def _recomputed_sample_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
-    """The same where only what goes into each block is kept, and one block is computed again."""
+    """Estimate a sample's activations with checkpointing: all layer inputs, and one whole layer."""
     model = config.model
     kept = config.data.sequence_length * model.hidden_size * model.num_layers * _FLOAT_BYTES
     return kept + _sample_bytes(config, tier, device) // model.num_layers
 
 
-def _passing_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
-    """What is there while a portion of samples passes, however many they are."""
+def _transient_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
+    """Estimate the transient memory of a micro-batch that does not depend on its size."""
     count = count_parameters(config.model, tier)
-    # cards multiply in half the precision, and autocast keeps all matrices in it
-    rounded = _HALF_BYTES * count if device.type != "cpu" and is_large(count) else 0
+    # GPUs multiply in bf16, and autocast caches a bf16 copy of every matrix
+    rounded = _BF16_BYTES * count if device.type != "cpu" and is_large(count) else 0
     return rounded + _logits_bytes(config.model, device)
 
 
 def _logits_bytes(model: ModelConfig, device: torch.device) -> int:
-    """With their logarithms and gradients."""
+    """Estimate the memory of a chunk of logits, with their logprobs and gradients."""
     return 3 * positions_at_once(device) * model.vocab_size * _FLOAT_BYTES
 
 
 def return_freed_memory(device: torch.device = _CPU) -> None:
-    """Give the system what torch keeps of a card, and the C library of main memory.
+    """Release torch's GPU cache and glibc's free heap to the system.
 
-    After a model was made small, that is a fifth of it.
+    After a model has been quantized, that is a fifth of the memory.
     """
     if device.type != "cpu":
         torch.get_device_module(device).empty_cache()
@@ -334,8 +333,8 @@ def return_freed_memory(device: torch.device = _CPU) -> None:
         trim(0)
 
 
-def _available_main_memory() -> int:
-    """What is free on this machine, or in the container we are in, whichever is less."""
+def _available_host_memory() -> int:
+    """Return the free memory of the machine or of our container, whichever is less."""
     return min(_free_on_machine(), _free_in_container())
 
 
@@ -349,7 +348,7 @@ def _free_on_machine() -> int:
 
 
 def _free_in_container(groups: Path = Path("/sys/fs/cgroup")) -> int:
-    """What the control group of a container leaves us; files that can be dropped count as free."""
+    """Return the memory left under the cgroup's limit; inactive page cache counts as free."""
     try:
         limit = int((groups / "memory.max").read_text())
         used = int((groups / "memory.current").read_text())

@@ -1,8 +1,8 @@
-"""Training a model that fits on cards only without its optimizer, which then is in main memory.
+"""CPU offload: bf16 weights on the GPUs, optimizer state and gradients in host memory.
 
-The cards have the model in half the precision, as its products are taken in anyway, and each has a
-part of its blocks. Every gradient leaves them as soon as it is there and is summed in float32
-outside, so that no card ever holds all of them (ZeRO-Offload, arXiv 2101.06840, does the same).
+The decoder layers are split across the GPUs, whose matmuls run in bf16 anyway. Each gradient moves
+to the host as soon as it is ready and is accumulated there in fp32, so no GPU ever holds all of
+them (as in ZeRO-Offload, arXiv 2101.06840).
 """
 
 from __future__ import annotations
@@ -21,83 +21,87 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.transformer import Transformer, recompute_activations
 from psyche_p2p.model.spec.schema import parameter_shapes
 
-_CardT = TypeVar("_CardT")
-_BLOCK = re.compile(r"model\.layers\.(\d+)\.")
+_DeviceT = TypeVar("_DeviceT")
+_LAYER = re.compile(r"model\.layers\.(\d+)\.")
 _AT_ONCE = 1 << 20
-"""Numbers of a gradient that leave a card together."""
+"""Gradient elements per transfer to the host."""
 
 
 class GradientSums:
-    """A model's gradients in main memory; hooks add to them whenever the model has any."""
+    """fp32 gradient accumulators in host memory, filled by post-accumulate hooks."""
 
     def __init__(self, model: Transformer) -> None:
-        self.tensors = {name: torch.zeros(one.shape) for name, one in model.named_parameters()}
-        """By parameter. Whoever reads them may overwrite them."""
-        landings = {one.device: _make_landing(one.device) for one in model.parameters()}
+        self.tensors = {
+            name: torch.zeros(weight.shape) for name, weight in model.named_parameters()
+        }
+        """The gradients by parameter name; the reader may overwrite them."""
+        buffers = {weight.device: _staging_buffers(weight.device) for weight in model.parameters()}
         for name, parameter in model.named_parameters():
-            take = partial(_take, self.tensors[name].view(-1), landings[parameter.device])
+            take = partial(
+                _offload_gradient, self.tensors[name].view(-1), buffers[parameter.device]
+            )
             parameter.register_post_accumulate_grad_hook(take)  # type: ignore[no-untyped-call]
 
     def clear(self) -> None:
-        """Begin another batch."""
+        """Zero the gradients for the next batch."""
         for tensor in self.tensors.values():
             tensor.zero_()
 
 
-def _make_landing(device: torch.device) -> tuple[Tensor, Tensor]:
-    """Where a part of a gradient arrives from a device, and where it is made float32.
+def _staging_buffers(device: torch.device) -> tuple[Tensor, Tensor]:
+    """Allocate the bf16 and fp32 staging buffers for a device's gradient chunks.
 
-    Memory that is new for each gradient takes ten times as long, most of it to be made.
+    Allocating them anew for each gradient makes the transfer ten times slower.
     """
     arrived = torch.empty(_AT_ONCE, dtype=torch.bfloat16, pin_memory=device.type == "cuda")
     return arrived, torch.empty(_AT_ONCE)
 
 
-def _take(total: Tensor, landing: tuple[Tensor, Tensor], parameter: Tensor) -> None:
-    assert parameter.grad is not None, "it has just arrived"
-    parts = (torch.split(one, _AT_ONCE) for one in (total, parameter.grad.view(-1)))
+def _offload_gradient(total: Tensor, staging: tuple[Tensor, Tensor], parameter: Tensor) -> None:
+    assert parameter.grad is not None, "the hook runs after accumulation"
+    parts = (torch.split(tensor, _AT_ONCE) for tensor in (total, parameter.grad.view(-1)))
     for sums, part in zip(*parts, strict=True):
-        arrived, whole = (one[: len(part)] for one in landing)
+        arrived, whole = (buffer[: len(part)] for buffer in staging)
         sums.add_(whole.copy_(arrived.copy_(part)))
     parameter.grad = None
 
 
-def assign_layers(model: ModelConfig, tier: Tier, cards: Sequence[_CardT]) -> dict[str, _CardT]:
-    """Which card has which parameter: about as many each, whole blocks, in their order.
+def assign_layers(model: ModelConfig, tier: Tier, gpus: Sequence[_DeviceT]) -> dict[str, _DeviceT]:
+    """Map parameters to GPUs: contiguous runs of decoder layers, balanced by parameter count.
 
-    The first card has all that is in no block, too.
+    Parameters outside the layers go to the first GPU.
     """
     sizes = {name: math.prod(shape) for name, shape in parameter_shapes(model, tier).items()}
-    blocks = {name: _find_block(name) for name in sizes}
-    share = sum(sizes.values()) / len(cards)
-    before = sum(size for name, size in sizes.items() if blocks[name] is None)
-    homes: dict[int | None, _CardT] = {None: cards[0]}
-    for block in range(model.num_layers):
-        size = sum(size for name, size in sizes.items() if blocks[name] == block)
-        homes[block] = cards[min(len(cards) - 1, int((before + size / 2) / share))]
+    layers = {name: _layer_index(name) for name in sizes}
+    share = sum(sizes.values()) / len(gpus)
+    before = sum(size for name, size in sizes.items() if layers[name] is None)
+    placement: dict[int | None, _DeviceT] = {None: gpus[0]}
+    for layer in range(model.num_layers):
+        size = sum(size for name, size in sizes.items() if layers[name] == layer)
+        placement[layer] = gpus[min(len(gpus) - 1, int((before + size / 2) / share))]
         before += size
-    return {name: homes[blocks[name]] for name in sizes}
+    return {name: placement[layers[name]] for name in sizes}
 
 
-def _find_block(name: str) -> int | None:
-    found = _BLOCK.match(name)
-    return None if found is None else int(found[1])
+def _layer_index(name: str) -> int | None:
+    match = _LAYER.match(name)
+    return None if match is None else int(match[1])
 
 
 def enable_offload(model: Transformer) -> GradientSums:
-    """Have a model compute where its optimizer has put the parameters alone."""
+    """Install the hooks that run a model on the devices where its optimizer put the weights."""
     recompute_activations(model)
-    embedding, blocks = model.model.embed_tokens, model.model.layers
+    embedding, layers = model.model.embed_tokens, model.model.layers
     first = embedding.weight.device
-    devices = [next(block.parameters()).device for block in blocks]
+    devices = [next(layer.parameters()).device for layer in layers]
     for name, buffer in model.named_buffers():
-        number = _find_block(name)
+        number = _layer_index(name)
         buffer.data = buffer.to(first if number is None else devices[number])
-    # what blocks add to stays float32, as where the parameters are
+    # keep the residual stream in fp32, as it is without offload
     embedding.register_forward_hook(_to_float)
-    for block, device in zip(blocks, devices, strict=True):
-        block.register_forward_pre_hook(partial(_bring, device), with_kwargs=True)
-    blocks[-1].register_forward_hook(partial(_return, first))
+    for layer, device in zip(layers, devices, strict=True):
+        layer.register_forward_pre_hook(partial(_move_inputs, device), with_kwargs=True)
+    layers[-1].register_forward_hook(partial(_move_output, first))
     return GradientSums(model)
 
 
@@ -105,23 +109,23 @@ def _to_float(_layer: nn.Module, _inputs: object, out: Tensor) -> Tensor:
     return out.float()
 
 
-def _bring(
-    device: torch.device, _block: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]
+def _move_inputs(
+    device: torch.device, _layer: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]
 ) -> tuple[Any, Any]:
     return _move(inputs, device), _move(named, device)
 
 
-def _return(device: torch.device, _block: nn.Module, _inputs: object, out: Any) -> Any:
+def _move_output(device: torch.device, _layer: nn.Module, _inputs: object, out: Any) -> Any:
     return _move(out, device)
 
 
 def _move(value: Any, device: torch.device) -> Any:
-    """All tensors in it, to a device."""
+    """Move all tensors in a nested structure to a device."""
     if isinstance(value, Tensor):
         return value.to(device, non_blocking=True)
     if isinstance(value, dict):
-        return {name: _move(one, device) for name, one in value.items()}
+        return {name: _move(item, device) for name, item in value.items()}
     if isinstance(value, tuple):
-        moved = [_move(one, device) for one in value]
+        moved = [_move(item, device) for item in value]
         return value._make(moved) if hasattr(value, "_make") else tuple(moved)
     return value

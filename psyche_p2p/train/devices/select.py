@@ -1,4 +1,4 @@
-"""Which devices to train on, and how many threads are this trainer's share of the machine."""
+"""Selection of the training devices and of the number of CPU threads."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from psyche_p2p.errors import ResourceError
 
 DEVICE_HELP = "auto, cpu, cuda, cuda:N or mps"
 _NAMED_DEVICES = 8
-_CARD_CURE = 'see docs/guide.md, "If the graphics card is not used"'
-_CARDS = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
-"""NVIDIA's, any inside WSL, AMD's."""
+_GPU_CURE = 'see docs/how-to/troubleshoot.md, "If the GPU is not used"'
+_GPU_DEVICE_NODES = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
+"""Device nodes of NVIDIA GPUs, of any GPU under WSL, and of AMD GPUs."""
 
 
 def choose_device(wanted: str) -> torch.device:
-    """The device of a `--device` option; ResourceError if this machine has none such."""
+    """Resolve a `--device` value; raise ResourceError if this machine has no such device."""
     if wanted == "auto":
         return torch.device(_best_kind())
     kind, _, number = wanted.partition(":")
@@ -33,7 +33,7 @@ def choose_device(wanted: str) -> torch.device:
 
 
 def choose_devices(wanted: str) -> tuple[torch.device, ...]:
-    """The devices of a `--device` option, one for each of the peer's training processes."""
+    """Resolve a comma-separated `--device` value, with one device per training process."""
     names = wanted.split(",")
     if len(names) == 1:
         return (choose_device(wanted),)
@@ -45,37 +45,37 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
 
 
 def count_on_cpu(devices: Sequence[torch.device]) -> int:
-    """How many of the processes share the threads; at least one."""
+    """Count the processes that share the CPU threads; at least one."""
     return max(1, sum(device.type == "cpu" for device in devices))
 
 
 def describe_devices(devices: Sequence[torch.device]) -> str:
-    """What others are told about them; short, however many they are."""
+    """Describe the devices for other peers, in a string of bounded length."""
     if len(devices) > _NAMED_DEVICES:
         return f"{devices[0]} and {len(devices) - 1} more"
     return ",".join(map(str, devices))
 
 
 def set_threads(threads: int, processes: int = 1) -> None:
-    """Limit torch to a share of so many threads; 0 leaves one core in four to the machine."""
+    """Give torch one process's share of `threads`; 0 means three quarters of the cores."""
     cores = available_cores()
     threads = threads if threads > 0 else cores - cores // 4
     torch.set_num_threads(max(1, threads // processes))
 
 
 def available_cores() -> int:
-    """The cores this process may use, which in a container are fewer than the machine has."""
+    """Count the cores that this process may use, which a container may limit."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
-def find_unused_card(wanted: str) -> str | None:
-    """What to tell whoever seems to have a graphics card that torch cannot use."""
-    is_there = any(path.exists() for path in _CARDS)
+def find_unused_gpu(wanted: str) -> str | None:
+    """Return a warning if this machine seems to have a GPU that torch cannot use."""
+    is_there = any(path.exists() for path in _GPU_DEVICE_NODES)
     if wanted != "auto" or _best_kind() != "cpu" or not is_there:
         return None
-    return f"this machine seems to have a graphics card that PyTorch cannot use: {_CARD_CURE}"
+    return f"this machine seems to have a GPU that PyTorch cannot use: {_GPU_CURE}"
 
 
 def _best_kind() -> str:
@@ -86,7 +86,7 @@ def _best_kind() -> str:
 
 def _require_cuda(number: int) -> None:
     if not torch.cuda.is_available():
-        raise ResourceError("torch sees no CUDA device", f"use --device cpu, or {_CARD_CURE}")
+        raise ResourceError("torch sees no CUDA device", f"use --device cpu, or {_GPU_CURE}")
     if number >= torch.cuda.device_count():
         count = torch.cuda.device_count()
         raise ResourceError(f"there is no cuda:{number}, only {count}", "choose a smaller number")

@@ -1,4 +1,4 @@
-"""What a blob of a run's parameters has to be. Torch-free, for who fetches them."""
+"""The expected format of weight blobs. Imports no torch, so that the node can validate them."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from psyche_p2p.model.spec.schema import (
     parameter_shapes,
     schema_hash,
 )
-from psyche_p2p.model.spec.tokenizer_files import companion_entries
+from psyche_p2p.model.spec.tokenizer_files import tokenizer_file_entries
 from psyche_p2p.wire import BlobHeader, BlobKind, max_encoded_bytes
 
 ANY_EPOCH = EpochIndex(0)
-"""Parameters belong to a number of rounds, whichever epoch that fell into."""
+"""The epoch in weight blobs: weights are identified by their round count alone."""
 _BESIDE_BYTES = 256 << 20  # the blob's header, and the tokenizer's files
 MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 4
 
 
 def require_possible_size(model: ModelConfig) -> None:
-    """ModelError if no blob can hold the parameters, so that nobody could get them from others."""
+    """Raise ModelError if the weights do not fit a blob, so that peers could not exchange them."""
     count = count_parameters(model)
     if count > MAX_PARAMETERS:
         raise ModelError(
@@ -42,7 +42,7 @@ def require_possible_size(model: ModelConfig) -> None:
 def expect_parameters(
     config: RunConfig, tier: Tier, param_round: RoundIndex | None, size_bytes: int
 ) -> Expectation:
-    """What a blob of the run's parameters at a tier must be, of a round or of any."""
+    """Describe a valid weight blob of a tier and round; of any round if `param_round` is None."""
     return Expectation(
         max_bytes=size_bytes,
         kind=BlobKind.PARAMETERS,
@@ -55,7 +55,7 @@ def expect_parameters(
         schema_hash=schema_hash(model_schema(config.model)),
         codec=None,
         tensors=(
-            *companion_entries(config.model),
+            *tokenizer_file_entries(config.model),
             *list_tensors(parameter_shapes(config.model, tier)),
         ),
         tokens=None,

@@ -1,8 +1,8 @@
-"""What a peer, its trainer process and that one's workers say to each other. Torch-free.
+"""The messages between the node, its trainer process and the workers. Imports no torch.
 
-Large things never travel here. Updates and parameters are blobs in the store, which peer and
-trainer open, and messages carry their hashes. A trainer has a worker for each further device, and
-their tensors go through the process group (`data_parallel.py`).
+Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
+share, and messages carry their hashes. Tensors for the data-parallel workers go through the process
+group (`data_parallel.py`).
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from typing import TypeAlias
 
 from typing_extensions import Self
 
-from psyche_p2p.distill.stats import AnswerStats, DistillationStats
+from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import ParamRoot, PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The first command: what to train, where, and with what."""
+    """The first command: the run, the devices and the local resources to train with."""
 
     config: str
     """The run's canonical configuration (text)."""
     store: str
-    """The folder of the blob store."""
+    """The directory of the blob store."""
     store_bytes: int
     peer: str
     tier: int
     device: str = "cpu"
     threads: int = 1
     micro_batch: int = 0
-    """Samples at once; 0 for as many as fit."""
+    """The micro-batch size; 0 for the largest that fits."""
     checkpoint: str = ""
-    """A checkpoint folder; empty for the run's initial parameters."""
+    """A checkpoint directory; empty for the run's initial weights."""
     data_dir: str = ""
-    """Where this machine keeps the run's token files; empty for built-in text."""
+    """The local directory of the run's token files; empty for built-in text."""
     download_dir: str = ""
     """The run's own directory for downloaded data; empty for a temporary one."""
     allowed_hosts: tuple[str, ...] = ()
     """The operator's --allow-host."""
     compile: bool = False
     mirrors: tuple[str, ...] = ()
-    """Where to fetch the run's token files, if they are not in `data_dir`."""
+    """URLs of the run's token files, used if they are not in `data_dir`."""
     only_applies: bool = False
-    """It never trains, and needs neither data nor memory for that."""
+    """Apply rounds but never train, which needs neither data nor training memory."""
     base: str = ""
     """The operator's --base; empty if the LoRA base model is in `base_dir`, or is downloaded."""
     base_dir: str = ""
@@ -53,13 +53,13 @@ class Setup:
     base_url: str = ""
     """The base model's directory on a hub that the operator accepted; empty for none."""
     base_peers: str = ""
-    """A URL below which each number is one of the run's peers; empty if they do not give it."""
+    """A URL prefix to which a peer's number is appended; empty if peers do not serve the model."""
     base_precision: str = "auto"
-    """What to hold it in; `auto` for the most exact that fits."""
+    """The base model's precision; `auto` for the highest that fits."""
     offload: str = "auto"
-    """Whether the optimizer stays in main memory: `on`, `off`, or if the device has no room."""
+    """Keep optimizer state in host memory: `on`, `off`, or `auto` if it does not fit the device."""
     teacher: str = ""
-    """With what a teacher of the run teaches: a model's folder, or a server's address."""
+    """A named teacher's model directory or server URL; empty for other peers."""
     teacher_api: str = "vllm"
 
 
@@ -73,15 +73,15 @@ class Train:
     batch_end: int
     learning_rate_bits: int
     teacher: str = ""
-    """Whose targets a student trains with; empty if the round has no teacher."""
+    """The peer whose targets a student trains on; empty if the round has no teacher."""
     targets: str = ""
-    """The blob of these, in the store; empty if they have not come."""
-    lesson: str = ""
-    """The teacher's `SignedCommitment` to them, encoded, in hex: the update carries it."""
+    """The hash of the targets blob; empty if it has not arrived."""
+    targets_commitment: str = ""
+    """The teacher's encoded `SignedCommitment` to the targets, in hex; the update carries it."""
     stretch: int = 1
-    """How many times the usual samples and local steps the round has."""
+    """The round's multiplier of samples and local steps."""
     is_fresh: bool = False
-    """Forget all earlier work first: the log does not have some of it."""
+    """Reset the optimizer state first, because the log omits some of this trainer's work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,13 +92,13 @@ class MakeTargets:
     round: int
     batch_start: int
     batch_end: int
-    lessons: tuple[tuple[int, int], ...] = ()
-    """Start and end of all batches that this trainer teaches in the round, this one among them."""
+    round_batches: tuple[tuple[int, int], ...] = ()
+    """The (start, end) of every batch that this trainer teaches in the round, this one included."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Judge one sample of a batch, whichever, that another teacher has judged."""
+    """Rescore a random sample of a batch, to check another teacher's targets."""
 
     epoch: int
     round: int
@@ -106,7 +106,7 @@ class Compare:
     batch_end: int
     teacher: str
     targets: str
-    """What it said: a blob in the store."""
+    """The hash of that teacher's targets blob."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class Apply:
     fault_bound: int = 0
     """How many of the updates may be Byzantine, as the log recorded it for the round."""
     unproven: tuple[str, ...] = ()
-    """The trainers among them that the run does not trust."""
+    """The trainers of these updates that the run does not trust."""
     principals: tuple[tuple[str, str], ...] = ()
     """Each delegate among the trainers, with its principal."""
 
@@ -131,15 +131,15 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A settled round, and what a trainer did in it."""
+    """A settled round, with the audited trainer's batch and update in it."""
 
     epoch: int
     settled: Apply
     """The round as every trainer applied it."""
     batch_start: int
     batch_end: int
-    said: str
-    """The trainer's own."""
+    update: str
+    """The hash of the trainer's update blob."""
     missed: tuple[Apply, ...] = ()
     """The rounds of this window just before it, in which the log has no work of this trainer."""
 
@@ -149,31 +149,31 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
-    """Where a trainer stood when it began rounds that are to be done again."""
+class ReplayStart:
+    """The state from which an audit replays a trainer's rounds."""
 
     parameters: str
-    """A blob in the store."""
+    """The hash of a weight blob in the store."""
     settled: tuple[Apply, ...]
-    """The rounds that these parameters have not had yet."""
+    """The rounds still to apply to these weights."""
     before: Apply | None = None
-    """The last round before, which the trainer may not have had yet; None if an epoch begins."""
-    said: str = ""
-    """Its own update in that round, if the log has one."""
+    """The preceding round, which the trainer may not have applied; None at an epoch's start."""
+    update: str = ""
+    """The hash of the trainer's update in `before`, if the log has one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Repeat:
-    """Do a round of another trainer's again; the first of several comes with their beginning."""
+class Reexecute:
+    """Re-execute a round of another trainer; the first of a series carries `replay_start`."""
 
     work: Work
-    replay_start: Beginning | None = None
+    replay_start: ReplayStart | None = None
     is_last: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """The held-out loss at every tier this trainer holds."""
+    """Compute the held-out loss at every tier that this trainer holds."""
 
     samples: int
 
@@ -187,9 +187,9 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Put the parameters, cut to a tier, into the store: what a newcomer or a restart begins with.
+    """Put the weights, sliced to a tier, into the store, for joining peers and restarts.
 
-    The same parameters are the same blob on every peer.
+    Equal weights give the same blob on every peer.
     """
 
     param_round: int
@@ -198,7 +198,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Take the parameters of a blob in the store, which is of this trainer's tier."""
+    """Load the weights from a blob in the store, which must be of this trainer's tier."""
 
     blob: str
 
@@ -218,14 +218,14 @@ class Ready:
     data_files: str = ""
     """The manifest itself, encoded, for peers whose data differs."""
     first_roots: tuple[str, ...] = ()
-    """Of all tiers, of the checkpoint this trainer began with; none if it was given none."""
+    """The initial checkpoint's parameter roots at all tiers; empty without a checkpoint."""
     base: str = ""
-    """The folder of the model that the run trains adapters for."""
+    """The directory of the LoRA base model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """So many of a round's samples are done."""
+    """`done` of a round's `total` samples have been trained on."""
 
     round: int
     done: int
@@ -244,16 +244,13 @@ class Trained:
     tokens: int
     seconds: float
     distillation: DistillationStats | None = None
-    """Of a student that was taught; `loss` is then the cross-entropy alone."""
+    """A student's distillation statistics; `loss` is then the cross-entropy alone."""
     expert_loads: tuple[float, ...] = ()
-    """Of a mixture of experts (`events.ExpertsUsed`)."""
+    """The deciles of an MoE model's relative expert loads."""
     free_bytes: int = 0
-    """What is left of the device's memory; 0 where nobody looked."""
-    misdrawn: float | None = None
-    """Whether its teacher showed it answers of the run's own model: 0; or others: about 1.
-
-    None where it could not tell.
-    """
+    """The device's free memory; 0 if it was not measured."""
+    rollout_mismatch: float | None = None
+    """0 if the teacher's rollouts came from the run's model, about 1 if not; None if unchecked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,44 +265,43 @@ class TargetsMade:
     size_bytes: int
     top_mass: float
     seconds: float
-    answers: AnswerStats | None = None
-    """Of what the run's model said, if the targets are about that."""
+    rollouts: RolloutStats | None = None
+    """The rollouts' statistics, in an on-policy round."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """How far another teacher's opinion is from ours: `TeacherTargets.distance_to`, on average."""
+    """The mean `TeacherTargets.distance_to` between another teacher's targets and ours."""
 
     distance: float
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """A round is in the parameters; `roots` from the smallest tier's outwards."""
+    """A round has been applied; `roots` run from the smallest tier to this trainer's."""
 
     round: int
     roots: tuple[str, ...]
     seconds: float
     uncounted: tuple[str, ...] = ()
-    """Accepted blobs whose votes broke a public rule, and did not count."""
+    """Accepted blobs that an outlier filter excluded from aggregation."""
 
 
 @dataclass(frozen=True, slots=True)
-class Repeated:
-    """What came of doing a round's work again."""
+class Reexecuted:
+    """The result of re-executing a round."""
 
     round: int
-    votes: int
+    signs: int
     differing: float
-    """The share of votes that only one of the two has; above 1 if ours are others altogether."""
+    """The signs that only one side has, as a fraction of the trainer's; at worst above 1."""
     is_fresh: bool
-    """Whether its trainer said that it had been started anew before it."""
+    """True if the update states that the optimizer state was reset before the round."""
     is_same: bool | None
-    """Whether it was this work; None where half the precision may explain what differs."""
+    """True for a pass, False for a failure, None if bf16 rounding may explain the difference."""
     seconds: float
     distance: float | None = None
-    """How far the votes are from ours, in what half the precision makes of ours. None if that is
-    no reason for what differs."""
+    """The update's distance from ours, in units of our bf16 error; None if bf16 is ruled out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +314,7 @@ class Evaluated:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The checkpoint is on disk, whole."""
+    """The checkpoint has been written completely."""
 
     folder: str
     root: str
@@ -337,7 +333,7 @@ class Snapshotted:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """The parameters were taken from a blob; `roots` as in Applied."""
+    """The weights were loaded from a blob; `roots` are ordered as in `Applied`."""
 
     param_round: int
     roots: tuple[str, ...]
@@ -345,7 +341,7 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class Warned:
-    """Something the operator should know; training goes on."""
+    """A warning for the operator; training continues."""
 
     text: str
 
@@ -361,13 +357,13 @@ class Failed:
 
     @classmethod
     def by(cls, command: str, error: PsycheError) -> Self:
-        """What to say of an error, without its traceback."""
+        """Build the message for an error, without its traceback."""
         return cls(command, error.cause, error.cure, int(error.exit_code))
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSetup:
-    """A worker's first command: its place among the processes, and the model."""
+    """A worker's first command: its rank, its device and the model."""
 
     config: str
     tier: int
@@ -375,12 +371,12 @@ class WorkerSetup:
     rank: int
     ranks: int
     backend: str
-    """Of torch.distributed."""
-    meeting: str
-    """The file over which the processes find each other."""
+    """The torch.distributed backend."""
+    rendezvous: str
+    """The path of the process group's rendezvous file."""
     threads: int
     micro_batch: int
-    """Samples at once; 0 for as many as fit."""
+    """The micro-batch size; 0 for the largest that fits."""
     cpu_processes: int
     """How many of the processes share the threads."""
     sharing: int
@@ -390,7 +386,7 @@ class WorkerSetup:
 
 @dataclass(frozen=True, slots=True)
 class WorkerReady:
-    """The worker has its model, and goes on to meet the other processes."""
+    """The worker has built its model, and joins the process group next."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,7 +401,7 @@ class Step:
     samples: int
     length: int
     predicted: int
-    """The predictions of all these samples, over which the mean is taken."""
+    """The label count of all these samples, over which the mean is taken."""
     positions: int = 0
     kept: int = 0
     top_mass: float = 0.0
@@ -413,21 +409,21 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class StepDone:
-    """The gradients are there, to be added to the other processes' by `SumGradients`."""
+    """The worker's gradients are ready for `SumGradients`."""
 
     loss: float | None
-    """This share's part of the mean; None if it is not a number."""
+    """This shard's contribution to the mean loss; None if it is not finite."""
     samples: int
     distillation: DistillationStats | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class SumGradients:
-    """Take part in adding up the gradients of the last step."""
+    """Join the reduce of the last step's gradients."""
 
 
 Command: TypeAlias = (
-    Setup | Train | MakeTargets | Compare | Apply | Repeat | Evaluate | Save | Snapshot | Load
+    Setup | Train | MakeTargets | Compare | Apply | Reexecute | Evaluate | Save | Snapshot | Load
 )
 Event: TypeAlias = (
     Ready
@@ -436,7 +432,7 @@ Event: TypeAlias = (
     | TargetsMade
     | Compared
     | Applied
-    | Repeated
+    | Reexecuted
     | Evaluated
     | Saved
     | Snapshotted
@@ -444,22 +440,23 @@ Event: TypeAlias = (
     | Warned
     | Failed
 )
-ANSWERS: Mapping[type[Event], str] = {
+COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Trained: "Train",
     TargetsMade: "MakeTargets",
     Compared: "Compare",
     Applied: "Apply",
-    Repeated: "Repeat",
+    Reexecuted: "Reexecute",
     Evaluated: "Evaluate",
     Saved: "Save",
     Snapshotted: "Snapshot",
     Loaded: "Load",
 }
-"""Which command each answers. Those of one kind are answered in the order sent, but `Apply`, `Save`
-and `Snapshot` may overtake what trains."""
+"""The command that each response belongs to. Commands of one kind complete in the order sent, but
+`Apply`, `Save` and `Snapshot` may overtake training.
+"""
 WorkerMessage: TypeAlias = WorkerSetup | WorkerReady | Step | StepDone | SumGradients
 
 
 def decode_roots(roots: tuple[str, ...]) -> tuple[ParamRoot, ...]:
-    """The roots that a trainer names, from the smallest tier's to its own."""
+    """Decode a trainer's hex parameter roots, keeping their order."""
     return tuple(ParamRoot(bytes.fromhex(root)) for root in roots)

@@ -1,7 +1,7 @@
-"""The typed pipe between a peer, its trainer and that one's workers, which end with each other.
+"""The typed pipe between the node, its trainer process and the workers, and their lifetimes.
 
-A message is a line of JSON. Both ends belong to us, but the pipe is strict all the same: a message
-of the wrong type or shape is a bug, and is found where it is made. Nothing is ever unpickled.
+A message is a line of JSON. Both ends are trusted, but the pipe is strict: a message of the wrong
+type or shape is a bug, and should fail at its source. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ _TYPES = {
 
 
 class PipeError(LocalError):
-    """The other process wrote something that is no message."""
+    """An invalid message was sent or received."""
 
 
 def encode_message(message: Any) -> bytes:
-    """A message as a line."""
+    """Encode a message as a line of JSON."""
     name = type(message).__name__
     if isinstance(message, type) or _TYPES.get(name) is not type(message):
         raise PipeError(f"{name} is not a message of the trainer's pipe")
     try:
         return json.dumps({"type": name, **asdict(message)}, allow_nan=False).encode() + b"\n"
     except ValueError as error:
-        raise PipeError(f"{name} holds a number that is none") from error
+        raise PipeError(f"{name} holds a non-finite number") from error
 
 
 def decode_message(line: bytes) -> Any:
-    """The message in a line; PipeError for anything else."""
+    """Decode a line into a message; raise PipeError if it is not one."""
     try:
         values = json.loads(line)
         kind = values.pop("type")
@@ -86,9 +86,10 @@ class MessagePipe:
 def start_child(
     command: Sequence[str], inherited: Sequence[int] = ()
 ) -> tuple[subprocess.Popen[bytes], BinaryIO, BinaryIO]:
-    """A process that is given its ends of two pipes as its last arguments, and our ends of them.
+    """Start a process with two pipe descriptors as its last arguments, and also pass `inherited`.
 
-    We read from the first and write to the second. It also inherits these descriptors.
+    Returns:
+        The process, the pipe to read its events from, and the pipe to write its commands to.
     """
     command_read, command_write = os.pipe()
     event_read, event_write = os.pipe()
@@ -105,13 +106,13 @@ def start_child(
 
 
 def die_with_parent() -> None:
-    """Linux tells a child when its parent dies; elsewhere the closed pipe has to do."""
+    """Have Linux kill this process when its parent dies; elsewhere the closed pipe ends it."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def is_child_of(parent: int) -> bool:
-    """Whether the parent is still there; asked once, after `die_with_parent`."""
+    """Return whether the parent is still alive; call once, after `die_with_parent`."""
     return os.getppid() == parent
 
 

@@ -1,4 +1,4 @@
-"""A run of a model that others trained: from `run create --from` to checkpoints for elsewhere."""
+"""Fine-tuning a pretrained model: from `run create --from` to checkpoints for transformers."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.training.snapshots import find_parameters_fault
-from psyche_p2p.runs.lora_defaults import add_adapters
+from psyche_p2p.runs.lora_defaults import add_lora
 from psyche_p2p.train.ipc.messages import Apply, Load, Save, Snapshot, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire.requests import ParameterOffer
-from tests.model.known_models import FAMILIES, make_known_run
+from tests.model.pretrained_models import FAMILIES, make_pretrained_run
 from tests.train.teams import make_setup, trainer_on
 
 BITS = learning_rate_to_bits(1e-3)
@@ -42,8 +42,8 @@ def make_trainer(folder: Path, config: RunConfig, tier: int, checkpoint: str = "
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_peers_of_two_tiers_train_it_and_agree(tmp_path: Path, family: str) -> None:
-    config = make_known_run(tmp_path, family)
+def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None:
+    config = make_pretrained_run(tmp_path, family)
     checkpoint = str(tmp_path / "run" / "checkpoint")
     trainers = [make_trainer(tmp_path, config, tier, checkpoint) for tier in (0, 1, 1)]
     assert trainers[0].ready(0.0).roots[-1] == config.resume.param_root
@@ -51,14 +51,14 @@ def test_peers_of_two_tiers_train_it_and_agree(tmp_path: Path, family: str) -> N
         trainer.train(Train(0, 0, batch_start=at, batch_end=at + 1, learning_rate_bits=BITS))
         for at, trainer in enumerate(trainers)
     ]
-    blobs = tuple(one.blob for one in trained)
-    whole, *halves = [one.apply(Apply(0, blobs, BITS)).roots for one in trainers]
+    blobs = tuple(result.blob for result in trained)
+    whole, *halves = [trainer.apply(Apply(0, blobs, BITS)).roots for trainer in trainers]
     assert halves == [whole[:1], whole[:1]]
     assert whole[-1] != config.resume.param_root
 
 
-def test_one_that_cannot_be_cut_is_trained_whole_and_without_adapters(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "gpt2")
+def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "gpt2")
     trainer = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
     assert trainer.ready(0.0).roots == (config.resume.param_root,)
     trained = trainer.train(Train(0, 0, batch_start=0, batch_end=1, learning_rate_bits=BITS))
@@ -66,14 +66,14 @@ def test_one_that_cannot_be_cut_is_trained_whole_and_without_adapters(tmp_path: 
     assert root != config.resume.param_root
     trainer.save(Save(str(tmp_path / "taken")))
     assert open_checkpoint(tmp_path / "taken").compute_roots(config.model)[-1].hex() == root
-    with pytest.raises(ModelError, match="adapters of 'known' would not open elsewhere"):
-        add_adapters(config, open_checkpoint(tmp_path / "known"), 4)
+    with pytest.raises(ModelError, match="LoRA is not supported for 'known'"):
+        add_lora(config, open_checkpoint(tmp_path / "known"), 4)
 
 
-def test_who_joins_without_the_model_gets_its_tokenizer_too(tmp_path: Path) -> None:
+def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    config = make_known_run(tmp_path, "qwen3")
+    config = make_pretrained_run(tmp_path, "qwen3")
     founder = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
     snapshot = founder.snapshot(Snapshot(0, tier=0))
     blob = BlobHash(bytes.fromhex(snapshot.blob))
@@ -88,16 +88,16 @@ def test_who_joins_without_the_model_gets_its_tokenizer_too(tmp_path: Path) -> N
         assert (tmp_path / "taken" / name).read_bytes() == (tmp_path / "known" / name).read_bytes()
     tokens_bt = torch.arange(20)[None]
     taken, known = (
-        AutoModelForCausalLM.from_pretrained(tmp_path / one)(tokens_bt).logits
-        for one in ("taken", "known")
+        AutoModelForCausalLM.from_pretrained(tmp_path / name)(tokens_bt).logits
+        for name in ("taken", "known")
     )
     torch.testing.assert_close(taken, known, rtol=1e-4, atol=1e-4)
 
 
 @pytest.mark.slow
-def test_a_second_process_computes_the_same(tmp_path: Path) -> None:
-    """The parameters come to it every round; what else the library's modules hold does not."""
-    config, data = make_known_run(tmp_path, "gemma3_text"), str(tmp_path / "tokens")
+def test_data_parallel_worker_computes_the_same_loss(tmp_path: Path) -> None:
+    """Weights are broadcast at every step; the buffers of transformers' modules are not."""
+    config, data = make_pretrained_run(tmp_path, "gemma3_text"), str(tmp_path / "tokens")
     command = Train(0, 0, batch_start=0, batch_end=4, learning_rate_bits=BITS)
     losses = []
     for device in ("cpu", "cpu,cpu"):
@@ -106,17 +106,22 @@ def test_a_second_process_computes_the_same(tmp_path: Path) -> None:
     assert losses[1] == pytest.approx(losses[0], rel=1e-5)
 
 
-def test_its_loss_on_the_runs_own_tokens_is_measured_at_every_tier(tmp_path: Path) -> None:
-    make_known_run(tmp_path, "smollm3")
-    words = ["--checkpoint", tmp_path / "run" / "checkpoint", "--data", tmp_path / "run/run.toml"]
-    words += ["--data-dir", tmp_path / "tokens", "--json"]
-    result = CliRunner().invoke(evaluate_checkpoint, list(map(str, words)))
+def test_eval_reports_the_loss_at_every_tier(tmp_path: Path) -> None:
+    make_pretrained_run(tmp_path, "smollm3")
+    arguments = [
+        "--checkpoint",
+        tmp_path / "run" / "checkpoint",
+        "--data",
+        tmp_path / "run/run.toml",
+    ]
+    arguments += ["--data-dir", tmp_path / "tokens", "--json"]
+    result = CliRunner().invoke(evaluate_checkpoint, list(map(str, arguments)))
     assert result.exit_code == 0, result.output
-    assert [one["tier"] for one in json.loads(result.stdout)["tiers"]] == [0, 1]
+    assert [entry["tier"] for entry in json.loads(result.stdout)["tiers"]] == [0, 1]
 
 
-def test_another_tokenizer_than_the_runs_is_refused(tmp_path: Path) -> None:
-    config = make_known_run(tmp_path, "qwen3")
+def test_checkpoint_with_another_tokenizer_is_refused(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3")
     folder = tmp_path / "run" / "checkpoint"
     (folder / "psyche.json").unlink()
     (folder / "tokenizer.json").write_text("{}")

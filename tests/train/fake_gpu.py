@@ -1,8 +1,8 @@
-"""A graphics card that is not there: `python -m tests.train.card` trains on it.
+"""A simulated GPU: `python -m tests.train.fake_gpu` trains on it.
 
-Its tensors are in main memory and say that they are on a card, which torch believes, so that it
-refuses what it would refuse on a real one. It has a process of its own, because torch knows one
-such device, and keeps it. Whatever Metal lacks, this card lacks, too.
+Its tensors live in host memory but report another device, so torch refuses what it would refuse on
+a real GPU. It needs its own process, because torch allows one private-use backend and never
+unregisters it. It lacks every operator that Metal lacks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _AnyTensor: Any = Tensor  # its types leave out what a subclass needs
 
 
 class _Module:
-    """What torch asks a kind of device."""
+    """The device module that torch requires of a backend."""
 
     def is_initialized(self) -> bool:
         return True
@@ -60,12 +60,12 @@ class _Module:
         return [torch.bfloat16]
 
 
-_setup_privateuseone_for_python_backend("card", backend_module=_Module())
-CARD = torch.device("card", 0)
+_setup_privateuseone_for_python_backend("gpu", backend_module=_Module())
+GPU = torch.device("gpu", 0)
 
 
-class OnCard(_AnyTensor):  # type: ignore[misc]
-    """A tensor that claims to be on the card; `held` is where it is."""
+class GpuTensor(_AnyTensor):  # type: ignore[misc]
+    """A tensor that claims to be on the GPU; `held` is its data on the host."""
 
     held: Tensor
     __torch_function__ = torch._C._disabled_torch_function_impl
@@ -78,7 +78,7 @@ class OnCard(_AnyTensor):  # type: ignore[misc]
             strides=held.stride(),
             storage_offset=held.storage_offset(),
             dtype=held.dtype,
-            device=CARD,
+            device=GPU,
         )
         made.held = held
         return made
@@ -88,7 +88,7 @@ class OnCard(_AnyTensor):  # type: ignore[misc]
         return _AnyTensor.data.__get__(self)
 
     @data.setter
-    def data(self, value: OnCard) -> None:
+    def data(self, value: GpuTensor) -> None:
         _AnyTensor.data.__set__(self, value)
         self.held = value.held
 
@@ -100,8 +100,8 @@ class OnCard(_AnyTensor):  # type: ignore[misc]
         return compute(func, args, kwargs or {})
 
 
-class Card(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Inside `with`, the card is there; counts how often the host waits for what it computes."""
+class FakeGpu(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """A dispatch mode that enables the fake GPU, and counts host synchronizations in `waits`."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -109,57 +109,59 @@ class Card(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         made = compute(func, args, kwargs or {})
-        if any(isinstance(one, OnCard) for one in tree_leaves((args, kwargs))):
-            is_leaving = func in _COPIES and not isinstance(made, OnCard)
+        if any(isinstance(leaf, GpuTensor) for leaf in tree_leaves((args, kwargs))):
+            is_leaving = func in _COPIES and not isinstance(made, GpuTensor)
             self.waits += is_leaving or func.overloadpacket in _WAITING
         return made
 
 
 def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Any of torch's operations, if a card could do it."""
-    tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, Tensor)]
-    are_on_card = [isinstance(one, OnCard) for one in tensors if one.ndim or one.device == CARD]
-    is_on_card = any(are_on_card)
+    """Run a torch operator on the host, asserting that a GPU could run it."""
+    tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+    are_on_gpu = [
+        isinstance(tensor, GpuTensor) for tensor in tensors if tensor.ndim or tensor.device == GPU
+    ]
+    is_on_gpu = any(are_on_gpu)
     if func not in _COPIES:
-        assert len(set(are_on_card)) < 2, f"{func} of tensors on the card and elsewhere"
+        assert len(set(are_on_gpu)) < 2, f"{func} of tensors on the GPU and elsewhere"
     elif func is _ATEN.copy_.default:
-        is_on_card = isinstance(args[0], OnCard)
+        is_on_gpu = isinstance(args[0], GpuTensor)
     device = kwargs.get("device")
-    made = func(*tree_map(_take_off, args), **tree_map(_take_off, dict(kwargs)))
-    if not (is_on_card if device is None else torch.device(device) == CARD):
+    made = func(*tree_map(_to_host, args), **tree_map(_to_host, dict(kwargs)))
+    if not (is_on_gpu if device is None else torch.device(device) == GPU):
         return made
     assert is_known_to_metal(func.name()), f"Metal has no {func}"
-    made = tree_map(_put_on_card, made)
-    if is_on_card:  # what was changed in place is still the same tensor
+    made = tree_map(_to_gpu, made)
+    if is_on_gpu:  # what was changed in place is still the same tensor
         return return_and_correct_aliasing(func, args, kwargs, made)  # type: ignore[no-untyped-call]
     return made
 
 
-def _take_off(value: Any) -> Any:
+def _to_host(value: Any) -> Any:
     if isinstance(value, torch.device):
         return CPU
-    return value.held if isinstance(value, OnCard) else value
+    return value.held if isinstance(value, GpuTensor) else value
 
 
-def _put_on_card(value: Any) -> Any:
+def _to_gpu(value: Any) -> Any:
     if not isinstance(value, Tensor):
         return value
     assert value.dtype != torch.float64, "Metal has no float64"
-    return OnCard(value)
+    return GpuTensor(value)
 
 
 @cache
 def is_known_to_metal(name: str) -> bool:
-    """Whether torch has an implementation for it, or one that is made of others."""
-    about = _read_operations()[name.removeprefix("aten::")]
-    if other := re.search(r"structured_delegate: (\S+)", about):
+    """Return whether an operator has an MPS or a composite implementation."""
+    entry = _read_operations()[name.removeprefix("aten::")]
+    if other := re.search(r"structured_delegate: (\S+)", entry):
         return is_known_to_metal(other[1])
-    return "dispatch:" not in about or bool(re.search(r"\b(MPS|Composite\w+)\b", about))
+    return "dispatch:" not in entry or bool(re.search(r"\b(MPS|Composite\w+)\b", entry))
 
 
 @cache
 def _read_operations() -> dict[str, str]:
-    """What torch's own list says of each."""
+    """Return the entries of torch's native_functions.yaml by operator name."""
     folder = Path(torch.__path__[0]).with_name("torchgen") / "packaged/ATen/native"
     listed = (folder / "native_functions.yaml").read_text()
     parts = re.split(r"^- func: ", listed, flags=re.MULTILINE)
@@ -167,38 +169,38 @@ def _read_operations() -> dict[str, str]:
 
 
 def make_models() -> dict[str, Transformer]:
-    """Each kind of model whose layers are ours."""
+    """Build each kind of model that uses our own layers."""
     experts = TINY.model_copy(update={"num_experts": 4, "experts_per_token": 2})
     lora = TINY.lora.model_copy(update={"rank": 2})
     adapted = TINY.model_copy(update={"lora": lora})
     base = initial_state(without_adapter(adapted), 0)
     first = initial_state(adapted, 0)
     return {
-        "plain": initial_model(TINY, 0).to(CARD),
-        "experts": initial_model(experts, 0).to(CARD),
-        "adapters": adapted_model(adapted, first, base.__getitem__, BasePrecision.NF4, CARD),
+        "plain": initial_model(TINY, 0).to(GPU),
+        "experts": initial_model(experts, 0).to(GPU),
+        "adapters": adapted_model(adapted, first, base.__getitem__, BasePrecision.NF4, GPU),
     }
 
 
-def count_waits(model: Transformer, portions: int) -> int:
-    """How often the host waits for the card in a batch of so many portions."""
-    tokens_bt = torch.zeros((portions, 9), dtype=torch.int64).to(CARD)
-    with Card() as card:
+def count_waits(model: Transformer, micro_batches: int) -> int:
+    """Count the host synchronizations in a batch of so many micro-batches."""
+    tokens_bt = torch.zeros((micro_batches, 9), dtype=torch.int64).to(GPU)
+    with FakeGpu() as gpu:
         accumulate_gradients(model, tokens_bt, micro_batch=1)
-    return int(card.waits)
+    return int(gpu.waits)
 
 
 def main() -> None:
-    """Print what the checks for real cards find, and how often the host waits, as JSON."""
-    found: list[Finding | str] = []
-    setattr(state, "choose_devices", lambda name: (CARD if name == "card" else CPU,))  # noqa: B010
-    with Card(), tempfile.TemporaryDirectory() as folder:
-        check_bits(Setting("card", Path(folder), True, None, ()), found.append)
+    """Print the results of the GPU checks and the synchronization counts, as JSON."""
+    findings: list[Finding | str] = []
+    setattr(state, "choose_devices", lambda name: (GPU if name == "gpu" else CPU,))  # noqa: B010
+    with FakeGpu(), tempfile.TemporaryDirectory() as folder:
+        check_bits(Setting("gpu", Path(folder), True, None, ()), findings.append)
         waits = {
-            name: [count_waits(model, portions) for portions in (1, 4)]
+            name: [count_waits(model, micro_batches) for micro_batches in (1, 4)]
             for name, model in make_models().items()
         }
-    kept = {one.name: one.is_kept for one in found if isinstance(one, Finding)}
+    kept = {finding.name: finding.is_kept for finding in findings if isinstance(finding, Finding)}
     json.dump({"kept": kept, "waits": waits}, sys.stdout)
 
 
