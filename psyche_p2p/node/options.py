@@ -1,4 +1,4 @@
-"""What an operator tells one peer: everything that concerns this machine alone."""
+"""Local settings of one peer, as opposed to the run's shared config."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from psyche_p2p.wire.messages import InviteCode
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
 BASE_FOLDER = "base"
-"""What `run create` puts beside a run's file, and whoever begins the run finds there."""
+"""Names of the files that `run create` puts beside a run file, where founders find them."""
 _MEMBER_PORT_STEP, _JOINER_PORT_STEP, _RELAY_PORT_STEP = 1, 2, 3
 
 
 @dataclass(frozen=True, slots=True)
 class Listen:
-    """Where a peer listens: a port for libp2p, the two after it for bulk, one more for a relay.
+    """A peer's listen address: a port for libp2p, the next two for bulk, one more for a relay.
 
-    Or any that are free, with port 0.
+    Port 0 selects free ports.
     """
 
     host: str
@@ -45,7 +45,7 @@ class Listen:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether nobody but this machine can reach it."""
+        """True if only this machine can connect."""
         return self.host == "::1" or self.host.startswith("127.")
 
     @property
@@ -68,26 +68,26 @@ class Listen:
 
 
 class Reached(Enum):
-    """How others are to reach this machine's bulk plane."""
+    """The way in which other peers reach this machine's bulk servers."""
 
     AUTO = "auto"
-    """As a test at the start finds out."""
+    """Decided by a dial-back test at start-up."""
     DIRECT = "direct"
     RELAY = "relay"
 
 
 @dataclass(frozen=True, slots=True)
 class ReachChoice:
-    """What the operator says about reaching this machine."""
+    """The value of --reach."""
 
     how: Reached = Reached.AUTO
     relay: RelayAddress | None = None
-    """The only relay to use; None for whichever the network has."""
+    """The only relay to use; None for any relay of the network."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrustedBlock:
-    """A block of the run's log, from somebody whom the operator trusts."""
+    """A block of the run's log from a source that the operator trusts."""
 
     height: Height
     block_hash: BlockHash
@@ -98,25 +98,25 @@ class TrustedBlock:
 
 @dataclass(frozen=True, slots=True)
 class PeerOptions:
-    """How one peer runs."""
+    """The operator's settings for one peer."""
 
     home: Path
     bootstrap: tuple[Multiaddr, ...]
     run: str | None
-    """The run's name or id; None for the only one of the network."""
+    """The run's name or id; None for the network's only run."""
     run_file: Path | None
-    """The run's configuration, for a peer that begins it."""
+    """The run's config file, for a founder."""
     tier: Tier | None
     """None for a witness, which has no model."""
     listen: Listen
     announce: str | None
-    """The host that others should use, if it is not one of this machine's own."""
+    """The host to advertise, if it is not one of this machine's own addresses."""
     events: Path
     data_dir: Path | None
     checkpoint: Path | None = None
-    """What a run begins with that goes on from another; the first peers of it need it."""
+    """The checkpoint that a resumed run starts from; its founders need it."""
     base: str = ""
-    """Where the model is whose adapters the run trains: a folder, or a cached hub name."""
+    """The LoRA base model: a directory, or a cached hub name."""
     share_data: bool = False
     """Serve the run's files in `data_dir` to other peers."""
     share_base: bool = False
@@ -130,31 +130,31 @@ class PeerOptions:
     base_precision: str = "auto"
     offload: str = "auto"
     teacher: str = ""
-    """Of a peer that teaches the run by a model of its own: that one's folder or address."""
+    """The teacher model's directory or server URL, if this peer is a named teacher."""
     teacher_api: str = "vllm"
     name: str = ""
-    """What people call this peer."""
+    """The peer's display name."""
     device: str = "auto"
     threads: int = 0
     micro_batch: int = 0
     compile: bool = False
     store_bytes: int = 0
-    """How much disk blobs may take; 0 for what suits the model."""
+    """The blob store's disk budget; 0 derives it from the model's size."""
     parameters_bytes_per_s: float = math.inf
-    """How fast newcomers, all together, may take the parameters from this peer."""
+    """The total upload rate limit for serving weights to joining peers."""
     upload: str | None = None
-    """The repository on a hub that gets this peer's checkpoints."""
+    """The Hugging Face repository that receives this peer's checkpoints."""
     relay: bool = False
-    """Carry others' traffic as well."""
+    """Relay traffic for peers behind NAT."""
     reach: ReachChoice = ReachChoice()
-    tells_neighbours: bool = False
-    """Whether others on the local network may find the run through this peer."""
+    advertises_on_lan: bool = False
+    """Advertise the run on the LAN by mDNS."""
     invite_code: InviteCode | None = None
     """The code that this peer was given or found on the LAN; it may carry an invitation."""
     trusted_block: TrustedBlock | None = None
     """A log without this block is not followed."""
     trainer_command: tuple[str, ...] = ()
-    """What trains instead of our trainer: for tests and benchmarks."""
+    """A replacement for the trainer process, for tests and benchmarks."""
 
     @property
     def is_witness(self) -> bool:
@@ -162,7 +162,7 @@ class PeerOptions:
 
 
 def parse_listen(text: str) -> Listen:
-    """HOST, HOST:PORT or [HOST]:PORT; a ConfigError for anything else."""
+    """Parse HOST, HOST:PORT or [HOST]:PORT, or raise ConfigError."""
     if text.startswith("["):
         host, bracket, port = text[1:].partition("]")
         if not bracket:
@@ -183,7 +183,7 @@ def parse_listen(text: str) -> Listen:
 
 
 def parse_name(text: str) -> str:
-    """A peer's name; a ConfigError for one that could not be shown."""
+    """Validate a peer's display name, or raise ConfigError."""
     if len(text) > MAX_NAME_CHARACTERS or not is_printable(text):
         raise ConfigError(
             f"--name {text[:64]!r} cannot be a peer's name",
@@ -193,30 +193,30 @@ def parse_name(text: str) -> str:
 
 
 def parse_trusted_block(text: str) -> TrustedBlock:
-    """HEIGHT:HASH; a ConfigError for anything else."""
+    """Parse HEIGHT:HASH, or raise ConfigError."""
     height, _, digest = text.partition(":")
-    known: TrustedBlock | None = None
+    block: TrustedBlock | None = None
     with suppress(ValueError):
-        known = TrustedBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
-    if known is None or known.height < 1 or len(known.block_hash) != DIGEST_BYTES:
+        block = TrustedBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
+    if block is None or block.height < 1 or len(block.block_hash) != DIGEST_BYTES:
         raise ConfigError(
             f"--trusted-block {text!r} is not a block",
             "copy it from a peer of the run, which prints it when it begins to take part",
         )
-    return known
+    return block
 
 
 def parse_reach(text: str) -> ReachChoice:
-    """auto, direct, relay, or a relay's address; a ConfigError for anything else."""
+    """Parse auto, direct, relay or a relay address, or raise ConfigError."""
     if is_relay_address(text):
         return ReachChoice(Reached.RELAY, parse_relay_address(text))
     try:
         return ReachChoice(Reached(text))
     except ValueError as error:
-        known = ", ".join(one.value for one in Reached)
+        known = ", ".join(mode.value for mode in Reached)
         raise ConfigError(
-            f"--reach {text!r} means nothing",
-            f"say one of {known}, or a relay's address: relay/HOST:PORT/PEER_ID",
+            f"--reach {text!r} is invalid",
+            f"use one of {known}, or a relay's address: relay/HOST:PORT/PEER_ID",
         ) from error
 
 

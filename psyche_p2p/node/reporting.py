@@ -1,4 +1,4 @@
-"""What one decided block changed, and what was sent, as events and as lines for a person."""
+"""Events derived from decided blocks, traffic reports, and the log lines for events."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.spec.tokenizer_files import are_for_chats, read_companions
+from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.traffic import TrafficMeter
-from psyche_p2p.observe.model_card import CARD_FILE, describe_model
+from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.text import show_duration
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
 from psyche_p2p.wire.requests import LossReport
 
-_What = Literal["admitted", "dropped", "ejected", "withdrew"]
-_LEAVING: dict[MemberStatus, tuple[_What, str]] = {
+_Change = Literal["admitted", "dropped", "ejected", "withdrew"]
+_LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.DROPPED: ("dropped", "missed too many rounds"),
-    MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's word"),
+    MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
-_TRAFFIC_S, _LOOKS_A_REPORT = 1.0, 5
-_NAMED = 5
+_TRAFFIC_S, _SAMPLES_PER_REPORT = 1.0, 5
+_MAX_NAMES = 5
 _log = get_logger(__name__)
 
 
 def report_step(before: State, after: State, block: Block) -> Iterator[events.Event]:
-    """Everything a block changed that people and supervisors care about."""
+    """Yield the events for the state change that a block caused."""
     yield from find_misconduct(before, after, block)
     yield from _changes(before, after)
 
@@ -51,38 +51,45 @@ def phase_event(state: State) -> events.PhaseEntered:
     return events.PhaseEntered(state.phase.name, state.epoch, state.height)
 
 
-def standing_event(state: State) -> events.MembersListed:
-    """Who is in the run, and what each does for it."""
+def members_event(state: State) -> events.MembersListed:
+    """Build the event that lists the active members and their work."""
     members = state.active_members
     slots = state.open_rounds[-1].slots if state.open_rounds else ()
     samples = {slot.trainer: slot.batch.size for slot in slots}
-    earned = {one.peer: one.points + one.epoch_points for one in state.accounts}
+    earned = {account.peer: account.points + account.epoch_points for account in state.accounts}
     return events.MembersListed(
-        peers=tuple(one.peer for one in members),
-        names=tuple(one.join.name for one in members),
-        tiers=tuple(one.join.tier if Role.TRAINER in one.join.roles else -1 for one in members),
-        devices=tuple(one.join.capabilities.device for one in members),
-        tokens_per_s=tuple(one.tokens_per_s for one in members),
-        samples=tuple(samples.get(one.peer, 0) for one in members),
-        points=tuple(earned.get(one.peer, 0) for one in members),
+        peers=tuple(member.peer for member in members),
+        names=tuple(member.join.name for member in members),
+        tiers=tuple(
+            member.join.tier if Role.TRAINER in member.join.roles else -1 for member in members
+        ),
+        devices=tuple(member.join.capabilities.device for member in members),
+        tokens_per_s=tuple(member.tokens_per_s for member in members),
+        samples=tuple(samples.get(member.peer, 0) for member in members),
+        points=tuple(earned.get(member.peer, 0) for member in members),
     )
 
 
-def report_losses(course: RunHistory) -> tuple[LossReport, ...]:
-    """The newest losses that a peer knows of, for visitors of its run."""
-    curves = [(None, course.loss), *((Tier(tier), one) for tier, one in course.heldout.items())]
+def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
+    """Return the latest training and held-out losses, for light clients."""
+    curves = [
+        (None, history.loss),
+        *((Tier(tier), curve) for tier, curve in history.heldout.items()),
+    ]
     newest = ((tier, curve.last) for tier, curve in curves)
-    return tuple(LossReport(tier, RoundIndex(one.round), one.loss) for tier, one in newest if one)
+    return tuple(
+        LossReport(tier, RoundIndex(point.round), point.loss) for tier, point in newest if point
+    )
 
 
 async def report_traffic(daemon: Daemon, emit: Callable[[events.Event], None]) -> None:
-    """Say now and then how much we and our daemon sent and received, and when cancelled."""
+    """Emit the byte counts of this process and its daemon, periodically and on cancellation."""
     meter = TrafficMeter()
     try:
-        for looks in count(1):
+        for samples in count(1):
             await asyncio.sleep(_TRAFFIC_S)
-            meter.look(pid for pid in (os.getpid(), daemon.pid) if pid is not None)
-            if looks % _LOOKS_A_REPORT == 0:
+            meter.sample(pid for pid in (os.getpid(), daemon.pid) if pid is not None)
+            if samples % _SAMPLES_PER_REPORT == 0:
                 emit(events.Traffic(meter.sent_bytes, meter.received_bytes))
     finally:
         emit(events.Traffic(meter.sent_bytes, meter.received_bytes))
@@ -98,16 +105,16 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     yield from _probation(before, after)
     if after.phase is not before.phase:
         yield phase_event(after)
-    # every so many rounds that it takes the same room a round in large runs and in small ones
+    # every n rounds with n members, so that the event log grows at the same rate in any run
     is_time = after.closed_count % max(1, len(after.active_members)) == 0
     has_closed = after.closed_count > before.closed_count
     if (has_closed and is_time) or after.phase is not before.phase:
-        yield standing_event(after)
+        yield members_event(after)
 
 
 def _round_closed(before: State, after: State) -> events.RoundClosed:
     closed, opened = after.closed_rounds[-1], before.open_rounds[0]
-    accepted = tuple(one.trainer for one in closed.accepted)
+    accepted = tuple(blob.trainer for blob in closed.accepted)
     delivered = {*accepted, *(update.trainer for update in closed.probation)}
     return events.RoundClosed(
         round=closed.round,
@@ -120,22 +127,22 @@ def _round_closed(before: State, after: State) -> events.RoundClosed:
 
 
 def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
-    known = {one.peer: one.status for one in before.members}
+    known = {member.peer: member.status for member in before.members}
     is_new_epoch = before.phase is Phase.WARMUP and after.phase is Phase.TRAIN
-    for one in after.members:
-        was = known.get(one.peer)
-        if one.status is MemberStatus.ACTIVE and is_new_epoch and was is not MemberStatus.ACTIVE:
-            yield events.MemberChanged(one.peer, "admitted", f"epoch {after.epoch}")
-        elif one.status is not MemberStatus.ACTIVE and was not in (None, one.status):
-            yield events.MemberChanged(one.peer, *_LEAVING[one.status])
+    for member in after.members:
+        was = known.get(member.peer)
+        if member.status is MemberStatus.ACTIVE and is_new_epoch and was is not MemberStatus.ACTIVE:
+            yield events.MemberChanged(member.peer, "admitted", f"epoch {after.epoch}")
+        elif member.status is not MemberStatus.ACTIVE and was not in (None, member.status):
+            yield events.MemberChanged(member.peer, *_LEAVING[member.status])
     if is_new_epoch:
-        entered = {one.peer for one in after.members}
+        entered = {member.peer for member in after.members}
         for peer, was in known.items():
             if was is MemberStatus.ACTIVE and peer not in entered:
                 reason = f"was not ready when epoch {after.epoch} began"
                 yield events.MemberChanged(peer, "dropped", reason)
-    waiting = {one.peer for one in (*after.applicants, *after.entrants)}
-    for peer in (one.peer for one in after.accounts if one.is_banned):
+    waiting = {entry.peer for entry in (*after.applicants, *after.entrants)}
+    for peer in (account.peer for account in after.accounts if account.is_banned):
         earlier = before.find_account(peer)
         is_banned_now = earlier is None or not earlier.is_banned
         if is_banned_now and peer not in known and peer not in waiting:
@@ -164,11 +171,11 @@ def _probation_terms(state: State, member: Member) -> str:
     return f"no voter can audit it, so its work counts only after the owner runs: {invite}"
 
 
-def say_event(event: events.Event, course: RunHistory) -> None:
-    """The line for a person, of what a person should know; `course` is the run until then."""
+def log_event(event: events.Event, history: RunHistory) -> None:
+    """Log an event if it matters to the operator."""
     match event:
         case events.RoundClosed():
-            _log.info("round closed", **_describe_round(event, course))
+            _log.info("round closed", **_describe_round(event, history))
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.DistillStatsMeasured():
@@ -176,18 +183,18 @@ def say_event(event: events.Event, course: RunHistory) -> None:
         case events.MemberChanged():
             _log.info(f"member {event.what}", peer=short_id(event.peer), reason=event.reason)
         case events.JoinRefused():
-            _log.warning("a join is refused", peer=event.peer, reason=event.reason)
+            _log.warning("join refused", peer=event.peer, reason=event.reason)
         case events.PeerFaulted():
-            _log.warning("a peer is at fault", peer=event.peer, reason=event.reason)
+            _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
         case events.Audited():
             peer, rounds = short_id(event.peer), f"{event.first_round}+{event.rounds}"
-            _log.info("work done again", peer=peer, rounds=rounds, found=event.verdict)
+            _log.info("audit finished", peer=peer, rounds=rounds, verdict=event.verdict)
         case events.UpdateExcluded():
             peers = ",".join(map(short_id, event.trainers))
-            _log.warning("votes that do not count", round=event.round, trainers=peers)
+            _log.warning("updates excluded from aggregation", round=event.round, trainers=peers)
         case events.Diverged():
             _log.error(
-                "our parameters are not the run's: taking the others'",
+                "weights diverged; resyncing from peers",
                 rounds=event.param_round,
                 ours=event.ours[:16],
                 theirs=event.theirs[:16],
@@ -198,27 +205,27 @@ def say_event(event: events.Event, course: RunHistory) -> None:
             pass
 
 
-def _describe_round(closed: events.RoundClosed, course: RunHistory) -> dict[str, Any]:
+def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str, Any]:
     fields: dict[str, Any] = {"round": closed.round, "accepted": closed.accepted}
     if closed.missed:
         fields["missed"] = ",".join(map(short_id, closed.missed))
-    if course.loss.last is not None and course.loss.last.round == closed.round:
-        fields["loss"] = round(course.loss.last.loss, 3)
-    if course.seconds_left is not None:
-        fields["left"] = show_duration(course.seconds_left)
+    if history.loss.last is not None and history.loss.last.round == closed.round:
+        fields["loss"] = round(history.loss.last.loss, 3)
+    if history.seconds_left is not None:
+        fields["left"] = show_duration(history.seconds_left)
     return fields
 
 
-def what_is_missing(state: State, awaited: Sequence[PeerId]) -> str | None:
-    """Why the run stands still; None if nothing but a little time is missing.
+def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
+    """Explain why the run is stalled; None if it only needs a little time.
 
-    `awaited` are voters who are away, some of whom are needed.
+    `awaited` are the offline voters, some of whom are needed for a quorum.
     """
     if awaited:
-        names = {one.peer: one.join.name for one in state.members}
-        who = ", ".join(names.get(peer) or short_id(peer) for peer in awaited[:_NAMED])
-        more = f" and {len(awaited) - _NAMED} more" if len(awaited) > _NAMED else ""
-        return f"nothing can be decided before more of these are back: {who}{more}"
+        names = {member.peer: member.join.name for member in state.members}
+        who = ", ".join(names.get(peer) or short_id(peer) for peer in awaited[:_MAX_NAMES])
+        more = f" and {len(awaited) - _MAX_NAMES} more" if len(awaited) > _MAX_NAMES else ""
+        return f"no quorum until more of these voters are back: {who}{more}"
     if state.phase is Phase.PAUSED:
         return "the owner has paused the run"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
@@ -230,20 +237,22 @@ def what_is_missing(state: State, awaited: Sequence[PeerId]) -> str | None:
     if any(state.is_keeper(applicant.join) for applicant in state.applicants):
         return "every trainer here is on probation: the run waits for an invited or voting trainer"
     tier = state.largest_known_tier
-    return f"nobody here trains tier {tier}, the largest model there is: start a peer with it"
+    return f"no peer trains tier {tier}, the largest sub-model: start a peer with that tier"
 
 
-def write_card(folder: Path, config: RunConfig, course: RunHistory, param_round: int) -> None:
-    """Let a checkpoint say what it is; one without a card is as good."""
-    card = describe_model(config, course, param_round)
+def write_model_card(
+    folder: Path, config: RunConfig, history: RunHistory, param_round: int
+) -> None:
+    """Write a checkpoint's model card. A failure is only logged."""
+    text = describe_model(config, history, param_round)
     try:
-        write_atomically(folder / CARD_FILE, card.encode())
+        write_atomically(folder / MODEL_CARD_FILE, text.encode())
     except StorageError as error:
         _log.warning("a checkpoint has no model card", cause=str(error))
 
 
-def find_trial(folder: Path) -> str:
-    """The command with which a person tries a checkpoint."""
-    is_for_chats = are_for_chats(read_companions(folder))
-    words = "--chat" if is_for_chats else '--prompt "Once upon a time"'
-    return f"psyche-peer generate --checkpoint {shlex.quote(str(folder))} {words}"
+def format_generate_command(folder: Path) -> str:
+    """Return the shell command that generates text from a checkpoint."""
+    is_for_chats = has_chat_template(read_tokenizer_files(folder))
+    arguments = "--chat" if is_for_chats else '--prompt "Once upon a time"'
+    return f"psyche-peer generate --checkpoint {shlex.quote(str(folder))} {arguments}"

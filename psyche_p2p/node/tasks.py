@@ -1,21 +1,20 @@
-"""One tree of tasks: they live together, and the first that fails ends them all.
-
-What comes before a tree, one step after the other, is ended by `finish_unless`.
-"""
+"""Structured concurrency for a peer: a group of tasks in which the first failure ends all."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from typing_extensions import Self
 
 from psyche_p2p.net.tasks import end_tasks
 
+ResultT = TypeVar("ResultT")
+
 
 class TaskTree:
-    """Tasks that end only when they are done for good; entered, and awaited with `wait`."""
+    """A group of tasks that share one fate. Enter it, then supervise it with `wait`."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
@@ -26,26 +25,26 @@ class TaskTree:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        while self._tasks:  # one that ends may yet start another
+        while self._tasks:  # a task may start another while it is cancelled
             await end_tasks(tuple(self._tasks))
-            await asyncio.sleep(0)  # so that those that ended are taken off
+            await asyncio.sleep(0)  # let the done callbacks remove the ended tasks
         if self._failed is not None and self._failed.done() and not self._failed.cancelled():
-            self._failed.exception()  # seen: whoever waited for it has it
+            self._failed.exception()  # mark as retrieved: `wait` has raised it
 
     def start(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a task; its failure is the tree's."""
+        """Start a task whose failure fails the tree."""
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task
 
     def fail(self, error: BaseException) -> None:
-        """End everything with this error, unless another was first."""
+        """Fail the tree with `error`, unless it has failed already."""
         if self._failed is not None and not self._failed.done():
             self._failed.set_exception(error)
 
     async def wait(self, done: asyncio.Event) -> None:
-        """Until the event is set, or a task fails: then raise what it raised."""
+        """Wait until `done` is set, or raise the exception of the first task that fails."""
         assert self._failed is not None, "used outside its context"
         waiting = asyncio.create_task(done.wait())
         either: set[asyncio.Future[Any]] = {waiting, self._failed}
@@ -64,20 +63,17 @@ class TaskTree:
 
 
 async def forward(first: asyncio.Event, then: asyncio.Event) -> None:
-    """Set one event once another is."""
+    """Set `then` once `first` is set."""
     await first.wait()
     then.set()
 
 
-async def finish_unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
-    """Whether the work was finished before the event was set, which ends it half-done."""
+async def finish_unless(stop: asyncio.Event, work: Coroutine[Any, Any, ResultT]) -> ResultT | None:
+    """Return the result of `work`, or cancel it and return None if `stop` is set first."""
     working = asyncio.create_task(work)
     stopping = asyncio.create_task(stop.wait())
     try:
         await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
     finally:
         await end_tasks((working, stopping))
-    if working.cancelled():
-        return False
-    working.result()
-    return True
+    return None if working.cancelled() else working.result()

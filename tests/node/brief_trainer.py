@@ -1,4 +1,4 @@
-"""Trainers without torch that live only so long: `brief_trainer.py FATES IN OUT`."""
+"""A fake trainer without torch that fails as scripted: `brief_trainer.py FATES IN OUT`."""
 
 from __future__ import annotations
 

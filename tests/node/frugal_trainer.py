@@ -1,4 +1,4 @@
-"""The real trainer, but that it leaves the data which it does not need where it is."""
+"""The real trainer without its background prefetch of data."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from psyche_p2p.train import __main__ as trainer
 
 
 def fetch_nothing(_: RemoteTokens) -> None:
-    """What a trainer does in the background would hide what it reads."""
+    """Skip the prefetch, which would hide which samples the trainer reads."""
 
 
 if __name__ == "__main__":

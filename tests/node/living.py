@@ -1,4 +1,4 @@
-"""Whole peers in one process, with real daemons, ports and trainers; waited for by their events."""
+"""Real peers in one process, with daemons, ports and trainers, observed through their events."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EventT = TypeVar("EventT", bound=events.Event)
 
 
 def make_config(**sections: dict[str, Any]) -> RunConfig:
-    """The nano run with short waits; keyword arguments override keys of its sections."""
+    """Return the nano config with short waits; keyword arguments override keys by section."""
     values = load_run_config(NANO).model_dump()
     values["members"] |= {"waiting_for_members_extra_s": 0.5, "open": True}
     values["rounds"] |= {"cooldown_s": 0.5, "max_round_train_s": 120.0, "epoch_s": 3600.0}
@@ -39,7 +39,7 @@ def write_run_file(config: RunConfig, path: Path) -> Path:
 
 
 class LivingPeer:
-    """A peer that runs, and everything it reported."""
+    """A running peer and the events that it has emitted."""
 
     def __init__(self) -> None:
         self.events: list[events.Event] = []
@@ -55,8 +55,8 @@ class LivingPeer:
     async def until(
         self, kind: type[EventT], fits: Callable[[EventT], bool] = lambda _: True
     ) -> EventT:
-        """The first event of a kind that fits; what ended the peer, if it ended before."""
-        while (found := self.find(kind, fits)) is None:
+        """Wait for the first matching event; re-raise the peer's error if it ends first."""
+        while (event := self.find(kind, fits)) is None:
             assert self.task is not None
             if self.task.done():
                 self.task.result()
@@ -64,15 +64,17 @@ class LivingPeer:
             news = asyncio.create_task(self._news.wait())
             await asyncio.wait({news, self.task}, return_when=asyncio.FIRST_COMPLETED)
             news.cancel()
-        return found
+        return event
 
     def find(
         self, kind: type[EventT], fits: Callable[[EventT], bool] = lambda _: True
     ) -> EventT | None:
-        return next((one for one in self.events if isinstance(one, kind) and fits(one)), None)
+        return next(
+            (event for event in self.events if isinstance(event, kind) and fits(event)), None
+        )
 
     async def address(self) -> Multiaddr:
-        """What others join with."""
+        """Wait for the peer's bootstrap address."""
         return require_peer_address((await self.until(events.Started)).addresses[0])
 
 
@@ -105,7 +107,7 @@ def _have_key(home: Path, identity: Identity) -> None:
 async def living(
     home: Path, identity: Identity | None = None, **changes: Any
 ) -> AsyncIterator[LivingPeer]:
-    """A peer for as long as the block lasts."""
+    """Run a peer for the duration of the block."""
     if identity is not None:
         _have_key(home, identity)
     peer = LivingPeer()

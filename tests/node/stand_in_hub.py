@@ -1,4 +1,4 @@
-"""A Hugging Face hub on this machine: what it is given, and files that it gives nobody."""
+"""A local fake of the Hugging Face Hub that accepts uploads and gates all downloads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TOKEN = "hf_a_token_of_the_tests"
 
 
 class StandInHub:
-    """What was uploaded, commit after commit; may refuse some of them."""
+    """The record of uploaded commits, and the number to refuse."""
 
     def __init__(self) -> None:
         self.url = ""
@@ -38,7 +38,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
@@ -49,9 +49,9 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.path == "/api/validate-yaml":
             self._answer({"errors": [], "warnings": []})
         elif "/preupload/" in self.path:
-            self._answer({"files": [_mode(one) for one in json.loads(body)["files"]]})
+            self._answer({"files": [_mode(file) for file in json.loads(body)["files"]]})
         elif self.path.endswith("/info/lfs/objects/batch"):
-            objects = [self._place(one) for one in json.loads(body)["objects"]]
+            objects = [self._place(blob) for blob in json.loads(body)["objects"]]
             self._answer({"transfer": "basic", "objects": objects})
         elif "/commit/" in self.path:
             self._commit([json.loads(line) for line in body.splitlines()])
@@ -67,13 +67,13 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if "/tree/" in self.path:
             self._answer([{"type": "file", "path": "config.json", "size": 2, "oid": "0" * 40}])
-        elif "/nobody/" in self.path:
+        elif "/unknown/" in self.path:
             self._answer({"error": "Repository not found"}, 404, "RepoNotFound")
         else:
             self._answer({"id": self.path, "siblings": [], "sha": "0" * 40})
 
     def do_HEAD(self) -> None:
-        """All files are only for those who accepted a licence."""
+        """Refuse the download, as for a gated repository."""
         self.send_response(403)
         self.send_header("X-Error-Code", "GatedRepo")
         self.end_headers()
@@ -128,7 +128,7 @@ def _mode(wanted: dict[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def stand_in_hub() -> Iterator[StandInHub]:
-    """A hub that listens while the block lasts."""
+    """Serve a fake hub for the duration of the block."""
     hub = StandInHub()
     with _Server(hub) as server:
         thread = threading.Thread(target=server.serve_forever)

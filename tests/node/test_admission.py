@@ -33,7 +33,7 @@ from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.coordinator.invited import OWNER, make_code
 from tests.coordinator.world import identity, make_config
-from tests.net.builders import PATIENT, joiner_client, make_blob, make_person, open_store
+from tests.net.builders import LONG_TIMEOUTS, joiner_client, make_blob, make_person, open_store
 from tests.node.codes import write_code
 from tests.node.living import options_of
 
@@ -73,7 +73,7 @@ async def hosting(folder: Path, inviter: Inviter | None = None) -> AsyncIterator
 
 
 def client_of(key: Identity, ticket: Ticket | None) -> BulkClient:
-    return BulkClient(None, PATIENT, make_pass=partial(make_pass, key, RUN, ticket))
+    return BulkClient(None, LONG_TIMEOUTS, make_pass=partial(make_pass, key, RUN, ticket))
 
 
 async def test_invited_key_downloads(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ async def test_uninvited_key_gets_neither_data_nor_parameters(tmp_path: Path, wh
         "no pass": joiner_client(),
         "no ticket": client_of(STRANGER, None),
         "another's ticket": client_of(STRANGER, TICKET),
-        "another's pass": BulkClient(None, PATIENT, make_pass=lambda _: shown_elsewhere),
+        "another's pass": BulkClient(None, LONG_TIMEOUTS, make_pass=lambda _: shown_elsewhere),
     }[who]
     async with hosting(tmp_path) as host, client:
         with pytest.raises(NotAdmitted):

@@ -1,4 +1,4 @@
-"""A newcomer without the model beside a run's adapters trains beside what it fetches from peers."""
+"""A peer that joins a LoRA run without the base model downloads it from other peers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.events import Trained
 from psyche_p2p.ids import Tier
-from tests.model.known_models import make_known_run
+from tests.model.pretrained_models import make_pretrained_run
 from tests.node.living import living, write_run_file
 
 
 @pytest.mark.slow
-async def test_who_finds_no_model_gets_it_from_the_runs_peers(tmp_path: Path) -> None:
-    values = make_known_run(tmp_path, "llama", lora=4).model_dump()
-    values["model"]["pretrained"]["name"] = "nobody/nothing"
+async def test_joining_peer_downloads_base_model_from_peers(tmp_path: Path) -> None:
+    values = make_pretrained_run(tmp_path, "llama", lora=4).model_dump()
+    values["model"]["pretrained"]["name"] = "missing/model"
     values["members"] |= {"init_min_members": 2, "open": True}
     values["data"]["serve_to_peers"] = True
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
@@ -33,8 +33,8 @@ async def test_who_finds_no_model_gets_it_from_the_runs_peers(tmp_path: Path) ->
     ) as founder:
         address = await founder.address()
         hub = "http://127.0.0.1:9"  # refused, so the peers are asked
-        async with living(tmp_path / "b", tier=whole, bootstrap=(address,), hub=hub) as newcomer:
-            await newcomer.until(Trained)
+        async with living(tmp_path / "b", tier=whole, bootstrap=(address,), hub=hub) as joiner:
+            await joiner.until(Trained)
     (fetched,) = (tmp_path / "b").glob("runs/*/base")
     for name in ("model.safetensors", "config.json", "tokenizer.json", "chat_template.jinja"):
         assert (fetched / name).read_bytes() == (known / name).read_bytes()

@@ -1,4 +1,4 @@
-"""The log on disk: what a crash or a bad disk leaves of it, and what is served from it."""
+"""The block log on disk: reading back, torn writes and corruption."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def filled(path: Path) -> BlockLog:
     return store
 
 
-def test_what_was_appended_is_read_back_after_opening_again(tmp_path: Path) -> None:
+def test_appended_blocks_are_read_back_after_reopening(tmp_path: Path) -> None:
     filled(tmp_path / "log").close()
     again = BlockLog.open(tmp_path / "log")
     assert again.head == LOG.head
     assert again.height == len(LOG.decided)
     assert tuple(again.blocks(Height(1), 1000)) == tuple(LOG.decided)
     assert list(again.blocks(Height(again.height + 1), 5)) == []
-    assert [one.block.height for one in again.blocks(Height(2), 2)] == [2, 3]
+    assert [decided.block.height for decided in again.blocks(Height(2), 2)] == [2, 3]
 
 
-def test_an_entry_cut_short_at_any_byte_is_dropped_and_written_again(tmp_path: Path) -> None:
+def test_truncated_entry_is_dropped_and_can_be_rewritten(tmp_path: Path) -> None:
     path = tmp_path / "log"
     store = filled(path)
     store.close()
@@ -50,7 +50,7 @@ def test_an_entry_cut_short_at_any_byte_is_dropped_and_written_again(tmp_path: P
         assert path.read_bytes() == whole
 
 
-def test_zeros_that_a_power_cut_left_behind_the_log_are_no_blocks(tmp_path: Path) -> None:
+def test_trailing_zeros_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "log"
     filled(path).close()
     whole = path.read_bytes()
@@ -60,7 +60,7 @@ def test_zeros_that_a_power_cut_left_behind_the_log_are_no_blocks(tmp_path: Path
     assert path.read_bytes() == whole
 
 
-def test_a_block_out_of_turn_is_refused(tmp_path: Path) -> None:
+def test_out_of_order_block_is_refused(tmp_path: Path) -> None:
     store = BlockLog.create(tmp_path / "log", LOG.head)
     with pytest.raises(StorageError, match="block 2 does not follow 0"):
         store.append(LOG.decided[1])
@@ -79,7 +79,7 @@ def test_a_damaged_block_is_named_when_it_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"\xff" * 64])
-def test_something_else_is_not_taken_for_a_log(tmp_path: Path, content: bytes) -> None:
+def test_other_file_is_not_opened_as_a_log(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "log").write_bytes(content)
     with pytest.raises((StorageError, BrokenLog)):
         BlockLog.open(tmp_path / "log")

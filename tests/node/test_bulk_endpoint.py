@@ -1,4 +1,4 @@
-"""What newcomers take leaves the line to the updates of rounds: on real sockets."""
+"""The bulk endpoint's connection and bandwidth limits, on real sockets."""
 
 from __future__ import annotations
 
@@ -39,29 +39,29 @@ MEMBER = make_person("member")
 def open_endpoint(
     folder: Path, parameters_bytes_per_s: float = math.inf
 ) -> tuple[BulkEndpoint, ServedRun]:
-    """That of a member who trusts Alice."""
+    """Create the endpoint of a member that trusts Alice."""
     clock = SystemClock()
     store, trust = open_store(folder / "member"), MemberTrust(clock)
     trust.replace([ALICE.pinned])
-    nothing_said = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
-    served = ServedRun(make_config(), store, nothing_said, clock)
+    statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
+    served = ServedRun(make_config(), store, statements, clock)
     credentials = Credentials(RelayUser(MEMBER.identity, RUN), MEMBER.tls, trust)
     listen = Listen("127.0.0.1", 0)
     return BulkEndpoint(listen, credentials, served, clock, parameters_bytes_per_s), served
 
 
-async def test_who_holds_hundreds_of_connections_keeps_no_newcomer_out(tmp_path: Path) -> None:
+async def test_hundreds_of_idle_connections_do_not_lock_out_a_joining_peer(tmp_path: Path) -> None:
     endpoint, served = open_endpoint(tmp_path)
-    async with endpoint, joiner_client() as newcomer:
+    async with endpoint, joiner_client() as joiner:
         place = "127.0.0.1", endpoint.joiners.ports[0]
         with ExitStack() as held:
             for _ in range(500):
                 held.enter_context(socket.create_connection(place))
             contact = Contact(MEMBER.pinned, f"127.0.0.1:{place[1]}")
-            assert (await newcomer.describe(contact, served.run_id)).genesis is None
+            assert (await joiner.describe(contact, served.run_id)).genesis is None
 
 
-async def test_parameters_leave_at_their_own_pace_and_updates_at_once(tmp_path: Path) -> None:
+async def test_snapshots_are_rate_limited_and_updates_are_not(tmp_path: Path) -> None:
     endpoint, served = open_endpoint(tmp_path, RATE_CHUNKS * CHUNK)
     for blob in (PARAMETERS, UPDATE):
         served.store.add(blob)
@@ -81,4 +81,6 @@ async def test_parameters_leave_at_their_own_pace_and_updates_at_once(tmp_path: 
         assert not slow.done()
         assert await slow == PARAMETERS.manifest.size_bytes
         took_s = asyncio.get_running_loop().time() - began
-        assert took_s > (CHUNKS - 2) / RATE_CHUNKS, "the first chunk is saved up, the last small"
+        assert took_s > (CHUNKS - 2) / RATE_CHUNKS, (
+            "the first chunk is the burst, the last is small"
+        )

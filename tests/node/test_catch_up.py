@@ -1,4 +1,4 @@
-"""Coming to the head of the log, and asking for what one lacks only as long as that is of use."""
+"""Block log sync: pulling blocks, replay, fork detection and trusted blocks."""
 
 from __future__ import annotations
 
@@ -44,24 +44,24 @@ def run() -> Recorded:
 
 
 class Client:
-    """Answers for another peer, and notes from which height on it was asked."""
+    """A fake bulk client that records the first height of each request."""
 
     def __init__(self, answer: Answer) -> None:
         self._answer = answer
-        self.asked: list[int] = []
+        self.requested: list[int] = []
 
     async def log(self, _contact: object, first: Height, count: int) -> Sequence[DecidedBlock]:
-        self.asked.append(first)
+        self.requested.append(first)
         return self._answer(first, count)
 
 
 class Endpoint:
-    """The other peer, as it answers members and strangers."""
+    """A fake endpoint and directory for one other peer."""
 
     peer = OTHER
 
-    def __init__(self, to_members: Answer, to_strangers: Answer) -> None:
-        self.client, self.joiner_client = Client(to_members), Client(to_strangers)
+    def __init__(self, to_members: Answer, to_joiners: Answer) -> None:
+        self.client, self.joiner_client = Client(to_members), Client(to_joiners)
 
     def members(self) -> dict[str, object]:
         return {OTHER: self}
@@ -69,16 +69,16 @@ class Endpoint:
     join_endpoints = members
 
     def pull(self) -> Follower:
-        """Who lacks every block asks the other peer for them, and is done."""
+        """Pull from the other peer into a member that has no blocks."""
         lacking = Follower(World.start(CONFIG, JOINS), CONFIG, identity(1).peer_id)
         lacking.start()
 
         async def scenario() -> None:
             both: Any = self
             async with TaskTree() as tree:
-                tell: Any = lacking.tell
+                dispatch: Any = lacking.handle
                 at_once = partial(asyncio.sleep, 0)
-                puller = BlockPuller(lacking.member, both, both, tree, tell, at_once)
+                puller = BlockPuller(lacking.member, both, both, tree, dispatch, at_once)
                 puller.pull_from(OTHER)
                 puller.pull_from(OTHER)  # it is being asked already
                 (pulling,) = [task for task in asyncio.all_tasks() if "pull" in task.get_name()]
@@ -92,22 +92,22 @@ def unreachable(_first: Height, _count: int) -> Sequence[DecidedBlock]:
     raise Unavailable("a stranger")
 
 
-def test_all_blocks_that_another_has_are_fetched(run: Recorded) -> None:
+def test_all_missing_blocks_are_pulled(run: Recorded) -> None:
     blocks = run.decided
     endpoint = Endpoint(unreachable, lambda first, count: blocks[first - 1 : first - 1 + count])
     assert endpoint.pull().member.state == run.world.state
-    assert endpoint.client.asked == [1]
-    assert endpoint.joiner_client.asked == [1, 65]
+    assert endpoint.client.requested == [1]
+    assert endpoint.joiner_client.requested == [1, 65]
 
 
-def test_a_liar_is_not_asked_for_more_of_its_blocks(run: Recorded) -> None:
-    """It never runs out of them."""
+def test_pull_stops_when_blocks_bring_no_progress(run: Recorded) -> None:
+    """A Byzantine peer never runs out of blocks."""
     endpoint = Endpoint(lambda _, count: run.decided[1 : 1 + count], unreachable)
     assert endpoint.pull().member.state.height == 0
-    assert endpoint.client.asked == [1]
+    assert endpoint.client.requested == [1]
 
 
-def test_what_is_on_this_disk_is_replayed_in_its_order(run: Recorded, tmp_path: Path) -> None:
+def test_local_log_is_replayed_in_order(run: Recorded, tmp_path: Path) -> None:
     log = BlockLog.create(tmp_path / "log", run.head)
     for decided in run.decided:
         log.append(decided)
@@ -117,13 +117,13 @@ def test_what_is_on_this_disk_is_replayed_in_its_order(run: Recorded, tmp_path: 
     assert heights == list(range(len(run.decided) + 1))
 
 
-# Two logs of one run: whoever once decided alone can write it anew
+# Forks: a peer that once held a quorum alone can rewrite the log
 
 ALONE = make_config(run={"total_rounds": 200})
 
 
 def history(length: int, other_from: int = 1 << 30) -> list[DecidedBlock]:
-    """What a lone founder decided; it can decide something else from any height on."""
+    """Build the log of a single founder, forked from height `other_from` on."""
     world, decided = World.start(ALONE, {1: make_join()}), list[DecidedBlock]()
     while len(decided) < length:
         if len(decided) + 1 == other_from:
@@ -138,23 +138,23 @@ def history(length: int, other_from: int = 1 << 30) -> list[DecidedBlock]:
 
 
 @dataclass(frozen=True)
-class Door:
+class LogPeer:
     """Another peer with a log."""
 
     blocks: Sequence[DecidedBlock]
     peer: PeerId = OTHER
 
-    async def log(self, contact: Door, first: Height, count: int) -> Sequence[DecidedBlock]:
+    async def log(self, contact: LogPeer, first: Height, count: int) -> Sequence[DecidedBlock]:
         return contact.blocks[first - 1 : first - 1 + count]
 
 
 def compare(folder: Path, *others: Sequence[DecidedBlock]) -> None:
-    """We have come to the head of the true log, and know these doors."""
+    """Run the fork check with the true log against peers that have these logs."""
     log = BlockLog.create(folder / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     for decided in TRUE:
         log.append(decided)
-    doors: Any = [Door(blocks) for blocks in others]
-    asyncio.run(require_one_log(log, doors[0], doors))
+    contacts: Any = [LogPeer(blocks) for blocks in others]
+    asyncio.run(require_one_log(log, contacts[0], contacts))
 
 
 FOUNDER = {1: make_join()}
@@ -162,62 +162,60 @@ TRUE = history(20)
 
 
 @pytest.mark.parametrize("length", [0, 3, 19, 20, 30])
-def test_a_log_that_is_shorter_or_longer_is_the_same(length: int, tmp_path: Path) -> None:
+def test_shorter_or_longer_log_is_not_a_fork(length: int, tmp_path: Path) -> None:
     compare(tmp_path, history(length))
 
 
 @pytest.mark.parametrize(("height", "length"), [(1, 30), (7, 30), (20, 20), (7, 12)])
-def test_two_logs_that_were_both_decided_are_a_fork_and_no_lie(
-    height: int, length: int, tmp_path: Path
-) -> None:
+def test_two_certified_logs_are_a_fork(height: int, length: int, tmp_path: Path) -> None:
     with pytest.raises(ForkedLog, match=f"quorum decided both: block {height} is"):
         compare(tmp_path, TRUE, history(length, other_from=height), TRUE[:5])
 
 
-def test_who_came_back_first_compares_when_others_are_there(
+def test_first_restarted_peer_checks_for_forks_once_others_appear(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "_LATER_S", 0.0)
+    monkeypatch.setattr(catch_up, "_FORK_CHECK_DELAY_S", 0.0)
     log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     for decided in TRUE:
         log.append(decided)
-    found: Any = Found([Door(history(30, other_from=7))])
+    directory: Any = Directory([LogPeer(history(30, other_from=7))])
     with pytest.raises(ForkedLog):
-        asyncio.run(compare_later(log, found.doors[0], found))
+        asyncio.run(compare_later(log, directory.contacts[0], directory))
 
 
 @dataclass(frozen=True)
-class Found:
-    """A directory with these doors."""
+class Directory:
+    """A directory of these peers."""
 
-    doors: Sequence[Door]
+    contacts: Sequence[LogPeer]
 
-    async def find_join_endpoints(self, _count: int) -> Sequence[Door]:
-        return self.doors
+    async def find_join_endpoints(self, _count: int) -> Sequence[LogPeer]:
+        return self.contacts
 
-    def join_endpoints(self) -> dict[PeerId, Door]:
-        return {one.peer: one for one in self.doors}
+    def join_endpoints(self) -> dict[PeerId, LogPeer]:
+        return {contact.peer: contact for contact in self.contacts}
 
 
-def test_another_log_that_nobody_decided_stops_no_one(tmp_path: Path) -> None:
+def test_uncertified_log_is_not_a_fork(tmp_path: Path) -> None:
     signatures = TRUE[0].certificate.signatures
     forged = [
-        replace(one, certificate=replace(one.certificate, signatures=signatures))
-        for one in history(20, other_from=7)[6:]
+        replace(decided, certificate=replace(decided.certificate, signatures=signatures))
+        for decided in history(20, other_from=7)[6:]
     ]
     compare(tmp_path, [*TRUE[:6], *forged])
 
 
 def follow(
-    folder: Path, known: TrustedBlock | None, *logs: Sequence[DecidedBlock]
+    folder: Path, trusted: TrustedBlock | None, *logs: Sequence[DecidedBlock]
 ) -> Sequence[DecidedBlock]:
-    """What a newcomer has that finds peers with these logs."""
+    """Sync a joining peer from peers with these logs, and return its blocks."""
     log = BlockLog.create(folder / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     peers = [identity(10 + number).peer_id for number in range(len(logs))]
-    doors: Any = [Door(blocks, peer) for blocks, peer in zip(logs, peers, strict=True)]
-    client: Any = doors[0] if doors else None
+    contacts: Any = [LogPeer(blocks, peer) for blocks, peer in zip(logs, peers, strict=True)]
+    client: Any = contacts[0] if contacts else None
     state = begin_log(log.head)
-    asyncio.run(follow_one_log(state, log, client, doors, known, lambda _: None))
+    asyncio.run(follow_one_log(state, log, client, contacts, trusted, lambda _: None))
     return log.blocks(Height(1), log.height)
 
 
@@ -229,21 +227,21 @@ FALSE = history(25, other_from=7)
 
 
 @pytest.mark.parametrize("logs", [(TRUE, FALSE), (FALSE, TRUE), (FALSE, FALSE, TRUE)])
-def test_a_newcomer_that_is_shown_two_logs_stops_with_both_whichever_it_followed(
+def test_joining_peer_shown_a_fork_stops_and_names_both_blocks(
     logs: Sequence[Sequence[DecidedBlock]], tmp_path: Path
 ) -> None:
     with pytest.raises(ForkedLog) as caught:
         follow(tmp_path, None, *logs)
-    for one in (TRUE, FALSE):
-        assert block_of(one, 7).block_hash.hex() in caught.value.cause
+    for log in (TRUE, FALSE):
+        assert block_of(log, 7).block_hash.hex() in caught.value.cause
 
 
-def test_who_was_told_a_block_follows_those_who_have_it(tmp_path: Path) -> None:
-    known = parse_trusted_block(str(block_of(TRUE, 15)))
-    assert follow(tmp_path, known, FALSE, FALSE, TRUE[:9], TRUE, FALSE) == TRUE
+def test_trusted_block_selects_the_log_to_follow(tmp_path: Path) -> None:
+    trusted = parse_trusted_block(str(block_of(TRUE, 15)))
+    assert follow(tmp_path, trusted, FALSE, FALSE, TRUE[:9], TRUE, FALSE) == TRUE
 
 
-def test_a_block_that_we_were_told_and_nobody_has_stops_us_before_we_follow(tmp_path: Path) -> None:
+def test_missing_trusted_block_stops_sync_before_any_block_is_stored(tmp_path: Path) -> None:
     for number, logs in enumerate([(), (FALSE,), (TRUE[:9], FALSE)]):
         folder = tmp_path / str(number)
         folder.mkdir()
@@ -252,7 +250,7 @@ def test_a_block_that_we_were_told_and_nobody_has_stops_us_before_we_follow(tmp_
         assert BlockLog.open(folder / "log").height == 0
 
 
-def test_a_log_of_our_own_without_the_block_that_we_were_told_is_refused(tmp_path: Path) -> None:
+def test_local_log_without_the_trusted_block_is_refused(tmp_path: Path) -> None:
     log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     for decided in FALSE:
         log.append(decided)
@@ -262,6 +260,6 @@ def test_a_log_of_our_own_without_the_block_that_we_were_told_is_refused(tmp_pat
 
 
 @pytest.mark.parametrize("text", ["", "7", "x:00", "0:" + "00" * 32, "7:00", "7:" + "0g" * 32])
-def test_what_is_no_block_is_refused(text: str) -> None:
+def test_malformed_trusted_block_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a block"):
         parse_trusted_block(text)

@@ -1,4 +1,4 @@
-"""Checkpoints of a run: only ever parameters that the log names, and the newest few of them."""
+"""Checkpoints are published only with an agreed root, and old ones are pruned."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ OTHER = ParamRoot(b"x" * 32)
 @pytest.mark.parametrize(
     ("every", "trainers", "samples"), [(0, 2, 64), (5, 2, 4), (50, 2, 30), (50, 8, 7), (500, 2, 64)]
 )
-def test_measuring_takes_little_of_the_time(every: int, trainers: int, samples: int) -> None:
+def test_evaluation_size_scales_with_training_time(every: int, trainers: int, samples: int) -> None:
     config = make_config(
         checkpoint={"every_rounds": every},
         rounds={"global_batch_size_start": 8, "global_batch_size_end": 8},
         members={"init_min_members": trainers},
     )
-    found = Checkpoints(Path(), config, Tier(0), RoundHistory(), DATA)
-    assert found.measured_samples == samples
+    checkpoints = Checkpoints(Path(), config, Tier(0), RoundHistory(), DATA)
+    assert checkpoints.measured_samples == samples
 
 
 @pytest.fixture
-def settled() -> RoundHistory:
+def history() -> RoundHistory:
     return RoundHistory()
 
 
 @pytest.fixture
-def checkpoints(tmp_path: Path, settled: RoundHistory) -> Checkpoints:
-    found = Checkpoints(tmp_path / "checkpoints", CONFIG, Tier(1), settled, DATA)
-    found.open()
-    return found
+def checkpoints(tmp_path: Path, history: RoundHistory) -> Checkpoints:
+    checkpoints = Checkpoints(tmp_path / "checkpoints", CONFIG, Tier(1), history, DATA)
+    checkpoints.open()
+    return checkpoints
 
 
 @cache
@@ -57,7 +57,7 @@ def roots(seed: int) -> tuple[ParamRoot, ...]:
 
 
 def state_after(param_round: int, agreed: tuple[ParamRoot, ...]) -> State:
-    """The run's state at the block that agrees on these parameters."""
+    """Return the run's state at the block that agrees on these roots."""
     begun = World.start(CONFIG, 3).state
     return replace(
         begun,
@@ -71,7 +71,7 @@ def state_after(param_round: int, agreed: tuple[ParamRoot, ...]) -> State:
 
 
 def write(checkpoints: Checkpoints, param_round: int, seed: int) -> RoundIndex:
-    """What the trainer writes; each seed has parameters of its own."""
+    """Write a checkpoint as the trainer would, with weights from `seed`."""
     applied, tier = RoundIndex(param_round), Tier(1)
     place = checkpoints.unproven_place(applied)
     write_checkpoint(place, CONFIG.model, initial_state(CONFIG.model, seed, tier), tier)
@@ -80,18 +80,18 @@ def write(checkpoints: Checkpoints, param_round: int, seed: int) -> RoundIndex:
 
 
 def settle(checkpoints: Checkpoints) -> list[Path]:
-    done = [checkpoints.carry_out(one) for one in checkpoints.take_decided()]
+    done = [checkpoints.carry_out(decision) for decision in checkpoints.take_decided()]
     return [path for path in done if path is not None]
 
 
-def test_a_checkpoint_waits_for_the_log_and_then_names_its_block(
-    checkpoints: Checkpoints, settled: RoundHistory
+def test_checkpoint_is_published_with_its_block_once_agreed(
+    checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
-    settled.on_state(state_after(0, roots(0)))
+    history.on_state(state_after(0, roots(0)))
     write(checkpoints, 4, seed=1)
     assert settle(checkpoints) == checkpoints.published() == []
     agreed = state_after(4, roots(1))
-    settled.on_state(agreed)
+    history.on_state(agreed)
     assert checkpoints.is_any_decided
     assert settle(checkpoints) == checkpoints.published()
     (folder,) = checkpoints.published()
@@ -107,16 +107,18 @@ def test_a_checkpoint_waits_for_the_log_and_then_names_its_block(
     assert not checkpoints.is_missing(RoundIndex(4))
 
 
-def test_what_the_log_contradicts_or_passes_over_is_removed(
-    checkpoints: Checkpoints, settled: RoundHistory, caplog: pytest.LogCaptureFixture
+def test_contradicted_or_skipped_checkpoint_is_deleted(
+    checkpoints: Checkpoints, history: RoundHistory, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(checkpoints, 4, seed=1)
-    settled.on_state(state_after(4, (roots(1)[0], OTHER, OTHER)))  # ours is the one in the middle
+    history.on_state(state_after(4, (roots(1)[0], OTHER, OTHER)))  # ours is the one in the middle
     assert settle(checkpoints) == []
     write(checkpoints, 5, seed=1)
-    settled.on_state(state_after(6, roots(1)))
+    history.on_state(state_after(6, roots(1)))
     assert settle(checkpoints) == []
-    assert [one.levelno for one in caplog.records] == [logging.WARNING], "only the first is odd"
+    assert [record.levelno for record in caplog.records] == [logging.WARNING], (
+        "only the mismatch warns"
+    )
     assert list(checkpoints.unproven_place(RoundIndex(0)).parent.iterdir()) == []
 
 
@@ -124,25 +126,25 @@ def test_what_the_log_contradicts_or_passes_over_is_removed(
     ("rounds", "kept"),
     [((4, 8, 12, 16), (12, 16)), ((4, 8, 9, 11), (8, 11)), ((5, 6, 7), (6, 7))],
 )
-def test_the_newest_is_kept_and_longest_what_was_scheduled(
+def test_pruning_keeps_the_newest_and_prefers_periodic_checkpoints(
     checkpoints: Checkpoints,
-    settled: RoundHistory,
+    history: RoundHistory,
     rounds: tuple[int, ...],
     kept: tuple[int, ...],
 ) -> None:
     for seed, param_round in enumerate(rounds):
         write(checkpoints, param_round, seed)
-        settled.on_state(state_after(param_round, roots(seed)))
+        history.on_state(state_after(param_round, roots(seed)))
         settle(checkpoints)
     names = [path.name for path in checkpoints.published()]
-    assert names == [f"round-{one:08}" for one in kept]
+    assert names == [f"round-{param_round:08}" for param_round in kept]
 
 
-def test_what_a_killed_process_left_unproven_is_cleared_away(
-    checkpoints: Checkpoints, settled: RoundHistory
+def test_unverified_checkpoint_of_a_killed_process_is_deleted(
+    checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
     write(checkpoints, 4, seed=1)
-    settled.on_state(state_after(4, roots(1)))
+    history.on_state(state_after(4, roots(1)))
     settle(checkpoints)
     write(checkpoints, 8, seed=1)
     checkpoints.open()
@@ -150,20 +152,20 @@ def test_what_a_killed_process_left_unproven_is_cleared_away(
     assert not checkpoints.unproven_place(RoundIndex(8)).exists()
 
 
-def test_the_schedule_skips_rounds_that_a_late_peer_hurries_through(
-    checkpoints: Checkpoints, settled: RoundHistory
+def test_lagging_peer_skips_periodic_checkpoints(
+    checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
-    settled.on_state(state_after(8, roots(0)))
+    history.on_state(state_after(8, roots(0)))
     due = [index for index in range(13) if checkpoints.is_scheduled(RoundIndex(index))]
     assert due == [8, 12]
 
 
-def test_a_manifest_whose_configuration_is_of_another_run_is_refused(
-    checkpoints: Checkpoints, settled: RoundHistory
+def test_manifest_with_another_runs_config_is_refused(
+    checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
     write(checkpoints, 4, seed=1)
     agreed = state_after(4, roots(1))
-    settled.on_state(agreed)
+    history.on_state(agreed)
     (folder,) = settle(checkpoints)
     manifest = folder / MANIFEST_FILE
     text = manifest.read_text()

@@ -1,4 +1,4 @@
-"""A run that goes on from another's checkpoint: one peer has it, another gets it from that one."""
+"""A resumed run: one peer has the checkpoint, and another syncs the weights from it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ JOINER = Identity.from_seed(b"j" * 32)
 
 
 @pytest.mark.long
-def test_a_run_goes_on_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) -> None:
+def test_run_resumes_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) -> None:
     short = {"epoch_s": 12.0, "warmup_s": 11.0, "max_round_train_s": 11.0, "cooldown_s": 0.5}
     config = make_config(
         run={"total_rounds": 100_000, "seed": 5},
@@ -38,10 +38,10 @@ def test_a_run_goes_on_from_a_checkpoint_that_only_one_peer_has(tmp_path: Path) 
     with EventLog.open(tmp_path / "a" / EVENTS) as log:
         log.write(RunFound(run_id(config).hex(), config.run.name, config.run.total_rounds))
     assert run(taken, "--out", tmp_path / "again") == 0
-    asyncio.run(asyncio.wait_for(_go_on(tmp_path, taken), LIMIT_S))
+    asyncio.run(asyncio.wait_for(_resume(tmp_path, taken), LIMIT_S))
 
 
-async def _go_on(folder: Path, taken: Path) -> None:
+async def _resume(folder: Path, taken: Path) -> None:
     run_file = folder / "again" / "run.toml"
     first_root = load_run_config(run_file).resume.param_root
     async with living(folder / "a", run_file=run_file, checkpoint=taken, tier=Tier(0)) as founder:

@@ -1,4 +1,4 @@
-"""What the trainer fetches through its node: in parts, several of them on their way."""
+"""The data mirror's read-ahead."""
 
 from __future__ import annotations
 
@@ -19,42 +19,42 @@ from psyche_p2p.node.network.data_mirror import DataMirror
 
 PIECES = 12
 DATA = b"".join(bytes([number]) * PIECE_BYTES for number in range(PIECES))
-WAY_S = 0.05
+LATENCY_S = 0.05
 
 
 class FarPeer:
-    """Gives a part of the file after a while, as many at a time as it is asked for."""
+    """A high-latency peer that serves any number of requests concurrently."""
 
     def __init__(self) -> None:
-        self.asked: list[int] = []
+        self.requested: list[int] = []
         self.most_at_once = 0
-        self.gives = len(DATA)
-        """So many bytes of the file; it refuses what is behind them."""
+        self.served_bytes = len(DATA)
+        """Requests from this offset on are refused."""
         self._asking = 0
 
     async def data(self, _contact: Contact, _run: RunId, _name: str, start: int) -> bytes:
-        self.asked.append(start)
+        self.requested.append(start)
         self._asking += 1
         self.most_at_once = max(self.most_at_once, self._asking)
-        await asyncio.sleep(WAY_S)
+        await asyncio.sleep(LATENCY_S)
         self._asking -= 1
-        if start >= self.gives:
+        if start >= self.served_bytes:
             raise Unavailable("it is busy")
         return DATA[start : start + PIECE_BYTES]
 
 
 def fetch_parts(mirror: Mirror, numbers: Sequence[int]) -> bytes:
     starts = [number * PIECE_BYTES for number in numbers]
-    return b"".join(mirror.get_range("model", one, PIECE_BYTES, len(DATA)) for one in starts)
+    return b"".join(mirror.get_range("model", start, PIECE_BYTES, len(DATA)) for start in starts)
 
 
 @asynccontextmanager
 async def mirroring(peer: Any) -> AsyncIterator[Mirror]:
-    """What the trainer asks of this peer, the only one that there is."""
+    """Yield the trainer's HTTP mirror for this single peer."""
 
     async def find_join_endpoints() -> Sequence[Contact]:
-        door: Any = "the only one"
-        return [door]
+        contact: Any = "the only one"
+        return [contact]
 
     async with DataMirror(RunId(bytes(32)), {"model": len(DATA)}) as served:
         served.open(peer, find_join_endpoints)
@@ -63,21 +63,21 @@ async def mirroring(peer: Any) -> AsyncIterator[Mirror]:
         mirror.close()
 
 
-async def test_the_next_parts_of_a_model_are_on_their_way_while_one_is_written() -> None:
+async def test_next_parts_are_prefetched() -> None:
     peer = FarPeer()
     async with mirroring(peer) as mirror:
         assert await asyncio.to_thread(fetch_parts, mirror, range(PIECES)) == DATA
-    assert sorted(peer.asked) == list(range(0, len(DATA), PIECE_BYTES)), "each once"
+    assert sorted(peer.requested) == list(range(0, len(DATA), PIECE_BYTES)), "each once"
     assert peer.most_at_once > 3
 
 
-async def test_what_was_refused_ahead_of_time_is_asked_for_again() -> None:
+async def test_failed_prefetch_is_requested_again() -> None:
     peer, given = FarPeer(), PIECES - 2
-    peer.gives = given * PIECE_BYTES
+    peer.served_bytes = given * PIECE_BYTES
     async with mirroring(peer) as mirror:
         first = await asyncio.to_thread(fetch_parts, mirror, range(given))
         with pytest.raises(MirrorFailed):
             await asyncio.to_thread(fetch_parts, mirror, [given])
-        peer.gives = len(DATA)
+        peer.served_bytes = len(DATA)
         rest = await asyncio.to_thread(fetch_parts, mirror, range(given, PIECES))
     assert first + rest == DATA

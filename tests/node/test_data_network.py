@@ -1,4 +1,4 @@
-"""A newcomer without the run's data trains on what it fetches from the run's peers."""
+"""A peer that joins without the run's data downloads it from other peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LENGTH = 64
 FRUGAL = (sys.executable, "-m", "tests.node.frugal_trainer")
 
 
-async def test_who_has_no_data_gets_it_from_the_runs_peers(tmp_path: Path) -> None:
+async def test_joining_peer_downloads_data_from_peers(tmp_path: Path) -> None:
     corpus = tmp_path / "corpus"
     corpus.mkdir()
     tokens = np.random.default_rng(0).integers(0, 250, SAMPLES * LENGTH, dtype="<u2")

@@ -1,4 +1,4 @@
-"""A peer's folder: one peer at a time, the same identity and certificate after a restart."""
+"""A peer's home directory: its lock, and the state that survives a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DAY_MS = 86_400_000
 NOW_MS = 20_000 * DAY_MS
 
 
-def test_a_second_peer_in_the_same_folder_is_told_so(tmp_path: Path) -> None:
+def test_second_peer_in_the_same_home_is_refused(tmp_path: Path) -> None:
     second = Home(tmp_path)
     with Home(tmp_path).locked(), pytest.raises(ResourceError, match="another peer is running in"):
         second.locked().__enter__()
@@ -28,7 +28,7 @@ def test_a_second_peer_in_the_same_folder_is_told_so(tmp_path: Path) -> None:
         pass  # free again
 
 
-def test_who_runs_in_a_folder_is_known_while_it_runs(tmp_path: Path) -> None:
+def test_runner_is_the_pid_that_holds_the_lock(tmp_path: Path) -> None:
     home = Home(tmp_path)
     assert home.runner() is None
     with home.locked():
@@ -55,7 +55,7 @@ def test_identity_and_certificate_outlive_a_restart_until_they_must_be_renewed(
     assert Home(tmp_path).certificate(identity, clock) == renewed
 
 
-def test_a_damaged_span_only_costs_a_new_certificate(tmp_path: Path) -> None:
+def test_corrupt_certificate_file_is_regenerated(tmp_path: Path) -> None:
     clock = ManualClock(NOW_MS)
     home = Home(tmp_path)
     with home.locked():
@@ -73,18 +73,18 @@ def test_a_run_is_known_once_it_has_a_log(tmp_path: Path) -> None:
     assert home.known_runs() == [folder]
 
 
-def test_where_it_was_and_whom_it_met_outlive_a_restart(tmp_path: Path) -> None:
+def test_port_and_peer_cache_survive_a_restart(tmp_path: Path) -> None:
     root = tmp_path / "home"
     root.mkdir()
     home, peer = Home(root), Identity.generate().peer_id
     address = parse_multiaddr(f"/ip4/10.0.0.1/tcp/4001/p2p/{peer}")
-    assert (home.read_port(), home.read_met("run")) == (0, ())
+    assert (home.read_port(), home.read_peer_cache("run")) == (0, ())
     home.write_port(4001)
-    home.write_met("run", [address])
-    assert (Home(root).read_port(), Home(root).read_met("run")) == (4001, (address,))
-    assert home.read_met("another") == ()
+    home.write_peer_cache("run", [address])
+    assert (Home(root).read_port(), Home(root).read_peer_cache("run")) == (4001, (address,))
+    assert home.read_peer_cache("another") == ()
     copy = Home(shutil.copytree(root, tmp_path / "copy"))
-    assert (copy.read_port(), copy.read_met("run")) == (0, (address,))
+    assert (copy.read_port(), copy.read_peer_cache("run")) == (0, (address,))
     (root / "port").write_text((root / "port").read_text().replace("4001", "70000"))
     (root / "met-peers").write_text(f"run\nnonsense\n{address}\n/ip4/10.0.0.1/tcp/1\n/ip4/")
-    assert (home.read_port(), home.read_met("run")) == (0, (address,))
+    assert (home.read_port(), home.read_peer_cache("run")) == (0, (address,))

@@ -1,4 +1,4 @@
-"""What a peer's process loads before it does anything."""
+"""The node process must not import torch."""
 
 from __future__ import annotations
 

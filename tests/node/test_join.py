@@ -1,4 +1,4 @@
-"""What an operator is told whose run file is not the network's."""
+"""Errors for a run file that differs from the network's run, and announced addresses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def test_any_other_value_is_named_with_both_ids() -> None:
         ("home.example.org", ["/dns4/home.example.org/tcp/4001"]),
     ],
 )
-def test_others_are_told_an_address_or_a_name(host: str | None, expected: list[str]) -> None:
+def test_announced_host_may_be_an_address_or_a_dns_name(
+    host: str | None, expected: list[str]
+) -> None:
     options = options_of(Path("home"), listen=Listen("0.0.0.0", 4001), announce=host)
     assert list(map(str, find_announced(options))) == expected
 
@@ -56,6 +58,6 @@ def test_a_run_and_its_file_may_both_be_named(wanted: str | None) -> None:
     require_asked_for(NANO, wanted)
 
 
-def test_a_run_and_another_file_may_not() -> None:
+def test_run_option_that_contradicts_the_run_file_is_refused() -> None:
     with pytest.raises(ConfigError, match="--run other is not the run of --run-file"):
         require_asked_for(NANO, "other")

@@ -1,4 +1,4 @@
-"""A visitor checks a log once: the next look goes on where the last one ended."""
+"""The light client resumes verification from its bookmark."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
-from psyche_p2p.node.sync.light_client import Bookmarks, Visitor
+from psyche_p2p.node.sync.light_client import Bookmarks, LightClient
 from psyche_p2p.wire import DecidedBlock
 from tests.coordinator.recorded import JOINS, Recorded
 from tests.coordinator.world import make_config
 from tests.net.builders import joiner_client, make_person, serve_joiners, serve_members
 from tests.net.log_sources import BlockList
-from tests.node.doors import Doors, served_run
+from tests.node.fixed_directory import FixedDirectory, served_run
 
 CONFIG = make_config(run={"total_rounds": 20})
 RECORDED, OTHER = Recorded(CONFIG), Recorded(make_config(run={"total_rounds": 21}))
@@ -31,9 +31,9 @@ HOST = make_person("host")
 
 
 class NotedBlocks(BlockList):
-    """Knows from where on it was read."""
+    """A block list that records the lowest height read."""
 
-    first = 0
+    first: int = 0
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         self.first = min(self.first or first, first)
@@ -41,45 +41,45 @@ class NotedBlocks(BlockList):
 
 
 def half() -> int:
-    """Half of the log's blocks."""
+    """Return half the log's length."""
     return len(RECORDED.decided) // 2
 
 
 def look(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[State | None, int]:
-    """Where the run stands when it has so many blocks, and the first that had to be fetched."""
-    visitor, first = visit(folder, bookmarks, run, blocks)
-    return visitor.state, first
+    """Return the state of a run with `blocks` blocks, and the first height fetched."""
+    light_client, first = visit(folder, bookmarks, run, blocks)
+    return light_client.state, first
 
 
-def visit(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[Visitor, int]:
-    """The same with all that the visitor has learned."""
+def visit(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[LightClient, int]:
+    """Sync a light client, and return it with the first height fetched."""
     config, log = run.head.config, NotedBlocks(run.decided[:blocks])
 
-    async def play() -> Visitor:
-        told = served_run(config)
-        told.head, told.log, told.height = run.head, log, Height(blocks)
+    async def play() -> LightClient:
+        served = served_run(config)
+        served.head, served.log, served.height = run.head, log, Height(blocks)
         daemon = Daemon(DaemonConfig(Identity.generate()))
         async with (
             serve_members(HOST, folder, []) as host,
-            serve_joiners(host, [], described=told, log=log) as joiners,
+            serve_joiners(host, [], described=served, log=log) as joiners,
             joiner_client() as client,
         ):
-            visitor = Visitor(
+            light_client = LightClient(
                 run_id(config),
                 config,
                 daemon,
                 Discovery(daemon, ()),
                 client,
-                Doors([host.contact(joiners.ports[0])]),
+                FixedDirectory([host.contact(joiners.ports[0])]),
                 Bookmarks(bookmarks),
             )
-            assert await visitor.look() is visitor.state
-            return visitor
+            assert await light_client.look() is light_client.state
+            return light_client
 
     return asyncio.run(play()), log.first
 
 
-def test_what_was_checked_is_not_fetched_again(tmp_path: Path) -> None:
+def test_verified_blocks_are_not_fetched_again(tmp_path: Path) -> None:
     store, bookmarks = tmp_path / "store", tmp_path / "home" / "bookmarks"
     state, first = look(store, bookmarks, RECORDED, half())
     assert state is not None
@@ -89,17 +89,17 @@ def test_what_was_checked_is_not_fetched_again(tmp_path: Path) -> None:
     assert look(store, bookmarks, RECORDED, half())[0] == state, "what was decided stays decided"
 
 
-def test_who_has_left_keeps_a_name(tmp_path: Path) -> None:
-    """The state forgets it."""
+def test_departed_member_keeps_its_name(tmp_path: Path) -> None:
+    """The state itself drops the name."""
     joins = {index: replace(join, name=f"peer {index}") for index, join in JOINS.items()}
     run = Recorded(CONFIG, joins)
-    visitor, _ = visit(tmp_path / "store", tmp_path / "bookmarks", run, half())
-    assert visitor.state is not None
-    gone, *others = visitor.state.members
-    state, bookmarks = replace(visitor.state, members=tuple(others)), Bookmarks(tmp_path)
-    bookmarks.keep(run.head, state, visitor.names)
-    assert bookmarks.find(run.head) == (state, visitor.names)
-    rows = report_run(CONFIG, state, {}, visitor.names)["members"]
+    light_client, _ = visit(tmp_path / "store", tmp_path / "bookmarks", run, half())
+    assert light_client.state is not None
+    gone, *others = light_client.state.members
+    state, bookmarks = replace(light_client.state, members=tuple(others)), Bookmarks(tmp_path)
+    bookmarks.keep(run.head, state, light_client.names)
+    assert bookmarks.find(run.head) == (state, light_client.names)
+    rows = report_run(CONFIG, state, {}, light_client.names)["members"]
     assert {(row["status"], row["name"]) for row in rows if row["peer"] == gone.peer} == {
         ("gone", gone.join.name)
     }
@@ -114,32 +114,32 @@ def test_another_run_has_its_own_bookmark(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [lambda data: data[:-1], lambda data: data[:-1] + bytes([data[-1] ^ 1]), lambda data: data[:0]],
     ids=["short", "changed", "empty"],
 )
-def test_a_damaged_bookmark_is_not_used(tmp_path: Path, spoil: Callable[[bytes], bytes]) -> None:
+def test_a_damaged_bookmark_is_not_used(tmp_path: Path, corrupt: Callable[[bytes], bytes]) -> None:
     bookmarks = tmp_path / "bookmarks"
     look(tmp_path / "store", bookmarks, RECORDED, half())
     (bookmark,) = bookmarks.iterdir()
-    bookmark.write_bytes(spoil(bookmark.read_bytes()))
+    bookmark.write_bytes(corrupt(bookmark.read_bytes()))
     state, first = look(tmp_path / "store", bookmarks, RECORDED, half())
     assert state is not None
     assert (state.height, first) == (half(), 1)
 
 
-def test_a_state_that_nobody_decided_gets_no_further(tmp_path: Path) -> None:
-    """It is shown, as our own disk said so; but no block is taken that does not follow it."""
+def test_forged_bookmark_is_not_extended(tmp_path: Path) -> None:
+    """The local disk is trusted, but no block that does not follow the state is applied."""
     forged = Recorded(make_config(run={"total_rounds": 20}, members={"max_members": 9}))
     state = forged.world.state
     head = LogHead(forged.head.config, RECORDED.head.genesis, RECORDED.head.founding)
     Bookmarks(tmp_path / "bookmarks").keep(head, state, {})
-    found, first = look(tmp_path / "store", tmp_path / "bookmarks", RECORDED, half())
-    assert found is not None
-    assert (found.height, found.run_id, first) == (half(), run_id(CONFIG), 1)
+    synced, first = look(tmp_path / "store", tmp_path / "bookmarks", RECORDED, half())
+    assert synced is not None
+    assert (synced.height, synced.run_id, first) == (half(), run_id(CONFIG), 1)
 
 
-def test_a_folder_that_cannot_be_written_costs_only_time(tmp_path: Path) -> None:
+def test_unwritable_bookmark_directory_is_tolerated(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     for _ in range(2):
         state, first = look(tmp_path / "store", tmp_path / "file" / "bookmarks", RECORDED, half())
@@ -147,10 +147,10 @@ def test_a_folder_that_cannot_be_written_costs_only_time(tmp_path: Path) -> None
         assert (state.height, first) == (half(), 1)
 
 
-def test_a_visitor_is_told_of_a_peer_with_another_log(
+def test_peer_with_another_log_causes_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It looks on from where it was, and the peer that it finds has other blocks there."""
+    """The client resumes from its bookmark, and the peer has another block at that height."""
     look(tmp_path / "store", tmp_path / "bookmarks", RECORDED, half())
     fork = Recorded(CONFIG)
     assert "another log" not in caplog.text

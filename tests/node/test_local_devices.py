@@ -22,7 +22,7 @@ from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost, TrainerProcess
 from psyche_p2p.train.ipc.messages import Setup, Train, Trained
 from tests.node.living import living, make_config, write_run_file
-from tests.node.test_trainer import BITS, result_of, setup_in
+from tests.node.test_trainer_client import BITS, result_of, setup_in
 
 LIMIT_S = 600.0
 _GONE_S = 60.0
@@ -34,7 +34,7 @@ def setup_with(folder: Path, device: str) -> Setup:
 
 
 def children_of(pid: int) -> list[int]:
-    found = []
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
@@ -42,13 +42,13 @@ def children_of(pid: int) -> list[int]:
             except OSError:  # ended while we looked
                 continue
             if int(status.rpartition(")")[2].split()[1]) == pid:
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 @contextmanager
 def watched(*pids: int) -> Iterator[None]:
-    """At the end of the block these processes are, or soon will be, gone."""
+    """Assert that these processes exit soon after the block."""
     with ExitStack() as stack:
         descriptors = [os.pidfd_open(pid) for pid in pids]
         for descriptor in descriptors:
@@ -59,7 +59,7 @@ def watched(*pids: int) -> Iterator[None]:
 
 
 def listening_of(pid: int) -> set[str]:
-    """The addresses that a process accepts TCP connections at, as /proc writes them."""
+    """Return a process's TCP listen addresses, in the format of /proc."""
     sockets = set()
     for entry in Path(f"/proc/{pid}/fd").iterdir():
         target = str(entry.readlink())
@@ -75,13 +75,13 @@ def listening_of(pid: int) -> set[str]:
 
 @pytest.fixture
 def warnings() -> Iterator[list[str]]:
-    """What the trainer warns of."""
-    heard: list[str] = []
+    """Collect the trainer's warnings."""
+    messages: list[str] = []
     handler = logging.Handler()
-    handler.emit = lambda record: heard.append(record.getMessage())  # type: ignore[method-assign]
+    handler.emit = lambda record: messages.append(record.getMessage())  # type: ignore[method-assign]
     logger = logging.getLogger(trainer_module.__name__)
     logger.addHandler(handler)
-    yield heard
+    yield messages
     logger.removeHandler(handler)
 
 
@@ -119,12 +119,12 @@ def test_a_peer_with_two_processes_agrees_with_one_that_has_one(tmp_path: Path) 
     async def play() -> None:
         async with living(tmp_path / "a", run_file=run_file, tier=Tier(0), device="cpu,cpu") as two:
             address = await two.address()
-            async with living(tmp_path / "b", bootstrap=(address,)) as one:
+            async with living(tmp_path / "b", bootstrap=(address,)) as single:
                 closed = await two.until(RoundClosed, lambda event: len(event.trainers) == 2)
                 after = closed.round + 2  # with another round on top of it
                 ours, theirs = [
                     await peer.until(Applied, lambda event: event.param_round == after)
-                    for peer in (two, one)
+                    for peer in (two, single)
                 ]
                 assert ours.roots[0] == theirs.roots[0]
 
@@ -132,7 +132,7 @@ def test_a_peer_with_two_processes_agrees_with_one_that_has_one(tmp_path: Path) 
 
 
 @pytest.mark.slow
-async def test_devices_share_one_model_in_one_process_if_its_optimizer_stays_behind(
+async def test_offload_splits_one_model_across_devices_in_one_process(
     tmp_path: Path,
 ) -> None:
     shape = {"hidden_size": 256, "intermediate_size": 1024}  # what is smaller stays whole
@@ -162,7 +162,7 @@ def test_two_gpus_contribute_what_one_does(tmp_path: Path) -> None:
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_two_processes_may_share_a_gpu(tmp_path: Path) -> None:
-    """Over gloo: NCCL wants a GPU a process."""
+    """Over gloo: NCCL needs one GPU per process."""
     require_same_loss(tmp_path, "cuda:0,cuda:0")
 
 

@@ -1,4 +1,4 @@
-"""Where a peer listens, in the words of an operator."""
+"""Parsing of --listen, --reach and --name."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def test_a_host_and_a_port_become_three_addresses(
 @pytest.mark.parametrize(
     "text", ["", "example", "1.2.3.4:x", "1.2.3.4:65533", "1.2.3.4:-1", "[::1"]
 )
-def test_anything_else_is_refused_with_an_example(text: str) -> None:
+def test_invalid_listen_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match="write it like"):
         parse_listen(text)
 
 
-def test_how_a_machine_is_reached_is_one_word_or_a_relay() -> None:
+def test_reach_is_a_mode_or_a_relay_address() -> None:
     assert parse_reach("auto") == ReachChoice(Reached.AUTO)
     assert parse_reach("direct") == ReachChoice(Reached.DIRECT)
     assert parse_reach("relay") == ReachChoice(Reached.RELAY)
@@ -43,13 +43,13 @@ def test_how_a_machine_is_reached_is_one_word_or_a_relay() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "nat", "relay/nowhere", "relay/1.2.3.4:5/eve"])
-def test_any_other_way_is_refused_with_an_example(text: str) -> None:
+def test_invalid_reach_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match="relay/"):
         parse_reach(text)
 
 
 @pytest.mark.parametrize("text", ["x" * 33, "two\nlines", "\x1b[31m"])
-def test_a_name_that_could_not_be_shown_is_refused(text: str) -> None:
+def test_unprintable_or_long_name_is_refused(text: str) -> None:
     assert parse_name("Anna's PC") == "Anna's PC"
     with pytest.raises(ConfigError, match="cannot be a peer's name"):
         parse_name(text)

@@ -1,11 +1,11 @@
-"""A late joiner's parameters from four members, some of them bad: with the node's own parts."""
+"""Snapshot download from four members, some of them faulty, with the node's real components."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -31,14 +31,21 @@ from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
 from tests.coordinator.world import make_config, make_genesis, make_join
 from tests.net import tricks
-from tests.net.builders import Host, Told, make_person, member_client, open_store, serve_members
+from tests.net.builders import (
+    FixedDescription,
+    Host,
+    make_person,
+    member_client,
+    open_store,
+    serve_members,
+)
 
 CONFIG = make_config(model={"vocab_size": 11_000})
 RUN = run_id(CONFIG)
 DONORS = [make_person(f"donor {number}") for number in range(4)]
 JOINER = make_person("joiner")
 SLOW = CallLimits(bytes_per_s=4 << 20)
-"""So that each of the four is needed, and there is a time half way."""
+"""Slow enough that all four sources are used and a download can be interrupted."""
 TIME_OUT_S = PlanRules().stall_s
 SHAPES = parameter_shapes(CONFIG.model)
 VALUES = {
@@ -52,12 +59,14 @@ SEALED: SealedBlob = seal_dense(
 )
 CHUNKS = len(SEALED.manifest.chunks)
 OFFER = ParameterOffer(Tier(0), RoundIndex(0), SEALED.blob_hash, SEALED.manifest.size_bytes)
-TOLD = Told(RUN, RunDescription(canonical_bytes(CONFIG), None, None, Height(0), (OFFER,)))
+DESCRIPTION = FixedDescription(
+    RUN, RunDescription(canonical_bytes(CONFIG), None, None, Height(0), (OFFER,))
+)
 
 
 @dataclass
 class Known:
-    """Whom the joiner knows."""
+    """A fixed member directory."""
 
     contacts: Mapping[PeerId, Contact]
 
@@ -65,39 +74,36 @@ class Known:
         return self.contacts
 
 
-@dataclass
 class Joiner:
-    """The joiner's side: what it fetches, and what it tells meanwhile."""
+    """The downloading peer, which records its events."""
 
-    folder: Path
-    client: BulkClient
-    hosts: Sequence[Host]
-    told: list[Event] = field(default_factory=list)
-    on_event: Callable[[Event], None] = lambda _: None
-
-    def __post_init__(self) -> None:
-        self.store = open_store(self.folder / "joiner")
-        shelf, limits = ChunkReader(self.store), SwarmLimits(1 << 30)
-        self.swarm = Swarm(self.store, shelf, self.client, SystemClock(), limits)
+    def __init__(self, folder: Path, client: BulkClient, hosts: Sequence[Host]) -> None:
+        self.client = client
+        self.hosts = hosts
+        self.events: list[Event] = []
+        self.on_event: Callable[[Event], None] = lambda _: None
+        self.store = open_store(folder / "joiner")
+        reader, limits = ChunkReader(self.store), SwarmLimits(1 << 30)
+        self.swarm = Swarm(self.store, reader, self.client, SystemClock(), limits)
         known = Known({host.person.peer: host.contact() for host in self.hosts})
         self.source = ParameterSource(
-            CONFIG, Tier(0), self.store, self, known, agreed(), self._tell
+            CONFIG, Tier(0), self.store, self, known, agreed(), self._emit
         )
 
     async def fetch(self) -> float:
-        """How many seconds it took to have parameters that the log vouches for."""
+        """Fetch the verified snapshot, and return the seconds that it took."""
         began = asyncio.get_running_loop().time()
         assert await self.source.fetch() == OFFER
         assert self.store.has(SEALED.blob_hash)
         return asyncio.get_running_loop().time() - began
 
-    def _tell(self, event: Event) -> None:
-        self.told.append(event)
+    def _emit(self, event: Event) -> None:
+        self.events.append(event)
         self.on_event(event)
 
     @property
     def arriving(self) -> list[WeightsDownloadProgressed]:
-        return [event for event in self.told if isinstance(event, WeightsDownloadProgressed)]
+        return [event for event in self.events if isinstance(event, WeightsDownloadProgressed)]
 
     @property
     def given(self) -> dict[PeerId, int]:
@@ -106,7 +112,7 @@ class Joiner:
 
 
 def agreed() -> RoundHistory:
-    """A log that says of these parameters that the run begins with them."""
+    """Return a history whose genesis has the snapshot's roots."""
     tree = ParamTree(CONFIG.model)
     tree.update(VALUES)
     roots = tuple(tree.root(Tier(tier)) for tier in range(CONFIG.model.max_tier, -1, -1))
@@ -118,7 +124,7 @@ def agreed() -> RoundHistory:
 
 @asynccontextmanager
 async def donors(folder: Path, *given: tricks.Trick | None) -> AsyncIterator[list[Host]]:
-    """Four members that have the parameters; with a trick in the place of honesty."""
+    """Serve the snapshot from four members; each given trick replaces honest behaviour."""
     async with AsyncExitStack() as stack:
         hosts = []
         for person, trick in zip(DONORS, [*given, None, None, None, None], strict=False):
@@ -128,8 +134,8 @@ async def donors(folder: Path, *given: tricks.Trick | None) -> AsyncIterator[lis
                     folder / person.peer[-8:],
                     [JOINER],
                     limits=SLOW,
-                    described=TOLD,
-                    make_service=None if trick is None else tricks.serving(trick, TOLD),
+                    described=DESCRIPTION,
+                    make_service=None if trick is None else tricks.serving(trick, DESCRIPTION),
                 )
             )
             host.store.add(SEALED)
@@ -143,7 +149,7 @@ async def meeting(folder: Path, *given: tricks.Trick | None) -> AsyncIterator[Jo
         yield Joiner(folder, client, hosts)
 
 
-async def test_everyone_gives_a_part_and_it_is_told_who_gave_how_much(tmp_path: Path) -> None:
+async def test_download_is_spread_over_all_sources_and_reported(tmp_path: Path) -> None:
     async with meeting(tmp_path) as joiner:
         await joiner.fetch()
         given, last = joiner.given, joiner.arriving[-1]
@@ -152,7 +158,7 @@ async def test_everyone_gives_a_part_and_it_is_told_who_gave_how_much(tmp_path: 
         assert (last.param_round, last.chunks_here, last.chunks_total) == (0, CHUNKS, CHUNKS)
         assert sum(given.values()) == CHUNKS
         assert joiner.arriving[0].chunks_here == 1
-        resynced = [event for event in joiner.told if isinstance(event, Resynced)]
+        resynced = [event for event in joiner.events if isinstance(event, Resynced)]
         assert [set(event.sources) for event in resynced] == [set(given)]
 
 
@@ -165,9 +171,9 @@ def undisturbed_s(tmp_path_factory: pytest.TempPathFactory) -> float:
     return asyncio.run(play())
 
 
-@pytest.mark.parametrize("what", ["lies", "dies", "stalls"])
-def test_one_bad_donor_costs_less_than_one_chunks_time_out(
-    what: str, undisturbed_s: float, tmp_path: Path
+@pytest.mark.parametrize("fault", ["lies", "dies", "stalls"])
+def test_one_faulty_source_costs_less_than_one_chunk_timeout(
+    fault: str, undisturbed_s: float, tmp_path: Path
 ) -> None:
     async def disturbed() -> tuple[float, Joiner]:
         async with AsyncExitStack() as stack:
@@ -176,13 +182,13 @@ def test_one_bad_donor_costs_less_than_one_chunks_time_out(
 
             def kill() -> None:
                 if not stopping:
-                    stopping.append(asyncio.create_task(hosts[0].break_off()))
+                    stopping.append(asyncio.create_task(hosts[0].crash()))
 
             bad = {
-                "lies": tricks.lies_after(1),
+                "lies": tricks.corrupts_after(1),
                 "dies": tricks.hangs_after(1, kill),
                 "stalls": tricks.hangs_after(1),
-            }[what]
+            }[fault]
             hosts += await stack.enter_async_context(donors(tmp_path, bad))
             client = await stack.enter_async_context(member_client(JOINER))
             joiner = Joiner(tmp_path, client, hosts)
@@ -193,11 +199,11 @@ def test_one_bad_donor_costs_less_than_one_chunks_time_out(
     seconds, joiner = asyncio.run(disturbed())
     assert seconds - undisturbed_s < TIME_OUT_S
     assert joiner.given.get(DONORS[0].peer, 0) <= 1
-    assert (DONORS[0].peer in joiner.swarm.book.liars) == (what == "lies")
-    assert sum(isinstance(event, Resynced) for event in joiner.told) == 1
+    assert (DONORS[0].peer in joiner.swarm.book.banned) == (fault == "lies")
+    assert sum(isinstance(event, Resynced) for event in joiner.events) == 1
 
 
-async def test_whoever_was_interrupted_fetches_only_the_rest(tmp_path: Path) -> None:
+async def test_interrupted_download_resumes(tmp_path: Path) -> None:
     async with meeting(tmp_path) as first:
         reached = asyncio.Event()
         first.on_event = lambda _: reached.set()

@@ -1,4 +1,4 @@
-"""What the directory tells those who remember how a peer failed."""
+"""The peer directory: guests, limits on non-members, and notifications of moved peers."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ NEWCOMER = identity(30)
 def directory_of(world: World, me: PeerId) -> tuple[PeerDirectory, list[PeerId]]:
     nothing: Any = None
     trust = MemberTrust(SystemClock())
-    directory, told = PeerDirectory(world.run_id, me, nothing, trust, nothing), list[PeerId]()
-    directory.on_moved.append(told.append)
-    return directory, told
+    directory, moved = PeerDirectory(world.run_id, me, nothing, trust, nothing), list[PeerId]()
+    directory.on_moved.append(moved.append)
+    return directory, moved
 
 
-def test_who_only_joined_is_a_guest_until_it_has_worked() -> None:
-    """Keys are free: sixteen of them would take all the calls that members answer at once."""
+def test_uninvited_peer_is_a_guest_until_it_has_passed_probation() -> None:
+    """Keys are free: 16 Sybils would use up all of a member's concurrent calls."""
     world = World.start(make_config(), 4)
     directory, _ = directory_of(world, identity(1).peer_id)
     directory.follow(world.state)
@@ -41,11 +41,14 @@ def test_who_only_joined_is_a_guest_until_it_has_worked() -> None:
     assert directory._trust.guests == {NEWCOMER.peer_id}
     world.run_until(Phase.TRAIN, rounds=1)
     directory.follow(world.state)
+    assert directory._trust.guests == {NEWCOMER.peer_id}, "unaudited work earns nothing"
+    world.run_until(Phase.TRAIN, rounds=make_config().optimizer.reset_interval_rounds + 3)
+    directory.follow(world.state)
     assert directory._trust.guests == frozenset()
 
 
 class Crowd:
-    """A DHT in which other people stand each time that one looks."""
+    """A DHT that lists a different peer at each lookup."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -66,8 +69,8 @@ class Crowd:
         return {person.peer: FoundPeer(person.peer, record, (), 0.0)}
 
 
-def test_of_a_crowd_of_strangers_some_are_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_directory, "MAX_STRANGERS", 2)
+def test_only_a_bounded_number_of_non_members_is_queried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_directory, "MAX_NON_MEMBERS", 2)
     directory, _ = directory_of(World.start(make_config(), 4), identity(1).peer_id)
     directory._discovery = cast("Discovery", Crowd())
 
@@ -75,13 +78,13 @@ def test_of_a_crowd_of_strangers_some_are_asked_each_time(monkeypatch: pytest.Mo
         await directory.look()
         return list(directory.join_endpoints())
 
-    asked = [asyncio.run(look()) for _ in range(5)]
-    assert [len(one) for one in asked] == [1, 2, 2, 2, 2]
+    queried = [asyncio.run(look()) for _ in range(5)]
+    assert [len(peers) for peers in queried] == [1, 2, 2, 2, 2]
     here = [make_person(f"stranger {look}").peer for look in range(1, 6)]
-    assert [one[0] for one in asked] == here, "those who left are asked before who is there"
+    assert [peers[0] for peers in queried] == here, "listed peers must come before departed ones"
 
 
-def test_if_a_new_member_cannot_be_let_in_now_it_is_later() -> None:
+def test_failed_trust_callback_is_retried() -> None:
     world, crowd = World.start(make_config(), 4), Crowd()
     directory, _ = directory_of(world, identity(1).peer_id)
     directory._discovery = cast("Discovery", crowd)
@@ -103,7 +106,7 @@ def test_if_a_new_member_cannot_be_let_in_now_it_is_later() -> None:
     assert tries == 2
 
 
-def test_strangers_that_are_gone_from_the_dht_are_forgotten(
+def test_non_members_that_left_the_dht_are_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer_directory, "MAX_KNOWN", 3)
@@ -118,27 +121,27 @@ def test_strangers_that_are_gone_from_the_dht_are_forgotten(
     assert [asyncio.run(look()) for _ in range(6)] == [1, 2, 3, 1, 2, 3]
 
 
-def test_once_we_are_let_in_nobody_is_left_alone_for_refusing_us() -> None:
+def test_own_admission_clears_all_peers_backoff() -> None:
     """Members refuse the connections of everyone else."""
     world = World.start(make_config(), 4)
-    directory, told = directory_of(world, NEWCOMER.peer_id)
+    directory, moved = directory_of(world, NEWCOMER.peer_id)
     stranger = world.state
     directory.follow(stranger)
-    assert told == []
+    assert moved == []
     world.decide(admit(NEWCOMER, make_join(), world.run_id))
     directory.follow(world.state)
-    assert set(told) == {one.peer for one in world.state.members} | {NEWCOMER.peer_id}
-    told.clear()
+    assert set(moved) == {member.peer for member in world.state.members} | {NEWCOMER.peer_id}
+    moved.clear()
     directory.follow(world.state)
-    assert told == []
+    assert moved == []
     directory.follow(stranger)
-    assert told == []
+    assert moved == []
     directory.follow(world.state)
-    assert told
+    assert moved
 
 
-def test_whoever_comes_back_is_looked_for_at_once() -> None:
-    """It may have another address, and others would ask for its work at the old one."""
+def test_rejoin_triggers_an_immediate_refresh() -> None:
+    """It may have a new address, and its updates would be requested at the old one."""
     world = World.start(make_config(), 2)
     directory, _ = directory_of(world, identity(1).peer_id)
     directory.follow(world.state)

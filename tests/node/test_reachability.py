@@ -1,4 +1,4 @@
-"""What a peer does about the answer to whether others can reach it, and which relay it takes."""
+"""A peer's reaction to the dial-back verdict, and its choice of relay."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 
 from psyche_p2p.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.net.dial_back import Reach, Reachability
-from psyche_p2p.net.relay.client import PROBE_BYTES, LocalDoors, RelayUser
+from psyche_p2p.net.relay.client import PROBE_BYTES, LocalPorts, RelayUser
 from psyche_p2p.net.relay.probe import ProbeVerdict
 from psyche_p2p.net.relay.server import RelayServer
 from psyche_p2p.net.transport.relay_address import RelayAddress
 from psyche_p2p.node.network import reachability
-from psyche_p2p.node.network.reachability import Detour, follow_moves, stay_reachable
+from psyche_p2p.node.network.reachability import RelayKeepalive, follow_moves, stay_reachable
 from psyche_p2p.node.options import PeerOptions, ReachChoice, Reached
 from psyche_p2p.wire import PeerRecord
 from tests.net.relay.relays import CALLER, HIDDEN, RELAY, RUN, STRANGER
@@ -28,21 +28,21 @@ TEST_S = 20
 
 
 @pytest.fixture(autouse=True)
-def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reachability, "_TEST_AGAIN_S", dict.fromkeys(Reach, 0.01))
     monkeypatch.setattr(reachability, "LOST_AFTER_S", 0.3)
     monkeypatch.setattr(reachability, "REGISTER_S", 2.0)
 
 
 class Stage:
-    """The self-test, the detour and the DHT, all at once; what happened is written down."""
+    """Recording fakes of the dial-back test, the relay keepalive and the DHT."""
 
     def __init__(self, *verdicts: Reach | None) -> None:
         self.happened: list[str] = []
         self.is_settled = asyncio.Event()
         self._verdicts = list(verdicts)
         self.test: Any = _Test(self)
-        self.detour: Any = _Detour(self)
+        self.keepalive: Any = _Keepalive(self)
 
     async def next_verdict(self) -> Reachability | None:
         await asyncio.sleep(0)
@@ -54,7 +54,7 @@ class Stage:
         return None if verdict is None else Reachability(verdict, (), "because", "")
 
     def play(self, how: Reached, *, relays: bool = False) -> list[str]:
-        """Until the peer has nothing more to do, or is on a detour with no more verdicts."""
+        """Run until the peer is done, or uses a relay and no verdicts are left."""
 
         options = options_of(Path("home"), reach=ReachChoice(how), relay=relays)
 
@@ -72,7 +72,7 @@ class Stage:
         return self.happened
 
     async def _play(self, options: PeerOptions) -> None:
-        await stay_reachable(options, self.test, self.detour, self._become_client)
+        await stay_reachable(options, self.test, self.keepalive, self._become_client)
         self.happened.append("done")
 
     async def _become_client(self) -> None:
@@ -84,12 +84,12 @@ class _Test:
         self.run = stage.next_verdict
 
 
-class _Detour:
+class _Keepalive:
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
 
     async def run(self) -> None:
-        self._stage.happened.append("detour")
+        self._stage.happened.append("relay")
         if "test" not in self._stage.happened:
             self._stage.is_settled.set()  # and no test will come
         await asyncio.Event().wait()
@@ -98,29 +98,31 @@ class _Detour:
         self._stage.happened.append("dialled again")
 
 
-def test_who_can_be_reached_needs_nothing() -> None:
+def test_reachable_peer_needs_no_relay() -> None:
     assert Stage(Reach.REACHABLE).play(Reached.AUTO) == ["test", "done"]
 
 
-def test_who_cannot_takes_the_detour_keeps_nothing_for_others_and_tests_again() -> None:
+def test_unreachable_peer_uses_a_relay_becomes_dht_client_and_retests() -> None:
     stage = Stage(Reach.UNREACHABLE, Reach.UNREACHABLE, None, Reach.REACHABLE)
     happened = stage.play(Reached.AUTO)
-    assert happened[:3] == ["test", "client", "detour"]
+    assert happened[:3] == ["test", "client", "relay"]
     assert happened[3:] == ["test", "test", "test", "dialled again", "done"]
 
 
-def test_who_cannot_tell_takes_the_detour_and_goes_on_serving_the_dht() -> None:
-    assert Stage(None, Reach.UNKNOWN).play(Reached.AUTO) == ["test", "test", "detour"]
+def test_unknown_verdict_uses_a_relay_and_keeps_serving_the_dht() -> None:
+    assert Stage(None, Reach.UNKNOWN).play(Reached.AUTO) == ["test", "test", "relay"]
 
 
-def test_the_operators_word_counts_more() -> None:
-    assert Stage(Reach.REACHABLE).play(Reached.RELAY) == ["detour"]
+def test_reach_option_overrides_the_verdict() -> None:
+    assert Stage(Reach.REACHABLE).play(Reached.RELAY) == ["relay"]
     assert Stage(Reach.UNREACHABLE).play(Reached.DIRECT) == ["test", "done"]
     assert Stage(Reach.UNREACHABLE).play(Reached.AUTO, relays=True) == ["test", "done"]
 
 
-async def test_who_is_elsewhere_says_so_and_finds_out_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reachability, "_LOOK_AGAIN_S", 0.01)
+async def test_address_change_revises_the_record_and_retests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reachability, "_ADDRESS_CHECK_S", 0.01)
     elsewhere = replace(RECORD, bulk_addresses=("192.0.2.9:4002",))
     places, happened = [RECORD, elsewhere], list[str]()
     is_settled = asyncio.Event()
@@ -129,7 +131,7 @@ async def test_who_is_elsewhere_says_so_and_finds_out_anew(monkeypatch: pytest.M
         return places.pop(0) if len(places) > 1 else places[0]
 
     async def revise(record: PeerRecord) -> None:
-        happened.append(f"told {record.bulk_addresses[0]}")
+        happened.append(f"revised {record.bulk_addresses[0]}")
 
     async def stay(record: PeerRecord) -> None:
         happened.append(f"tested {record.bulk_addresses[0]}")
@@ -141,10 +143,10 @@ async def test_who_is_elsewhere_says_so_and_finds_out_anew(monkeypatch: pytest.M
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
     here, there = RECORD.bulk_addresses[0], elsewhere.bulk_addresses[0]
-    assert happened == [f"tested {here}", f"told {there}", f"tested {there}"]
+    assert happened == [f"tested {here}", f"revised {there}", f"tested {there}"]
 
 
-# The detour over a relay, for whom nobody can dial
+# The relay keepalive
 
 RECORD = PeerRecord(
     instance=1,
@@ -159,7 +161,7 @@ RECORD = PeerRecord(
 
 
 class Announcements:
-    """The part of discovery that a detour needs; what it was told last can be waited for."""
+    """A fake `Discovery` whose latest record can be awaited."""
 
     def __init__(self, *relays: str) -> None:
         self.relays = relays
@@ -190,40 +192,42 @@ async def relay_of(peer: PeerId, *, serves: bool = True) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def going(announcements: Announcements, preferred: PeerId) -> AsyncIterator[Detour]:
+async def running_keepalive(
+    announcements: Announcements, preferred: PeerId
+) -> AsyncIterator[RelayKeepalive]:
     user = RelayUser(HIDDEN, RUN)
-    doors = LocalDoors(1, 1)
-    detour = Detour(user, announcements, RECORD, doors, None, frozenset([preferred]))
-    task = asyncio.create_task(detour.run())
-    yield detour
+    ports = LocalPorts(1, 1)
+    keepalive = RelayKeepalive(user, announcements, RECORD, ports, None, frozenset([preferred]))
+    task = asyncio.create_task(keepalive.run())
+    yield keepalive
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_the_preferred_relay_is_taken_and_the_next_one_when_it_dies() -> None:
+async def test_preferred_relay_is_used_first_with_failover() -> None:
     async with relay_of(RELAY.peer_id) as second:
         first_relay = relay_of(STRANGER.peer_id)
         first = await first_relay.__aenter__()
         announcements = Announcements(second, first)
-        async with going(announcements, STRANGER.peer_id) as detour:
+        async with running_keepalive(announcements, STRANGER.peer_id) as keepalive:
             await announcements.until_at(first)
             await first_relay.__aexit__(None, None, None)
             await announcements.until_at(second)
-            await detour.end()
+            await keepalive.end()
             assert announcements.record == RECORD
 
 
-async def test_a_relay_that_does_not_serve_us_is_passed_over() -> None:
+async def test_relay_that_refuses_is_skipped() -> None:
     async with (
         relay_of(CALLER.peer_id, serves=False) as unwilling,
         relay_of(RELAY.peer_id) as willing,
     ):
         announcements = Announcements(unwilling, willing)
-        async with going(announcements, CALLER.peer_id):
+        async with running_keepalive(announcements, CALLER.peer_id):
             await announcements.until_at(willing)
 
 
-async def test_a_relay_that_no_longer_carries_enough_is_left(
+async def test_relay_that_fails_its_probe_is_left(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reachability, "TRY_AGAIN_S", 0.1)
@@ -238,6 +242,6 @@ async def test_a_relay_that_no_longer_carries_enough_is_left(
 
     async with relay_of(RELAY.peer_id) as second, relay_of(STRANGER.peer_id) as first:
         announcements = Announcements(second, first)
-        async with going(announcements, STRANGER.peer_id):
+        async with running_keepalive(announcements, STRANGER.peer_id):
             await announcements.until_at(first)
             await announcements.until_at(second)

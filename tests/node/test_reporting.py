@@ -1,4 +1,4 @@
-"""What a block changed, told to whoever watches a peer."""
+"""Events and log lines derived from blocks."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.events import Evaluated, MemberChanged, RoundClosed
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.node.reporting import (
-    find_trial,
+    explain_stall,
+    format_generate_command,
+    log_event,
+    members_event,
     report_losses,
     report_step,
-    say_event,
-    standing_event,
-    what_is_missing,
 )
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
@@ -26,42 +26,42 @@ from tests.coordinator.world import World, identity, make_config, make_join
 from tests.observe.run_events import ME, OTHER, THIRD, run_events
 
 
-def test_visitors_are_told_the_newest_losses() -> None:
-    course = RunHistory()
+def test_latest_losses_are_reported() -> None:
+    history = RunHistory()
     for recorded in run_events(20):
-        course.on_event(recorded.time_ms, recorded.event, ME)
-    assert report_losses(course) == (LossReport(None, RoundIndex(19), 4.81),)
-    course.on_event(0, Evaluated(20, 1, 4.9), ME)
-    assert report_losses(course)[1:] == (LossReport(Tier(1), RoundIndex(20), 4.9),)
+        history.on_event(recorded.time_ms, recorded.event, ME)
+    assert report_losses(history) == (LossReport(None, RoundIndex(19), 4.81),)
+    history.on_event(0, Evaluated(20, 1, 4.9), ME)
+    assert report_losses(history)[1:] == (LossReport(Tier(1), RoundIndex(20), 4.9),)
 
 
-def test_the_line_of_a_round_says_how_far_the_run_is(caplog: pytest.LogCaptureFixture) -> None:
+def test_round_log_line_shows_progress(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "psyche_p2p")
-    course = RunHistory()
+    history = RunHistory()
     for recorded in run_events(20):
-        course.on_event(recorded.time_ms, recorded.event, ME)
-    say_event(RoundClosed(19, 22, 3, 4, (ME, OTHER, THIRD), (PeerId("12D3KooWSomebody"),)), course)
+        history.on_event(recorded.time_ms, recorded.event, ME)
+    log_event(RoundClosed(19, 22, 3, 4, (ME, OTHER, THIRD), (PeerId("12D3KooWLatePeer"),)), history)
     assert vars(caplog.records[-1])["fields"] == {
         "round": 19,
         "accepted": 3,
-        "missed": "Somebody",
+        "missed": "LatePeer",
         "loss": 4.81,
         "left": "80 s",
     }
 
 
-def test_who_is_in_is_told_with_what_each_does() -> None:
-    people = World.start(make_config(), 4)
-    people.run_until(Phase.TRAIN, rounds=3)
-    told = standing_event(people.state)
-    assert len(told.peers) == 4
-    assert set(told.tiers) == {0}
-    assert sum(told.samples) == people.state.rules.batch_size_start
-    assert all(points > 0 for points in told.points)
+def test_members_event_lists_each_members_work() -> None:
+    world = World.start(make_config(), 4)
+    world.run_until(Phase.TRAIN, rounds=3)
+    event = members_event(world.state)
+    assert len(event.peers) == 4
+    assert set(event.tiers) == {0}
+    assert sum(event.samples) == world.state.rules.batch_size_start
+    assert all(points > 0 for points in event.points)
 
 
 @pytest.mark.parametrize(
-    ("was", "now", "told"),
+    ("was", "now", "expected"),
     [
         (MemberStatus.ACTIVE, MemberStatus.DROPPED, ["dropped"]),
         (MemberStatus.ACTIVE, MemberStatus.EJECTED, ["ejected"]),
@@ -69,36 +69,38 @@ def test_who_is_in_is_told_with_what_each_does() -> None:
         (MemberStatus.DROPPED, MemberStatus.DROPPED, []),
     ],
 )
-def test_a_membership_that_ends_is_told_of(
-    was: MemberStatus, now: MemberStatus, told: list[str]
+def test_end_of_a_membership_emits_an_event(
+    was: MemberStatus, now: MemberStatus, expected: list[str]
 ) -> None:
-    people = World.start(make_config(), 4)
-    people.run_until(Phase.TRAIN)
+    world = World.start(make_config(), 4)
+    world.run_until(Phase.TRAIN)
 
     def with_status(status: MemberStatus) -> State:
-        first, *others = people.state.members
-        return replace(people.state, members=(replace(first, status=status), *others))
+        first, *others = world.state.members
+        return replace(world.state, members=(replace(first, status=status), *others))
 
-    nothing = replace(people.blocks[-1], commands=())
+    nothing = replace(world.blocks[-1], commands=())
     changes = report_step(with_status(was), with_status(now), nothing)
-    assert [one.what for one in changes if isinstance(one, MemberChanged)] == told
+    assert [event.what for event in changes if isinstance(event, MemberChanged)] == expected
 
 
-def test_who_is_away_is_named() -> None:
-    people = World.start(make_config(), {1: replace(make_join(), name="Anna's PC"), 2: make_join()})
-    people.run_until(Phase.TRAIN)
-    assert what_is_missing(people.state, ()) is None
-    told = what_is_missing(
-        people.state, [identity(number).peer_id for number in (1, 2, *range(3, 9))]
+def test_stall_names_the_offline_voters() -> None:
+    world = World.start(make_config(), {1: replace(make_join(), name="Anna's PC"), 2: make_join()})
+    world.run_until(Phase.TRAIN)
+    assert explain_stall(world.state, ()) is None
+    cause = explain_stall(
+        world.state, [identity(number).peer_id for number in (1, 2, *range(3, 9))]
     )
-    assert told is not None
-    assert "are back: Anna's PC, " in told
-    assert told.endswith(" and 3 more")
+    assert cause is not None
+    assert "are back: Anna's PC, " in cause
+    assert cause.endswith(" and 3 more")
 
 
-def test_a_model_is_tried_with_what_it_was_made_for(tmp_path: Path) -> None:
+def test_generate_command_matches_the_model_type(tmp_path: Path) -> None:
     folder = tmp_path / "round 3"
     folder.mkdir()
-    assert find_trial(folder).endswith(f"--checkpoint '{folder}' --prompt \"Once upon a time\"")
+    assert format_generate_command(folder).endswith(
+        f"--checkpoint '{folder}' --prompt \"Once upon a time\""
+    )
     (folder / "chat_template.jinja").write_text("{{ messages }}")
-    assert "--chat" in find_trial(folder)
+    assert "--chat" in format_generate_command(folder)

@@ -13,11 +13,11 @@ from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.training.local_model import LocalModel
 from psyche_p2p.train.ipc.messages import Ready
-from tests.coordinator.world import identity
 from tests.node.living import make_config, options_of
 
 CONTENT = b"\x01\x00" * 100
@@ -46,12 +46,14 @@ def serve(root: Path, *, serve_to_peers: bool, **changes: Any) -> ServedRun:
         },
     )
     options = options_of(root, tier=Tier(0), **{"data_dir": files, "base": str(files)} | changes)
-    model = LocalModel(config, options, RunFolder(root), identity(1).peer_id, None, print)
     unused: Any = None
-    model._served = ServedRun(config, unused, unused, SystemClock())
+    footprint = compute_footprint(config, options)
+    model = LocalModel(config, options, RunFolder(root), footprint, unused, None, None)
+    served = ServedRun(config, unused, unused, SystemClock())
     listed = encode_manifest(manifest).decode()
-    model._serve_files(Ready("", "", 0, "", "", (), 0, 0.0, data_files=listed, base=str(files)))
-    return model._served
+    ready = Ready("", "", 0, "", "", (), 0, 0.0, data_files=listed, base=str(files))
+    model._serve_files(served, ready)
+    return served
 
 
 def is_served(served: ServedRun, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""A blob from a stranger is taken for the run's parameters only if it is nothing else."""
+"""Snapshots: verification of untrusted blobs, retention, and the size of the store."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ Arrays = dict[str, NDArray[np.generic]]
 
 @dataclass(frozen=True)
 class Parameters:
-    """What a donor may make of the parameters."""
+    """The contents of a snapshot, which a test can tamper with."""
 
     arrays: Arrays = field(
-        default_factory=lambda: {name: one.numpy().copy() for name, one in STATE.items()}
+        default_factory=lambda: {name: tensor.numpy().copy() for name, tensor in STATE.items()}
     )
     kind: BlobKind = BlobKind.PARAMETERS
     origin: Origin = ORIGIN
@@ -69,11 +69,11 @@ def fault_of(sealed: SealedBlob, folder: Path, round_index: RoundIndex = ROUND) 
     return find_parameters_fault(store, CONFIG, offer, {ROUND: ROOTS})
 
 
-def test_what_the_log_names_is_taken(tmp_path: Path) -> None:
+def test_snapshot_with_the_agreed_root_is_accepted(tmp_path: Path) -> None:
     assert fault_of(Parameters().seal(), tmp_path) is None
 
 
-def test_a_round_without_a_root_is_not(tmp_path: Path) -> None:
+def test_snapshot_of_a_round_without_a_root_is_refused(tmp_path: Path) -> None:
     fault = fault_of(Parameters().seal(), tmp_path, RoundIndex(8))
     assert fault == "the log names no parameters of round 8"
 
@@ -111,7 +111,7 @@ def _not_a_number(arrays: Arrays) -> Arrays:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "fault"),
+    ("tamper", "fault"),
     [
         (_changed, "the log says"),
         (_reshaped, "tensors:"),
@@ -123,12 +123,12 @@ def _not_a_number(arrays: Arrays) -> Arrays:
     ],
 )
 def test_other_tensors_are_a_fault_and_never_an_exception(
-    spoil: Callable[[Arrays], Arrays], fault: str, tmp_path: Path
+    tamper: Callable[[Arrays], Arrays], fault: str, tmp_path: Path
 ) -> None:
     made = Parameters()
-    found = fault_of(replace(made, arrays=spoil(made.arrays)).seal(), tmp_path)
-    assert found is not None
-    assert fault in found
+    actual = fault_of(replace(made, arrays=tamper(made.arrays)).seal(), tmp_path)
+    assert actual is not None
+    assert fault in actual
 
 
 @pytest.mark.parametrize(
@@ -142,47 +142,47 @@ def test_other_tensors_are_a_fault_and_never_an_exception(
         (Parameters(kind=BlobKind.CHECKPOINT_SHARD), "kind"),
     ],
 )
-def test_the_right_tensors_under_another_name_are_a_fault(
+def test_right_tensors_under_a_wrong_header_are_a_fault(
     made: Parameters, fault: str, tmp_path: Path
 ) -> None:
-    found = fault_of(made.seal(), tmp_path)
-    assert found is not None
-    assert fault in found
+    actual = fault_of(made.seal(), tmp_path)
+    assert actual is not None
+    assert fault in actual
 
 
-def test_an_update_is_no_parameters(tmp_path: Path) -> None:
-    found = fault_of(make_tiny_update(), tmp_path)
-    assert found is not None
-    assert "kind update" in found
+def test_update_is_not_accepted_as_a_snapshot(tmp_path: Path) -> None:
+    actual = fault_of(make_tiny_update(), tmp_path)
+    assert actual is not None
+    assert "kind update" in actual
 
 
 def test_a_model_larger_than_memory_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was seen of it is not needed again, and what comes next was not read before."""
+    """No tensor is read again after it is hashed, and none is read before its turn."""
     sealed = Parameters().seal()
     data = bytearray(sealed.to_bytes())
     store: Any = SimpleNamespace(read=lambda _: memoryview(data))
     offer = ParameterOffer(TIER, ROUND, sealed.blob_hash, sealed.manifest.size_bytes)
     hash_tensors = ParamTree.update
 
-    def hash_and_spoil(tree: ParamTree, tensors: Arrays) -> None:
+    def hash_and_corrupt(tree: ParamTree, tensors: Arrays) -> None:
         hash_tensors(tree, tensors)
-        for one in tensors.values():
-            one.fill(np.nan)
+        for tensor in tensors.values():
+            tensor.fill(np.nan)
 
-    def hash_and_spoil_the_last(tree: ParamTree, tensors: Arrays) -> None:
+    def hash_and_corrupt_the_last(tree: ParamTree, tensors: Arrays) -> None:
         hash_tensors(tree, tensors)
         if _first(STATE) in tensors:
             data[-1] ^= 1
 
-    monkeypatch.setattr(ParamTree, "update", hash_and_spoil_the_last)
+    monkeypatch.setattr(ParamTree, "update", hash_and_corrupt_the_last)
     assert "payload_hash" in str(find_parameters_fault(store, CONFIG, offer, {ROUND: ROOTS}))
     data[-1] ^= 1
-    monkeypatch.setattr(ParamTree, "update", hash_and_spoil)
+    monkeypatch.setattr(ParamTree, "update", hash_and_corrupt)
     assert find_parameters_fault(store, CONFIG, offer, {ROUND: ROOTS}) is None
 
 
 def test_one_in_sixteen_rounds_is_kept_for_audits(tmp_path: Path) -> None:
-    """However many newcomers ask for, and no more than audits may need."""
+    """Regardless of how many snapshots joining peers request."""
     store = BlobStore.open(tmp_path / "store", 1 << 30)
     snapshots = Snapshots(
         tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), past_rounds=48
@@ -190,13 +190,13 @@ def test_one_in_sixteen_rounds_is_kept_for_audits(tmp_path: Path) -> None:
     for param_round in range(0, 100, 4):
         blob = BlobHash(bytes([param_round]) * 32)
         snapshots.add(Snapshotted(param_round, TIER, blob.hex(), 1, 0.1))
-    kept = [one.param_round for one in snapshots.own]
+    kept = [offer.param_round for offer in snapshots.own]
     assert kept == [96, 92, 80, 64, 48]
     pinned = [index for index in range(100) if store.holders(BlobHash(bytes([index]) * 32))]
     assert pinned == kept[::-1]
 
 
-def test_of_a_large_model_there_is_room_for_fewer(tmp_path: Path) -> None:
+def test_fewer_snapshots_of_a_large_model_are_kept(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path / "store", 800)
     snapshots = Snapshots(
         tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), past_rounds=96
@@ -204,7 +204,7 @@ def test_of_a_large_model_there_is_room_for_fewer(tmp_path: Path) -> None:
     for param_round in range(0, 96, 16):
         blob = BlobHash(bytes([param_round]) * 32)
         snapshots.add(Snapshotted(param_round, TIER, blob.hex(), 100, 0.1))
-    assert [one.param_round for one in snapshots.own] == [80, 64, 48, 32]
+    assert [offer.param_round for offer in snapshots.own] == [80, 64, 48, 32]
 
 
 def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
@@ -214,8 +214,8 @@ def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
     assert choose_store_bytes(large) > 4 * 4 * count > 16 << 30
 
 
-def test_a_store_has_room_for_what_sixteen_peers_say_between_snapshots() -> None:
-    """Of Llama 3.2 3B, at 0.35 bits a parameter."""
+def test_store_has_room_for_sixteen_peers_updates_between_snapshots() -> None:
+    """For Llama 3.2 3B, at 0.35 bits per parameter."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
@@ -237,7 +237,7 @@ def test_a_store_leaves_a_quarter_of_the_disk_to_others(
 
 
 def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
-    """It would otherwise ask for the parameters again and again, for ever."""
+    """Otherwise it would retry the download forever."""
     size = 4 * count_parameters(CONFIG.model)
     require_room(CONFIG.model, Tier(0), size, tmp_path)
     require_room(CONFIG.model, Tier(1), size - 1, tmp_path)
@@ -247,10 +247,8 @@ def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("update_bytes", [30_000, 70_000], ids=["most fits", "hardly anything"])
-def test_a_store_too_small_for_all_of_it_does_not_stall_the_run(
-    tmp_path: Path, update_bytes: int
-) -> None:
-    """What is refused would be missing in a round, and a snapshot that is refused frees nothing."""
+def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -> None:
+    """A refused update would be missing from its round, and a refused snapshot frees nothing."""
     store = BlobStore.open(tmp_path / "store", 1_000_000)
     offers = ParameterOffers(ManualClock())
     snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, past_rounds=96)

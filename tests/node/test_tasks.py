@@ -1,11 +1,10 @@
-"""The tree of tasks: the first failure ends everything and is what is raised.
-
-And what comes before it: finished, or ended half-done when the peer is told to stop.
-"""
+"""`TaskTree` and `finish_unless`: propagation of failures and cancellation."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
+from typing import Any
 
 import pytest
 
@@ -40,7 +39,7 @@ async def test_a_failure_is_raised_and_the_others_end() -> None:
     assert sorted(ended) == ["a", "b"]
 
 
-async def test_a_failure_that_is_told_from_outside_ends_the_tree_too() -> None:
+async def test_fail_ends_the_tree() -> None:
     async def scenario() -> None:
         async with TaskTree() as tree:
             asyncio.get_running_loop().call_soon(tree.fail, StorageError("late"))
@@ -78,23 +77,24 @@ async def test_the_event_ends_the_wait_and_tasks_may_end_by_themselves() -> None
     assert ended == ["a"]
 
 
-async def test_work_that_is_done_in_time_is_finished() -> None:
-    assert await finish_unless(asyncio.Event(), asyncio.sleep(0))
+async def test_finish_unless_returns_the_result() -> None:
+    assert await finish_unless(asyncio.Event(), asyncio.sleep(0, "result")) == "result"
 
 
-async def test_work_is_ended_when_the_event_is_set() -> None:
+async def test_finish_unless_cancels_the_work_on_stop() -> None:
     ended, stop = list[str](), asyncio.Event()
     asyncio.get_running_loop().call_soon(stop.set)
-    assert not await finish_unless(stop, _for_ever(ended, "work"))
+    work: Coroutine[Any, Any, object] = _for_ever(ended, "work")
+    assert await finish_unless(stop, work) is None
     assert ended == ["work"]
 
 
-async def test_work_that_fails_raises_what_it_raised() -> None:
+async def test_finish_unless_propagates_failure() -> None:
     with pytest.raises(StorageError, match="the disk is gone"):
         await finish_unless(asyncio.Event(), _fail())
 
 
-async def test_whoever_waits_for_work_and_is_cancelled_ends_it() -> None:
+async def test_cancelling_finish_unless_cancels_the_work() -> None:
     ended: list[str] = []
 
     waiting = asyncio.create_task(finish_unless(asyncio.Event(), _for_ever(ended, "work")))

@@ -1,6 +1,6 @@
-"""Peers that the run will never have are told so in a line, instead of waiting for ever.
+"""A peer that the run will never admit gets an error instead of waiting forever.
 
-They only witness here, which needs no trainer; the check is the same.
+The peers here are witnesses, which need no trainer; the check is the same.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LIMIT_S = 120.0
 
 
 def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
-    """What a peer that is given a run says when it ends."""
+    """Start a peer from a run file, and return the error that ends it."""
 
     async def start() -> Rejected:
         run_file = write_run_file(config, home.with_name("run.toml"))
@@ -49,7 +49,7 @@ def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
         ({"allowlist": [ANOTHER.peer_id]}, r"is not invited to this run; only a run with"),
     ],
 )
-def test_who_is_kept_out_by_the_configuration(
+def test_peer_excluded_by_the_config_is_refused(
     tmp_path: Path, members: dict[str, list[str]], reason: str
 ) -> None:
     refused = refusal(tmp_path / "home", make_config(members=members), ME)
@@ -62,7 +62,7 @@ def test_first_peer_of_an_owned_run_needs_the_owners_key(tmp_path: Path) -> None
     assert "put owner.key beside the run file" in refusal(tmp_path / "home", config, ME).cure
 
 
-def test_who_was_ejected_and_starts_again(tmp_path: Path) -> None:
+def test_ejected_peer_is_refused_on_restart(tmp_path: Path) -> None:
     config = make_config()
     write_log_that_ejects(tmp_path / "home", config, ME)
     refused = refusal(tmp_path / "home", config, ME)
@@ -71,15 +71,17 @@ def test_who_was_ejected_and_starts_again(tmp_path: Path) -> None:
 
 
 def write_log_that_ejects(home: Path, config: RunConfig, culprit: Identity) -> None:
-    """What the culprit's own disk holds: it was a founder, and voted twice."""
+    """Write a log in which the culprit is a founder and is ejected for equivocation."""
     joins = {index: make_join() for index in range(1, 5)}
     world, genesis = World.start(config, joins), make_genesis(config, joins)
-    said, again = (
-        world.say(culprit.peer_id, Vote(Height(1), View(0), VoteStep.PRECOMMIT, BlockHash(of)))
+    first, second = (
+        world.sign(culprit.peer_id, Vote(Height(1), View(0), VoteStep.PRECOMMIT, BlockHash(of)))
         for of in (b"a" * 32, b"b" * 32)
     )
     world.decide(
-        EjectForVotes(culprit.peer_id, said.message, said.signature, again.message, again.signature)
+        EjectForVotes(
+            culprit.peer_id, first.message, first.signature, second.message, second.signature
+        )
     )
     (block,) = world.blocks
     unchecked = Certificate(Height(1), View(0), compute_block_hash(block), ())

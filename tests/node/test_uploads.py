@@ -1,4 +1,4 @@
-"""Checkpoints to a hub, by the hub's own library, against a stand-in on this machine."""
+"""Checkpoint uploads through huggingface_hub, against a local fake hub."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ LIMIT_S = 120.0
 
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
-    with stand_in_hub() as found:
-        monkeypatch.setenv("HF_ENDPOINT", found.url)
+    with stand_in_hub() as server:
+        monkeypatch.setenv("HF_ENDPOINT", server.url)
         monkeypatch.setenv("HF_TOKEN", TOKEN)
         monkeypatch.setenv("HF_HUB_DISABLE_XET", "1")  # a protocol of its own, and compiled
-        yield found
+        yield server
 
 
 def write_folder(path: Path, word: str) -> Path:
@@ -36,7 +36,7 @@ def write_folder(path: Path, word: str) -> Path:
 
 
 def upload(work: dict[int, Path]) -> list[Event]:
-    """What the uploader reports of these checkpoints, offered one after the other at once."""
+    """Offer these checkpoints in quick succession, and return the uploader's events."""
     emitted: list[Event] = []
 
     async def main() -> None:
@@ -64,59 +64,57 @@ def test_a_checkpoint_becomes_a_commit_of_a_private_repository(
     assert [path.name for path in tmp_path.iterdir()] == [folder.name]  # nothing is left over
 
 
-def test_only_the_newest_of_those_that_wait_is_uploaded_after_a_refusal(
-    tmp_path: Path, hub: StandInHub
-) -> None:
+def test_only_the_newest_waiting_checkpoint_is_uploaded(tmp_path: Path, hub: StandInHub) -> None:
     hub.refusals = 1
     work = {n: write_folder(tmp_path / f"round-{n:08}", f"of {n}") for n in (8, 16)}
     assert upload(work) == [CheckpointUploaded(16, f"{1:040x}")]
     assert [message for message, _ in hub.commits] == ["after 16 rounds"]
 
 
-class Ear(logging.Handler):
-    """Hears what is logged, and says when."""
+class RecordingHandler(logging.Handler):
+    """A log handler that records and signals each record."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: list[str] = []
-        self.has_heard = asyncio.Event()
+        self.records: list[str] = []
+        self.has_record = asyncio.Event()
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.heard.append(str(record.__dict__))
-        self.has_heard.set()
+        self.records.append(str(record.__dict__))
+        self.has_record.set()
 
 
-def test_a_refusal_is_logged_with_the_reason_of_the_hub_and_a_stop_does_not_wait_for_it(
+def test_refusal_is_logged_with_its_reason_and_stop_does_not_wait(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HF_TOKEN", "hf_a_strangers")
     folder = write_folder(tmp_path / "round-00000008", "eight")
-    ear = Ear()
+    handler = RecordingHandler()
     logger = logging.getLogger("psyche_p2p.node.training.uploads")
 
     async def main() -> None:
-        told = asyncio.Event()
+        stop = asyncio.Event()
         uploader = Uploader("me/model", lambda _: None)
         task = asyncio.create_task(uploader.run())
         uploader.offer(folder, RoundIndex(8))
-        await ear.has_heard.wait()
-        told.set()
-        await uploader.drain(told)
+        await handler.has_record.wait()
+        stop.set()
+        await uploader.drain(stop)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
-    logger.addHandler(ear)
+    logger.addHandler(handler)
     try:
         asyncio.run(asyncio.wait_for(main(), LIMIT_S))
     finally:
-        logger.removeHandler(ear)
-    assert "Invalid username or password" in ear.heard[0]
+        logger.removeHandler(handler)
+    assert "Invalid username or password" in handler.records[0]
     assert hub.commits == []
     assert [path.name for path in tmp_path.iterdir()] == [folder.name]
 
 
 @pytest.mark.slow
-async def test_a_peer_whose_run_is_over_stays_until_the_model_is_uploaded(
+async def test_finished_peer_stays_until_the_model_is_uploaded(
     tmp_path: Path, hub: StandInHub
 ) -> None:
     hub.refusals = 1  # it is tried again later than the peer would stay otherwise
@@ -132,15 +130,13 @@ async def test_a_peer_whose_run_is_over_stays_until_the_model_is_uploaded(
     assert {"README.md", "config.json", "model.safetensors"} <= set(files)
 
 
-def test_an_upload_that_hangs_is_begun_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_upload_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands = [["sleep", "1000"], ["echo", "done"]]
 
     async def start(*_: object) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(*commands.pop(0), stdout=PIPE, stderr=PIPE)
 
     monkeypatch.setattr(Uploader, "_start", start)
-    monkeypatch.setattr("psyche_p2p.node.training.uploads.LONGEST_UPLOAD_S", 1.0)
+    monkeypatch.setattr("psyche_p2p.node.training.uploads.UPLOAD_TIMEOUT_S", 1.0)
     folder = write_folder(tmp_path / "round-00000008", "eight")
     assert upload({8: folder}) == [CheckpointUploaded(8, "done")]

@@ -1,4 +1,4 @@
-"""What binds a peer, on disk: votes and commitments; whole, cut short, damaged."""
+"""The WAL and the commitment file: round trips, torn writes and corruption."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def wal(path: Path) -> FileWal:
     return wal
 
 
-def test_what_was_appended_is_loaded(path: Path) -> None:
+def test_appended_records_are_loaded(path: Path) -> None:
     wal = FileWal(path, RUN)
     wal.create()
     records = [_record(1), _record(1, view=1), _record(2)]
@@ -45,14 +45,14 @@ def test_what_was_appended_is_loaded(path: Path) -> None:
     assert FileWal(path, RUN).load() == records
 
 
-def test_decided_heights_are_forgotten(wal: FileWal) -> None:
+def test_decided_heights_are_pruned(wal: FileWal) -> None:
     for height in (1, 1, 2, 3):
         wal.append(_record(height))
     wal.forget_through(Height(2))
     assert wal.load() == [_record(3)]
 
 
-def test_a_write_cut_short_anywhere_is_dropped(path: Path, wal: FileWal) -> None:
+def test_torn_write_at_any_offset_is_dropped(path: Path, wal: FileWal) -> None:
     wal.append(_record(1))
     kept = path.read_bytes()
     wal.append(_record(2))
@@ -64,7 +64,7 @@ def test_a_write_cut_short_anywhere_is_dropped(path: Path, wal: FileWal) -> None
         assert wal.load() == [_record(1), _record(3)]
 
 
-def test_zeros_that_a_power_cut_left_are_a_write_cut_short(path: Path, wal: FileWal) -> None:
+def test_trailing_zeros_are_a_torn_write(path: Path, wal: FileWal) -> None:
     wal.append(_record(1))
     kept = path.read_bytes()
     path.write_bytes(kept + bytes(5000))
@@ -72,7 +72,7 @@ def test_zeros_that_a_power_cut_left_are_a_write_cut_short(path: Path, wal: File
     assert path.read_bytes() == kept
 
 
-def test_on_a_full_disk_a_write_cut_short_costs_no_memory(
+def test_torn_write_on_a_full_disk_loses_no_records(
     path: Path, wal: FileWal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wal.append(_record(1))
@@ -89,7 +89,7 @@ def test_on_a_full_disk_a_write_cut_short_costs_no_memory(
     assert path.read_bytes() == kept
 
 
-def test_a_log_that_cannot_be_read_now_is_not_put_aside(
+def test_unreadable_wal_is_not_moved_aside(
     path: Path, wal: FileWal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wal.append(_record(1))
@@ -104,7 +104,7 @@ def test_a_log_that_cannot_be_read_now_is_not_put_aside(
     assert wal.load() == [_record(1)]
 
 
-def test_any_flipped_byte_is_damage(path: Path, wal: FileWal) -> None:
+def test_any_flipped_byte_is_detected(path: Path, wal: FileWal) -> None:
     wal.append(_record(1))
     wal.append(_record(2))
     whole = path.read_bytes()
@@ -116,12 +116,12 @@ def test_any_flipped_byte_is_damage(path: Path, wal: FileWal) -> None:
             wal.load()
 
 
-def test_another_runs_log_is_refused(path: Path, wal: FileWal) -> None:
+def test_another_runs_wal_is_refused(path: Path, wal: FileWal) -> None:
     with pytest.raises(StorageError, match="not this run's"):
         FileWal(path, RunId(b"o" * 32)).load()
 
 
-def test_a_missing_log_is_reported_and_an_old_one_not_overwritten(path: Path) -> None:
+def test_missing_wal_is_reported_and_existing_wal_is_not_overwritten(path: Path) -> None:
     wal = FileWal(path, RUN)
     with pytest.raises(StorageError, match="cannot read"):
         wal.load()
@@ -130,7 +130,7 @@ def test_a_missing_log_is_reported_and_an_old_one_not_overwritten(path: Path) ->
         wal.create()
 
 
-def test_a_damaged_log_is_put_aside_and_the_new_one_is_known_not_to_be_whole(
+def test_corrupt_wal_is_moved_aside_and_its_replacement_is_incomplete(
     path: Path, wal: FileWal
 ) -> None:
     wal.append(_record(1))
@@ -143,7 +143,7 @@ def test_a_damaged_log_is_put_aside_and_the_new_one_is_known_not_to_be_whole(
     assert path.with_name("votes.wal.damaged").read_bytes() == damaged
 
 
-def test_a_lost_log_is_not_whole_however_often_the_peer_starts_until_it_votes_again(
+def test_lost_wal_stays_incomplete_across_restarts(
     path: Path,
 ) -> None:
     for _ in range(3):
@@ -152,7 +152,7 @@ def test_a_lost_log_is_not_whole_however_often_the_peer_starts_until_it_votes_ag
     assert open_wal(path, RUN).is_whole
 
 
-def test_only_who_signed_this_beginning_has_a_log_as_old_as_the_run(path: Path) -> None:
+def test_has_founded_requires_a_vote_for_that_genesis(path: Path) -> None:
     ours, others = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
     wal = open_wal(path, RUN)
     wal.append(WalRecord(Height(0), make_vote(SIGNERS[0], VoteStep.PRECOMMIT, ours, 0, 0), ()))
@@ -174,23 +174,23 @@ COMMITMENTS = tuple(
 )
 
 
-def test_commitments_are_read_back_in_place_of_those_before(tmp_path: Path) -> None:
+def test_written_commitments_replace_earlier_ones(tmp_path: Path) -> None:
     path = tmp_path / "commitments"
     for several in (COMMITMENTS, COMMITMENTS[1:]):
         CommitmentFile(path).write(several)
         assert CommitmentFile(path).load(may_be_lost=True) == several
 
 
-def test_who_never_committed_knows_that_also_after_a_restart(tmp_path: Path) -> None:
+def test_empty_commitment_file_is_distinct_from_a_lost_one(tmp_path: Path) -> None:
     path = tmp_path / "commitments"
-    for _ in range(2):  # whoever was here before, and has no file, has lost it
+    for _ in range(2):  # a returning peer without a file has lost it
         assert CommitmentFile(path).load(may_be_lost=True) is None
     assert CommitmentFile(path).load(may_be_lost=False) == ()
     assert CommitmentFile(path).load(may_be_lost=True) == ()
 
 
 @pytest.mark.parametrize("cut", [1, 5])
-def test_a_damaged_file_of_commitments_is_no_clean_slate(cut: int, tmp_path: Path) -> None:
+def test_corrupt_commitment_file_is_an_error(cut: int, tmp_path: Path) -> None:
     path = tmp_path / "commitments"
     CommitmentFile(path).write(COMMITMENTS[:1])
     path.write_bytes(path.read_bytes()[:-cut])

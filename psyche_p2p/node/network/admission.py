@@ -1,8 +1,8 @@
 """Admission outside the log: serving only invited keys, and inviting a machine on the LAN.
 
-The log alone admits a peer (`coordinator/state/invitations.py`), but a joiner downloads the run's data
-before it can ask the log. So it shows a signed pass with every such call, and first asks the run's
-peers whether its join would be accepted: a refusal then costs no download and writes no file.
+The log alone admits a peer (`coordinator/state/invitations.py`), but a joiner downloads the run's
+data before it can ask the log. So it shows a signed pass with every such call, and first asks the
+run's peers whether its join would be accepted: a refusal then costs no download and writes no file.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class Joiner:
     async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply | None:
         run_id, code = self.rules.run_id, self.options.invite_code
         # The token must stay on the LAN: only the peer that multicast it gets it back.
-        token = code.lan_token if code and code.doors[0].peer == contact.peer else b""
+        token = code.lan_token if code and code.endpoints[0].peer == contact.peer else b""
         shown = make_pass(self.identity, run_id, self.ticket, contact.peer)
         try:
             reply = await client.admission(

@@ -1,4 +1,4 @@
-"""The peer's side of the bulk plane: its two servers, its two clients, its store and downloads."""
+"""A peer's bulk transfer endpoint: gRPC servers and clients for members and for joining peers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
-from psyche_p2p.net.bulk.client import BulkClient, Patience
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, ServerLimits
 from psyche_p2p.net.bulk.services import (
     BlobMethods,
@@ -32,8 +32,8 @@ from psyche_p2p.net.bulk.services import (
 )
 from psyche_p2p.net.dial_back import DialBack, JoinedServices, dial_back_service
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
-from psyche_p2p.net.limits import CallLimiter, CallLimits, Pace
-from psyche_p2p.net.relay.client import LocalDoors, RelayedCallers, RelayPaths, RelayUser
+from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
+from psyche_p2p.net.relay.client import LocalPorts, RelayedCallers, RelayPaths, RelayUser
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.transport.auth import (
@@ -56,12 +56,12 @@ from psyche_p2p.wire.requests import RunDescription
 FETCH_DEADLINE_S = 60.0
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), ())
-"""Of a run that has not begun, as far as we know."""
+"""The frontier before the genesis is known."""
 JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
 
 
 class ServedRun:
-    """What this peer tells of its run: the configuration, and the rest as soon as it knows it."""
+    """The data that this peer serves about its run; most fields are filled in as it syncs."""
 
     def __init__(
         self, config: RunConfig, store: BlobStore, statements: StatementPool, clock: Clock
@@ -73,10 +73,10 @@ class ServedRun:
         self.head: LogHead | None = None
         self.log: Log | None = None
         self.height = Height(0)
-        self.course = RunHistory()
-        """What this peer has seen of the run since it was started."""
+        self.history = RunHistory()
+        """The run's history as this peer has observed it."""
         self.manifest = b""
-        """Of our training data, encoded; empty while we have none."""
+        """The encoded manifest of the local training data; empty if there is none."""
         self.data: DataServer | None = None
         """The token files that this peer serves, if any."""
         self.base: BaseModelServer | None = None
@@ -88,9 +88,9 @@ class ServedRun:
         return run_id(self.config)
 
     def follow(self, state: State, view: View) -> None:
-        """The log moved: keep and compare statements about what is open now."""
+        """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
-        rounds = [(state.epoch, one.round) for one in state.open_rounds]
+        rounds = [(state.epoch, opened.round) for opened in state.open_rounds]
         if state.phase is Phase.COOLDOWN:  # the final attestations name the round after the last
             rounds.append((state.epoch, state.next_round))
         frontier = Frontier(state.height, state.block_hash, view, tuple(rounds), state.genesis)
@@ -100,10 +100,10 @@ class ServedRun:
         return self.manifest
 
     def read_data(self, name: str, start: int) -> bytes:
-        shelf = self.base if self.base is not None and name in self.base else self.data
-        if shelf is not None:
+        server = self.base if self.base is not None and name in self.base else self.data
+        if server is not None:
             with suppress(DataError, StorageError):  # their messages name local paths
-                return shelf.read(name, start)
+                return server.read(name, start)
         raise NotHeld("this peer does not serve that part of that file")
 
     def schema(self) -> bytes:
@@ -120,17 +120,17 @@ class ServedRun:
             founding=None if founding is None else encode(founding),
             height=self.height,
             offers=self.offers.current(),
-            losses=report_losses(self.course),
+            losses=report_losses(self.history),
         )
 
     def blocks(self, first: Height, count: int) -> list[DecidedBlock]:
-        """The decided blocks, once there are any."""
+        """Read decided blocks; none before the log is opened."""
         return [] if self.log is None else list(self.log.blocks(first, count))
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What this peer proves itself with on the bulk plane, and whom it believes."""
+    """This peer's credentials for bulk transfer, and the certificates that it trusts."""
 
     user: RelayUser
     certificate: TlsCertificate
@@ -139,7 +139,7 @@ class Credentials:
 
 
 class BulkEndpoint:
-    """Serves and fetches while it is entered."""
+    """The bulk servers, clients and blob downloader; an async context manager."""
 
     def __init__(
         self,
@@ -151,12 +151,12 @@ class BulkEndpoint:
         inviter: Inviter | None = None,
     ) -> None:
         own, trust, offers = credentials.certificate, credentials.trust, served.offers
-        shelf = ChunkReader(served.store)
-        pace = Pace(parameters_bytes_per_s, offers.was_made)
+        reader = ChunkReader(served.store)
+        pace = BlobRateLimiter(parameters_bytes_per_s, offers.was_made)
         self._host = listen.host
-        self._detours = RelayedCallers()
-        dial_back = DialBack(clock, is_detoured=self._detours.is_one)
-        cache = ChunkCache(CACHED_BYTES)  # one for both: what strangers may fetch, members may, too
+        self._relayed = RelayedCallers()
+        dial_back = DialBack(clock, is_relayed=self._relayed.is_relayed)
+        cache = ChunkCache(CACHED_BYTES)  # shared: members may fetch all that joining peers may
         member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
         identity, limiter = credentials.user.identity, CallLimiter(JOINER_LIMITS)
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
@@ -165,14 +165,14 @@ class BulkEndpoint:
         self.members = BulkServer(
             (listen.members,),
             partial(member_server_credentials, own, trust),
-            member_service(member_calls, shelf, served, served.statements, served, cache, pace),
+            member_service(member_calls, reader, served, served.statements, served, cache, pace),
             ServerLimits(),
         )
         joiners = JoinedServices(
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
             download_service(
-                invited_calls, BlobMethods(shelf, offers.is_public, cache, pace), served
+                invited_calls, BlobMethods(reader, offers.is_public, cache, pace), served
             ),
             dial_back_service(joiner_calls, dial_back),
         )
@@ -180,23 +180,23 @@ class BulkEndpoint:
             (listen.joiners,),
             partial(joiner_server_credentials, own),
             joiners,
-            # anybody may hold connections here, and must not keep newcomers out with few
+            # unauthenticated: a few idle connections must not lock out joining peers
             ServerLimits(max_connections=1024, max_calls=128, idle_s=20.0),
         )
         self._paths = RelayPaths(credentials.user)
-        self.client = BulkClient(own, Patience(), self._paths)
+        self.client = BulkClient(own, CallTimeouts(), self._paths)
         own_pass = partial(make_pass, identity, served.run_id, credentials.ticket)
-        self.joiner_client = BulkClient(None, Patience(), self._paths, own_pass)
+        self.joiner_client = BulkClient(None, CallTimeouts(), self._paths, own_pass)
         limits = SwarmLimits(served.config.network.max_blob_bytes, deadline_s=FETCH_DEADLINE_S)
-        self.swarm = Swarm(served.store, shelf, self.client, clock, limits)
+        self.swarm = Swarm(served.store, reader, self.client, clock, limits)
         self._stack = AsyncExitStack()
 
     @property
-    def doors(self) -> LocalDoors:
-        """Where circuits from a relay end."""
+    def local_ports(self) -> LocalPorts:
+        """The local ports to which relayed connections are forwarded."""
         members, joiners = self.members.ports[0], self.joiners.ports[0]
         host = _LOOPBACK.get(self._host, self._host)
-        return LocalDoors(members, joiners, host, self._detours)
+        return LocalPorts(members, joiners, host, self._relayed)
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:

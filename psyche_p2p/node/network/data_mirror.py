@@ -1,8 +1,8 @@
-"""Where a trainer finds the run's data that is not on this machine: with the run's peers.
+"""A loopback HTTP proxy through which the trainer downloads the run's files from peers.
 
-The trainer's reader knows web servers, checks whatever they send, turns to another where one fails,
-and remembers who lied. So a few peers are a web server each to it, all of them this one, which only
-passes its requests on. Its addresses are a secret of the two.
+The trainer's HTTP reader already verifies content, fails over between mirrors and bans those that
+send bad data. The proxy therefore presents each of a few peers as one mirror URL, and forwards
+requests over gRPC. The URLs contain a secret that only the trainer is given.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import secrets
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import TimeoutError as TookTooLong
+from concurrent.futures import TimeoutError as FutureTimeoutError
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
 from typing_extensions import Self
 
-from psyche_p2p.data.http import ANSWER_S
+from psyche_p2p.data.http import RESPONSE_TIMEOUT_S
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import RunId
@@ -29,17 +29,18 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.tasks import cancel_all
 
+FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
 _PEERS = 4
-_TOLD_PARTS = 20
+_PROGRESS_STEPS = 20
 _RANGE = re.compile(r"bytes=(\d{1,18})-\d{1,18}")
-_MOST_AT_ONCE = 6
-"""Parts of a large file: one after the other, a long way would be idle most of the time."""
-_QUICK_S = 2.0  # each of them has to come in a tenth of the time that the trainer waits
+_MAX_READ_AHEAD = 6
+"""Concurrent requests for a large file: one at a time would leave a high-latency link idle."""
+_QUICK_S = 2.0  # a tenth of the trainer's timeout
 _log = get_logger(__name__)
 
 
 class _Part(NamedTuple):
-    """What begins at some byte of a file, and who is to give it."""
+    """A piece of a file, and the number of the mirror that is to serve it."""
 
     number: str
     name: str
@@ -47,52 +48,49 @@ class _Part(NamedTuple):
 
 
 class DataMirror:
-    """Serves the trainer of this peer while it is entered; it waits until there are peers."""
+    """The proxy, as an async context manager. Requests wait until peers are known."""
 
     def __init__(self, run_id: RunId, sizes: Mapping[str, int]) -> None:
-        """Of files with these sizes, which are large, it says how much is here."""
+        """`sizes` lists the large files, which get read-ahead and progress log lines."""
         self._run_id = run_id
         self._sizes = sizes
         self._secret = secrets.token_urlsafe(16)
         self._opened = asyncio.Event()
-        self._client: BulkClient
-        self._find_doors: Callable[[], Awaitable[Sequence[Contact]]]
-        self._givers: dict[str, Contact] = {}
-        """Who each number is, for as long as that peer gives what it is asked for."""
-        self._coming: dict[_Part, asyncio.Task[bytes | PsycheError]] = {}
-        """What the trainer will ask for next."""
-        self._at_once = 1
+        self._upstream: tuple[BulkClient, FindContacts] | None = None
+        self._sources: dict[str, Contact] = {}
+        """The peer behind each mirror number, until a request to it fails."""
+        self._prefetched: dict[_Part, asyncio.Task[bytes | PsycheError]] = {}
+        """Requests for the parts that the trainer will read next."""
+        self._read_ahead = 1
         self._server: ThreadingHTTPServer | None = None
 
     @property
     def address(self) -> str:
-        """Below it each number is a peer, and to the trainer a web server."""
+        """The base URL; each number below it is the mirror of one peer."""
         assert self._server is not None, "not entered"
         return f"http://127.0.0.1:{self._server.server_address[1]}/{self._secret}/"
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Enough of these for the data."""
+        """The mirror URLs for the training data."""
         return tuple(f"{self.address}{number}/" for number in range(_PEERS))
 
-    def open(
-        self, client: BulkClient, find_join_endpoints: Callable[[], Awaitable[Sequence[Contact]]]
-    ) -> None:
-        """From now on these can be asked, once there are any."""
-        self._client, self._find_doors = client, find_join_endpoints
+    def open(self, client: BulkClient, find_join_endpoints: FindContacts) -> None:
+        """Start forwarding requests to the peers that `find_join_endpoints` returns."""
+        self._upstream = client, find_join_endpoints
         self._opened.set()
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
 
         def fetch(path: str, start: int) -> bytes:
-            """In a thread of the server; a PsycheError if nobody gives it in time."""
-            asked = asyncio.run_coroutine_threadsafe(self._fetch(path, start), loop)
+            """Fetch from a server thread; raise PsycheError on failure or timeout."""
+            future = asyncio.run_coroutine_threadsafe(self._fetch(path, start), loop)
             try:
-                return asked.result(ANSWER_S)
-            except TookTooLong as error:
-                asked.cancel()
-                raise Unavailable(f"no answer within {ANSWER_S:g} s") from error
+                return future.result(RESPONSE_TIMEOUT_S)
+            except FutureTimeoutError as error:
+                future.cancel()
+                raise Unavailable(f"no answer within {RESPONSE_TIMEOUT_S:g} s") from error
 
         handler = type("Handler", (_Handler,), {"fetch": staticmethod(fetch)})
         self._server = _Server(("127.0.0.1", 0), handler)
@@ -101,53 +99,59 @@ class DataMirror:
 
     async def __aexit__(self, *_: object) -> None:
         assert self._server is not None, "not entered"
-        await cancel_all(self._coming.values())
+        await cancel_all(self._prefetched.values())
         await asyncio.to_thread(self._server.shutdown)
         self._server.server_close()
 
     async def _fetch(self, path: str, start: int) -> bytes:
         _, secret, number, name = path.split("/", 3)
         if secret != self._secret:
-            raise Unavailable("this is not for you")
+            raise Unavailable("wrong secret in the URL")
         await self._opened.wait()
-        starts = range(start, self._sizes.get(name, 0), PIECE_BYTES)[: self._at_once] or (start,)
-        parts = [_Part(number, name, one) for one in starts]
+        starts = range(start, self._sizes.get(name, 0), PIECE_BYTES)[: self._read_ahead] or (start,)
+        parts = [_Part(number, name, offset) for offset in starts]
         for part in parts:
-            if part not in self._coming:
-                self._coming[part] = asyncio.create_task(self._ask(part))
-        data = await self._coming.pop(parts[0])
+            if part not in self._prefetched:
+                self._prefetched[part] = asyncio.create_task(self._fetch_part(part))
+        data = await self._prefetched.pop(parts[0])
         if isinstance(data, PsycheError):
-            others = [one for one in self._coming if (one.number, one.name) == (number, name)]
-            await cancel_all([self._coming.pop(one) for one in others])  # they failed as well
+            others = [
+                other for other in self._prefetched if (other.number, other.name) == (number, name)
+            ]
+            await cancel_all(
+                [self._prefetched.pop(other) for other in others]
+            )  # they failed as well
             raise data
-        self._tell_progress(name, start, start + len(data))
+        self._log_progress(name, start, start + len(data))
         return data
 
-    async def _ask(self, part: _Part) -> bytes | PsycheError:
-        """A part, from the peer that the number is; more at once as long as that is quick."""
-        doors, clock = await self._find_doors(), asyncio.get_running_loop().time
-        giver = self._givers.setdefault(part.number, doors[int(part.number) % len(doors)])
+    async def _fetch_part(self, part: _Part) -> bytes | PsycheError:
+        """Fetch a part from its mirror's peer, and widen the read-ahead while that is fast."""
+        assert self._upstream is not None, "`_fetch` waits for `open`"
+        client, find_contacts = self._upstream
+        contacts, clock = await find_contacts(), asyncio.get_running_loop().time
+        source = self._sources.setdefault(part.number, contacts[int(part.number) % len(contacts)])
         began_s = clock()
         try:
-            data = await self._client.data(giver, self._run_id, part.name, part.start)
+            data = await client.data(source, self._run_id, part.name, part.start)
         except (PsycheError, asyncio.CancelledError) as error:
-            self._givers.pop(part.number, None)
-            self._at_once = 1
+            self._sources.pop(part.number, None)
+            self._read_ahead = 1
             if isinstance(error, asyncio.CancelledError):
                 raise
             return error
         is_quick = clock() - began_s < _QUICK_S
-        self._at_once = min(self._at_once + 1, _MOST_AT_ONCE) if is_quick else 1
+        self._read_ahead = min(self._read_ahead + 1, _MAX_READ_AHEAD) if is_quick else 1
         return data
 
-    def _tell_progress(self, name: str, start: int, end: int) -> None:
+    def _log_progress(self, name: str, start: int, end: int) -> None:
         size = self._sizes.get(name, 0)
-        if end < size and end * _TOLD_PARTS // size > start * _TOLD_PARTS // size:
-            _log.info("the run's model arrives", file=name, percent=end * 100 // size)
+        if end < size and end * _PROGRESS_STEPS // size > start * _PROGRESS_STEPS // size:
+            _log.info("downloading the base model", file=name, percent=end * 100 // size)
 
 
 class _Server(ThreadingHTTPServer):
-    """A thread a connection, which may end at any moment: trainers are killed."""
+    """A thread-per-connection server that tolerates broken connections: trainers get killed."""
 
     daemon_threads = True
 
@@ -156,7 +160,7 @@ class _Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Answers one request of the trainer."""
+    """Handler of the trainer's range requests."""
 
     protocol_version = "HTTP/1.1"
     fetch: Callable[[str, int], bytes]
@@ -166,7 +170,7 @@ class _Handler(BaseHTTPRequestHandler):
         start = int(wanted[1]) if wanted else 0
         try:
             data = self.fetch(unquote(self.path), start)
-        except (PsycheError, ValueError) as error:  # somebody else may have it, or the same later
+        except (PsycheError, ValueError) as error:  # the trainer retries, or tries another mirror
             self.log_message("%s", error)
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)
             return
@@ -178,4 +182,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def log_message(self, template: str, *args: Any) -> None:
-        _log.debug("data for the trainer", said=template % args)
+        _log.debug("data mirror request", request=template % args)

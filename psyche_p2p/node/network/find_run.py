@@ -1,4 +1,4 @@
-"""From a bootstrap address to a run: which one it is, its configuration, and how its log begins."""
+"""Run discovery: resolve a run's name in the DHT, and fetch descriptions from its peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from psyche_p2p.net.dht.records import FoundRun
 from psyche_p2p.net.sync.run_description import Description, fetch_description
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 _RETRY_S = 0.5
 STRAGGLER_S = 2.0
 FoundT = TypeVar("FoundT")
@@ -25,7 +25,7 @@ _log = get_logger(__name__)
 
 
 async def find_run(discovery: Discovery, wanted: str | None) -> RunId:
-    """The run of this name or id; without one, the only run of this network."""
+    """Resolve a run's name or id; None selects the network's only run."""
     by_id = parse_run_id(wanted)
     if by_id is not None:
         return by_id
@@ -34,27 +34,29 @@ async def find_run(discovery: Discovery, wanted: str | None) -> RunId:
 
     async def look() -> RunId | None:
         runs = await discovery.find_runs()
-        seen.update(one.name for one in runs)
+        seen.update(run.name for run in runs)
         return _choose(runs, wanted)
 
     def explain() -> str:
         what = f"a run named {wanted!r}" if wanted else "any run"
         others = f", but in {', '.join(sorted(seen))}" if seen else ""
-        return f"nobody in this network is in {what}{others}"
+        return f"no peer in this network is in {what}{others}"
 
-    return await _patiently(look, explain)
+    return await _retry(look, explain)
 
 
 async def fetch_config(client: BulkClient, directory: PeerDirectory, run_id: RunId) -> RunConfig:
-    """The run's configuration, from whichever of its peers answers first."""
+    """Fetch the run's config from any of its peers."""
 
     refused: dict[PeerId, str] = {}
 
     async def look() -> RunConfig | None:
         await directory.look()
-        doors = _doors(directory)
-        told = await describe(client, doors, run_id, refused=refused, straggler_s=STRAGGLER_S)
-        for description in told:
+        contacts = list(directory.join_endpoints().values())
+        descriptions = await describe(
+            client, contacts, run_id, refused=refused, straggler_s=STRAGGLER_S
+        )
+        for description in descriptions:
             return description.config
         return None
 
@@ -62,7 +64,7 @@ async def fetch_config(client: BulkClient, directory: PeerDirectory, run_id: Run
         reasons = f": {'; '.join(refused.values())}" if refused else ""
         return f"no peer of run {short_id(run_id)} gives its configuration{reasons}"
 
-    return await _patiently(look, explain)
+    return await _retry(look, explain)
 
 
 async def describe(
@@ -73,17 +75,17 @@ async def describe(
     refused: dict[PeerId, str] | None = None,
     straggler_s: float | None = None,
 ) -> list[Description]:
-    """What those who answer say of the run; who does not answer, or lies, is left out.
+    """Fetch run descriptions from peers, omitting failed and invalid responses.
 
-    So is, with `straggler_s`, who is silent for so long after as many have answered: one peer that
-    hangs need not hold up who asks. Whoever counts answers (`most_described`) waits for all.
+    With `straggler_s`, wait only that long for the next response once half have responded, so that
+    a hung peer cannot block the caller. A caller that takes a majority (`most_common_head`) must
+    wait for all. `refused` collects the reason for each invalid response, so that it is logged
+    once.
 
-    `refused` is given everyone's reason, and keeps it from being logged again and again.
-
-    Raises VersionError as soon as one answer proves that the run has another protocol version.
+    Raises VersionError as soon as one response proves that the run has another protocol version.
     """
     known = {} if refused is None else refused
-    answers = await _answers(
+    responses = await _gather_responses(
         [
             asyncio.create_task(fetch_description(client, contact, run_id, wanted))
             for contact in contacts
@@ -91,94 +93,94 @@ async def describe(
         straggler_s,
     )
     descriptions = []
-    for contact, answer in zip(contacts, answers, strict=True):
-        if isinstance(answer, asyncio.CancelledError):
+    for contact, response in zip(contacts, responses, strict=True):
+        if isinstance(response, asyncio.CancelledError):
             _log.debug("no description in time", peer=short_id(contact.peer))
-        elif isinstance(answer, VersionError):
-            raise answer
-        elif isinstance(answer, RemoteError | ConfigError):
-            if known.get(contact.peer) != answer.cause:
-                known[contact.peer] = answer.cause
-                _log.warning("a peer's description", peer=short_id(contact.peer), cause=str(answer))
-        elif isinstance(answer, PsycheError):
-            _log.debug("no description", peer=short_id(contact.peer), cause=str(answer))
-        elif isinstance(answer, BaseException):
-            raise answer
+        elif isinstance(response, VersionError):
+            raise response
+        elif isinstance(response, RemoteError | ConfigError):
+            if known.get(contact.peer) != response.cause:
+                known[contact.peer] = response.cause
+                _log.warning(
+                    "invalid run description", peer=short_id(contact.peer), cause=str(response)
+                )
+        elif isinstance(response, PsycheError):
+            _log.debug("no description", peer=short_id(contact.peer), cause=str(response))
+        elif isinstance(response, BaseException):
+            raise response
         else:
-            descriptions.append(answer)
+            descriptions.append(response)
     return descriptions
 
 
-async def _answers(
-    asked: Sequence[asyncio.Task[FoundT]], straggler_s: float | None
+async def _gather_responses(
+    tasks: Sequence[asyncio.Task[FoundT]], straggler_s: float | None
 ) -> list[FoundT | BaseException]:
-    """What each came to; a CancelledError for the stragglers."""
-    silent = set(asked)
+    """Gather the tasks' results and exceptions; a straggler yields CancelledError."""
+    pending = set(tasks)
     try:
-        while silent:
-            answered = sum(_has_succeeded(one) for one in asked)
-            patience_s = straggler_s if answered >= len(silent) else None
-            done, silent = await asyncio.wait(
-                silent, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
+        while pending:
+            answered = sum(_has_succeeded(task) for task in tasks)
+            timeout_s = straggler_s if answered >= len(pending) else None
+            done, pending = await asyncio.wait(
+                pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
             if not done or any(map(_proves_mismatch, done)):
                 break
     finally:
-        for one in silent:
-            one.cancel()
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-    return answers
+        for task in pending:
+            task.cancel()
+        responses = await asyncio.gather(*tasks, return_exceptions=True)
+    return responses
 
 
-def _has_succeeded(one: asyncio.Task[FoundT]) -> bool:
-    return one.done() and not one.cancelled() and one.exception() is None
+def _has_succeeded(task: asyncio.Task[FoundT]) -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None
 
 
 def _proves_mismatch(task: asyncio.Task[FoundT]) -> bool:
     return not task.cancelled() and isinstance(task.exception(), VersionError)
 
 
-async def _patiently(
-    look: Callable[[], Awaitable[FoundT | None]], explain: Callable[[], str]
+async def _retry(
+    attempt: Callable[[], Awaitable[FoundT | None]], explain: Callable[[], str]
 ) -> FoundT:
-    """Look until something is found or patience ends; then say what was looked for."""
+    """Retry `attempt` until it returns a value; raise Unavailable at the timeout."""
     clock = asyncio.get_running_loop().time
-    deadline, told = clock() + PATIENCE_S, False
+    deadline, is_logged = clock() + TIMEOUT_S, False
     while True:
         try:
-            found = await look()
+            result = await attempt()
         except Unavailable:
-            found = None
-        if found is not None:
-            return found
+            result = None
+        if result is not None:
+            return result
         if clock() > deadline:
             raise Unavailable(
                 explain(),
                 "check the bootstrap address and the run's name, and that a peer has started it",
             )
-        if not told:
-            told = True
-            _log.info("looking for the run", patience_s=PATIENCE_S)
+        if not is_logged:
+            is_logged = True
+            _log.info("looking for the run", timeout_s=TIMEOUT_S)
         await asyncio.sleep(_RETRY_S)
 
 
 def _choose(runs: Sequence[FoundRun], wanted: str | None) -> RunId | None:
-    fitting = [one for one in runs if wanted is None or one.name == wanted]
-    if len(fitting) > 1:
-        shown = ", ".join(f"{one.name} ({one.run_id.hex()}, {one.peers} peers)" for one in fitting)
-        raise ConfigError(f"this network has several such runs: {shown}", "say which with --run ID")
-    return fitting[0].run_id if fitting else None
+    matching = [run for run in runs if wanted is None or run.name == wanted]
+    if len(matching) > 1:
+        shown = ", ".join(f"{run.name} ({run.run_id.hex()}, {run.peers} peers)" for run in matching)
+        raise ConfigError(
+            f"this network has several such runs: {shown}", "select one with --run ID"
+        )
+    return matching[0].run_id if matching else None
 
 
 def parse_run_id(text: str | None) -> RunId | None:
-    """The id that an operator gives; None for a name."""
+    """Parse a hex run id; None if `text` is a name."""
     if text is None or len(text) != 2 * DIGEST_BYTES:
         return None
     try:
         return RunId(bytes.fromhex(text))
     except ValueError:
         return None
-
-
-def _doors(directory: PeerDirectory) -> list[Contact]:
-    return list(directory.join_endpoints().values())

@@ -16,7 +16,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
-from psyche_p2p.net.mdns import ask_neighbours
+from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
@@ -28,29 +28,33 @@ _PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
 DEFAULT_LIFE_MS = 7 * 86_400_000
 _SECRET_BYTES = 16
 _CHECK_BYTES = 4
-_MOST_CHARACTERS = 1500  # of a message of 1 KiB
-_MOST_ADDRESSES = 3
-_MOST_DOORS = 2
-_ASK_AGAIN_S = 60.0
-"""Whoever comes later hears of the others at once."""
+_MAX_CHARACTERS = 1500  # of a message of 1 KiB
+_MAX_ADDRESSES = 3
+_MAX_ENDPOINTS = 2
+_LAN_QUERY_INTERVAL_S = 60.0
+"""Can be long, because a peer that starts later finds the earlier ones at once."""
 _log = get_logger(__name__)
-_CURE = "copy the whole line that a peer of the run prints"
+_CURE = "copy the whole invite code that a peer of the run prints"
 
 
 def make_invite_code(
-    run_id: RunId, addresses: Iterable[Multiaddr], known: TrustedBlock | None
+    run_id: RunId, addresses: Iterable[Multiaddr], block: TrustedBlock | None
 ) -> InviteCode | None:
     """Describe where a run is. Addresses name their peers; without any there is no code."""
     by_peer: dict[PeerId, list[Multiaddr]] = {}
     for address in addresses:
         if address.peer is not None:
             by_peer.setdefault(address.peer, []).append(address.without_peer)
-    doors = [
+    endpoints = [
         Endpoint(peer, tuple(address.to_bytes() for address in choose_addresses(own)))
         for peer, own in by_peer.items()
     ]
-    height, block_hash = (known.height, known.block_hash) if known else (None, None)
-    return InviteCode(run_id, tuple(doors[:_MOST_DOORS]), height, block_hash) if doors else None
+    height, block_hash = (block.height, block.block_hash) if block else (None, None)
+    return (
+        InviteCode(run_id, tuple(endpoints[:_MAX_ENDPOINTS]), height, block_hash)
+        if endpoints
+        else None
+    )
 
 
 def format_invite_code(code: InviteCode) -> str:
@@ -91,7 +95,7 @@ def parse_invite_code(text: str) -> InviteCode:
     require_protocol_version(int(prefix[1]), "the invite code")
     code = text[prefix.end() :]
     try:
-        raw = base58_decode(code) if len(code) <= _MOST_CHARACTERS else b""
+        raw = base58_decode(code) if len(code) <= _MAX_CHARACTERS else b""
     except ValueError as error:
         raise ConfigError(f"this is no invitation: {error}", _CURE) from error
     check, body = raw[:_CHECK_BYTES], raw[_CHECK_BYTES:]
@@ -106,11 +110,12 @@ def parse_invite_code(text: str) -> InviteCode:
 
 
 def choose_run(texts: Iterable[str]) -> InviteCode:
-    """The invitation to the only run of which neighbours tell; what is none does not count.
+    """Merge the invite codes advertised on the LAN, which must all be for one run.
 
-    It names no block: any neighbour could name a wrong one, and so keep us from the run.
+    Invalid codes are skipped. The trusted block is dropped: any LAN peer could advertise a wrong
+    one to keep this peer out of the run.
     """
-    found: dict[RunId, InviteCode] = {}
+    by_run: dict[RunId, InviteCode] = {}
     mismatch: VersionError | None = None
     for text in texts:
         try:
@@ -119,38 +124,42 @@ def choose_run(texts: Iterable[str]) -> InviteCode:
             mismatch = error
             continue
         except ConfigError as error:
-            _log.debug("a neighbour tells nonsense", cause=error.cause)
+            _log.debug("a LAN peer's invite code is invalid", cause=error.cause)
             continue
-        codes = (found.get(invitation.run_id), invitation)
-        # a LAN token belongs to the first door
+        codes = (by_run.get(invitation.run_id), invitation)
+        # a LAN token belongs to the first endpoint
         ordered = sorted(filter(None, codes), key=lambda code: not code.lan_token)
-        doors = tuple(door for code in ordered for door in code.doors)
+        endpoints = tuple(endpoint for code in ordered for endpoint in code.endpoints)
         token = ordered[0].lan_token
-        found[invitation.run_id] = InviteCode(invitation.run_id, doors, None, None, None, token)
-    if not found and mismatch is not None:
+        by_run[invitation.run_id] = InviteCode(
+            invitation.run_id, endpoints, None, None, None, token
+        )
+    if not by_run and mismatch is not None:
         raise VersionError(f"a run was found, but {mismatch.cause}", mismatch.cure)
-    if not found:
-        cause = "nobody on this local network tells of a run"
-        cure = "ask somebody who is in it for the line that its peers print, once they print it"
+    if not by_run:
+        cause = "no peer on this local network advertises a run"
+        cure = "ask a member of the run for the invite code that its peers print"
         raise Unavailable(cause, cure)
-    if len(found) > 1:
-        runs = ", ".join(map(short_id, found))
-        cure = "join one with the line that its peers print"
-        raise ConfigError(f"there are {len(found)} runs on this local network: {runs}", cure)
-    return next(iter(found.values()))
+    if len(by_run) > 1:
+        runs = ", ".join(map(short_id, by_run))
+        cure = "join one with the invite code that its peers print"
+        raise ConfigError(f"there are {len(by_run)} runs on this local network: {runs}", cure)
+    return next(iter(by_run.values()))
 
 
-async def meet_neighbours(run_id: RunId, meet: Callable[[Iterable[Multiaddr]], None]) -> None:
-    """Hear of others on the local network who begin the same run, for as long as this is awaited.
+async def discover_lan_peers(
+    run_id: RunId, on_found: Callable[[Iterable[Multiaddr]], None]
+) -> None:
+    """Pass the addresses of the run's LAN peers to `on_found`, until cancelled.
 
-    Each may have been started with the run's file, and so without anybody's address.
+    Founders that were each started from the run file have no other way to find each other.
     """
     while True:
-        for text in await ask_neighbours():
+        for text in await discover_on_lan():
             invitation = _read_announcement(text)
             if invitation is not None and invitation.run_id == run_id:
-                meet(addresses_of(invitation))
-        await asyncio.sleep(_ASK_AGAIN_S)
+                on_found(addresses_of(invitation))
+        await asyncio.sleep(_LAN_QUERY_INTERVAL_S)
 
 
 def _read_announcement(text: str) -> InviteCode | None:
@@ -165,25 +174,25 @@ def _read_announcement(text: str) -> InviteCode | None:
 
 
 def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
-    """Whom to ask, each with its identity; ValueError if there is nobody."""
-    found = []
-    for door in invitation.doors:
-        for raw in door.addresses:
+    """Return an invite code's bootstrap addresses, or raise ValueError if it has none."""
+    addresses = []
+    for endpoint in invitation.endpoints:
+        for raw in endpoint.addresses:
             address = decode_multiaddr(raw)
-            found.append(Multiaddr((*address.parts, ("p2p", door.peer))))
-    if not found:
-        raise ValueError("it names nobody to ask")
-    return tuple(found)
+            addresses.append(Multiaddr((*address.parts, ("p2p", endpoint.peer))))
+    if not addresses:
+        raise ValueError("it has no address")
+    return tuple(addresses)
 
 
 def trusted_block_of(invitation: InviteCode) -> TrustedBlock | None:
-    """A block of the run's log, if it had begun."""
+    """Return an invite code's trusted block; None if it was made before genesis."""
     height, block_hash = invitation.height, invitation.block_hash
     return None if height is None or block_hash is None else TrustedBlock(height, block_hash)
 
 
 def choose_addresses(addresses: Iterable[Multiaddr]) -> list[Multiaddr]:
-    """Those that are good from far away first; this machine's own only if there are no others."""
+    """Select the best addresses: public before private, and loopback only as a last resort."""
 
     def distance(address: Multiaddr) -> int:
         try:
@@ -193,8 +202,8 @@ def choose_addresses(addresses: Iterable[Multiaddr]) -> list[Multiaddr]:
         return 2 if host.is_loopback else int(host.is_private)
 
     ranked = sorted(addresses, key=distance)
-    useful = [one for one in ranked if distance(one) < 2] or ranked
-    return useful[:_MOST_ADDRESSES]
+    useful = [address for address in ranked if distance(address) < 2] or ranked
+    return useful[:_MAX_ADDRESSES]
 
 
 def _derive_key(secret: bytes) -> Identity:
@@ -202,5 +211,5 @@ def _derive_key(secret: bytes) -> Identity:
 
 
 def _check(body: bytes) -> bytes:
-    """For mistakes of whoever copies it; nobody is kept from inviting."""
+    """Compute a checksum against copying mistakes; it does not authenticate the code."""
     return hash_parts("invitation", body)[:_CHECK_BYTES]

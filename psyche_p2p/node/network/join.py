@@ -1,4 +1,4 @@
-"""A peer's place in the network of one run: discovery, who is there, bulk plane, gossip."""
+"""Steps of joining a network: start the daemon, obtain the run's config, announce this peer."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema, schema_hash
-from psyche_p2p.net.bulk.client import BulkClient, Patience
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied, DaemonEvent
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr, require_address
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.net.relay.client import RelayPaths, RelayUser
-from psyche_p2p.net.relay.host import RelayPlace, best_host, relaying
+from psyche_p2p.net.relay.host import RelayBinding, best_host, relaying
 from psyche_p2p.net.transport.relay_address import join_host_port
 from psyche_p2p.node.network.admission import Joiner
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint
@@ -45,13 +45,13 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """The peer's daemon and its place in the DHT."""
+    """The peer's libp2p daemon and its DHT node."""
 
     daemon: Daemon
     discovery: Discovery
 
     async def multiaddrs(self) -> tuple[str, ...]:
-        """Where the daemon can be reached, for others to use as bootstrap addresses."""
+        """Return the daemon's addresses in the form that --bootstrap takes."""
         addresses = await self.discovery.own_addresses()
         return tuple(f"{address}/p2p/{self.daemon.peer_id}" for address in addresses)
 
@@ -62,7 +62,7 @@ async def enter_network(
     identity: Identity,
     emit: Callable[[events.Event], None],
 ) -> Network:
-    """Start the daemon and reach the bootstrap peers."""
+    """Start the daemon and connect to the bootstrap peers."""
 
     def on_event(event: DaemonEvent) -> None:
         if isinstance(event, DaemonDied):
@@ -71,7 +71,7 @@ async def enter_network(
     home = Home(options.home)
     listen = options.listen.libp2p
     if not listen.port and can_listen(listen.with_port(home.read_port())):
-        listen = listen.with_port(home.read_port())  # where others look for us
+        listen = listen.with_port(home.read_port())  # other peers have cached this port
     config = DaemonConfig(
         identity,
         listen=(listen,),
@@ -82,22 +82,24 @@ async def enter_network(
     daemon = await stack.enter_async_context(Daemon(config, on_event))
     home.write_port(daemon.listen[0].port)
     is_exact = parse_run_id(options.run) is not None
-    told = " ".join(map(str, (options.run,) if is_exact else (options.run, *options.bootstrap)))
-    met, on_met = home.read_met(told), partial(home.write_met, told)
+    cache_key = " ".join(
+        map(str, (options.run,) if is_exact else (options.run, *options.bootstrap))
+    )
+    met, on_met = home.read_peer_cache(cache_key), partial(home.write_peer_cache, cache_key)
     discovery = await stack.enter_async_context(
         Discovery(daemon, options.bootstrap, met_before=met, on_met=on_met)
     )
     network = Network(daemon, discovery)
     if options.relay:
         find_host = partial(_advertised_host, network, options)
-        place = RelayPlace(options.listen.host, options.listen.relay_port, find_host)
+        place = RelayBinding(options.listen.host, options.listen.relay_port, find_host)
         _, address = await stack.enter_async_context(relaying(identity.peer_id, discovery, place))
-        _log.info("relaying for peers that nobody can dial", relay=str(address))
+        _log.info("relaying for peers behind NAT", relay=str(address))
     return network
 
 
 def find_announced(options: PeerOptions) -> tuple[Multiaddr, ...]:
-    """The libp2p address to tell others, if the operator names the host, perhaps by a name."""
+    """Return the multiaddr for --announce, which may be an IP address or a DNS name."""
     if not options.announce:
         return ()
     try:
@@ -107,14 +109,14 @@ def find_announced(options: PeerOptions) -> tuple[Multiaddr, ...]:
 
 
 def load_config(path: Path, wanted: str | None) -> RunConfig:
-    """The configuration in an operator's file, if it is of the run that is wanted."""
+    """Load a run file and check that it matches --run."""
     config = load_run_config(path)
     require_asked_for(config, wanted)
     return config
 
 
 def find_owner_key(run_file: Path | None, config: RunConfig) -> Identity | None:
-    """The key of the run's owner, if it lies beside the operator's file."""
+    """Load the owner's key if it is next to the run file."""
     path = None if run_file is None else run_file.with_name(OWNER_KEY)
     if path is None or not config.run.owner or not path.exists():
         return None
@@ -133,16 +135,16 @@ async def require_own_run(
     directory_of: Callable[[RunId], PeerDirectory],
     config: RunConfig,
 ) -> None:
-    """A ConfigError if the operator's file would begin a second run of a name that is taken."""
+    """Raise an error if the run file would start a second run under a name that is taken."""
     is_chosen = options.run == run_id(config).hex()
     if options.bootstrap and not is_chosen and not Home(options.home).knows(run_id(config)):
         await require_no_namesake(network.discovery, directory_of, config)
 
 
 def find_own_config(options: PeerOptions) -> RunConfig | None:
-    """The configuration in this peer's own log, if it was in exactly the run that is wanted.
+    """Read the config from the local block log, if --run is the id of a known run.
 
-    So whoever comes back needs nobody: after an evening when all went, somebody has to be first.
+    A returning peer thus needs no other peer, so a run can restart after all have gone offline.
     """
     wanted, home = parse_run_id(options.run), Home(options.home)
     if wanted is None or not home.knows(wanted):
@@ -154,12 +156,12 @@ def find_own_config(options: PeerOptions) -> RunConfig | None:
 async def find_config(
     network: Network, options: PeerOptions, directory_of: Callable[[RunId], PeerDirectory]
 ) -> RunConfig:
-    """The run's configuration, from a peer that is in it."""
+    """Fetch the run's config from one of its peers."""
     wanted = await find_run(network.discovery, options.run)
     user = RelayUser(network.daemon.config.identity, wanted)
     async with (
         RelayPaths(user) as paths,
-        BulkClient(None, Patience(), paths=paths) as client,
+        BulkClient(None, CallTimeouts(), paths=paths) as client,
     ):
         config = await fetch_config(client, directory_of(wanted), wanted)
     _log.info("run found", name=config.run.name, run_id=wanted.hex())
@@ -173,10 +175,10 @@ async def seek_admission(
     me, rules = joiner.identity.peer_id, joiner.rules
     if joiner.ticket is None and Roster(rules).find_denial(me, None, now_ms) is None:
         return None
-    await directory.look_patiently()
+    await directory.refresh_with_retries()
     async with (
         RelayPaths(RelayUser(network.daemon.config.identity, rules.run_id)) as paths,
-        BulkClient(None, Patience(), paths=paths) as client,
+        BulkClient(None, CallTimeouts(), paths=paths) as client,
     ):
         return await joiner.seek_admission(
             client, list(directory.join_endpoints().values()), now_ms
@@ -191,9 +193,9 @@ async def announce(
     own: TlsCertificate,
     emit: Callable[[events.Event], None],
 ) -> PeerRecord:
-    """Publish where this peer can be asked, until further notice, and say so.
+    """Publish this peer's record in the DHT and emit `Started`.
 
-    A peer that nobody can dial says where once it knows a relay (node/network/reachability.py).
+    A peer behind NAT adds its bulk addresses once it has a relay (`reachability.py`).
     """
     record = PeerRecord(
         instance=secrets.randbits(62),
@@ -215,7 +217,7 @@ async def announce(
 async def locate(
     network: Network, options: PeerOptions, bulk: BulkEndpoint, record: PeerRecord
 ) -> PeerRecord:
-    """The same record with where this peer is at present."""
+    """Return `record` with this peer's current addresses."""
     host = await _advertised_host(network, options)
     can_be_dialled = options.reach.how is not Reached.RELAY
     return replace(
@@ -232,24 +234,24 @@ async def _report_started(
     record: PeerRecord,
     emit: Callable[[events.Event], None],
 ) -> None:
-    """Say where this peer can be found."""
+    """Emit and log this peer's addresses."""
     peer, addresses = network.daemon.peer_id, await network.multiaddrs()
     role: Literal["trainer", "witness"] = "witness" if options.is_witness else "trainer"
     emit(events.Started(peer, record.tier, role, addresses, record.bulk_addresses))
     _log.info("listening", peer=peer)
     if options.reach.how is Reached.RELAY:
-        return  # nobody could use them
-    for one in choose_addresses(map(parse_multiaddr, addresses)):
-        _log.info("the address of this peer", bootstrap=str(one))
+        return  # the addresses cannot be dialled
+    for address in choose_addresses(map(parse_multiaddr, addresses)):
+        _log.info("the address of this peer", bootstrap=str(address))
 
 
 def roles_of(options: PeerOptions) -> tuple[Role, ...]:
-    """What a peer does: everyone witnesses, and who has a tier trains."""
+    """Return a peer's roles: every peer is a witness, and one with a tier is also a trainer."""
     return (Role.WITNESS,) if options.is_witness else (Role.TRAINER, Role.WITNESS)
 
 
 async def _advertised_host(network: Network, options: PeerOptions) -> str:
-    """The host to tell others: the operator's word, the one we listen on, or the daemon's guess."""
+    """Return --announce, else the listen host, else the daemon's best address."""
     if options.announce:
         return options.announce
     if options.listen.host not in _ANY_HOST:
@@ -262,11 +264,11 @@ _CURE = "join it with --run and without --run-file, or give yours another name (
 
 
 def require_asked_for(config: RunConfig, wanted: str | None) -> None:
-    """ConfigError if --run and --run-file name two runs."""
-    found = run_id(config).hex()
-    if wanted not in (None, config.run.name, found):
+    """Raise ConfigError if --run and --run-file name different runs."""
+    actual = run_id(config).hex()
+    if wanted not in (None, config.run.name, actual):
         raise ConfigError(
-            f"--run {wanted} is not the run of --run-file, which is {config.run.name} ({found})",
+            f"--run {wanted} is not the run of --run-file, which is {config.run.name} ({actual})",
             "give only one of them",
         )
 
@@ -274,20 +276,20 @@ def require_asked_for(config: RunConfig, wanted: str | None) -> None:
 async def require_no_namesake(
     discovery: Discovery, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
 ) -> None:
-    """An error that says what differs, if the network is in another run of this name."""
+    """Raise an error that names the difference if another run has the same name."""
     ours = run_id(config)
     for run in await discovery.find_runs():
         if run.name == config.run.name and run.run_id != ours:
             directory = directory_of(run.run_id)
             await directory.look()
-            async with BulkClient(None, Patience()) as client:
-                doors = list(directory.join_endpoints().values())
-                for description in await describe(client, doors, run.run_id):
+            async with BulkClient(None, CallTimeouts()) as client:
+                contacts = list(directory.join_endpoints().values())
+                for description in await describe(client, contacts, run.run_id):
                     raise explain_difference(config, description.config)
 
 
 def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
-    """What sets two runs of one name apart; a model that differs comes first."""
+    """Build the error for two runs with one name; a schema mismatch takes precedence."""
     run = f"the run {theirs.run.name!r} of this network"
     here, there = model_schema(ours.model), model_schema(theirs.model)
     field = describe_schema_difference(here, there)
@@ -314,9 +316,9 @@ def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
 def make_join(
     options: PeerOptions, ready: Ready | None, fingerprint: bytes, schema: SchemaHash
 ) -> Join:
-    """What this machine is and can do; `ready` is what its trainer said, if it has one.
+    """Build a join request from the options and the trainer's `Ready` (None on a witness).
 
-    Whoever says it gives it a nonce that is newer than every earlier one.
+    The sender must set a nonce that is newer than all of its earlier ones.
     """
     return Join(
         roles=roles_of(options),

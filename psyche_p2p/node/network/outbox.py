@@ -1,4 +1,4 @@
-"""What this peer sends: kept for whoever asks, gossiped in order by one task."""
+"""The queue of outgoing envelopes, which one task gossips in order."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.wire import Envelope
 
-_QUEUED = 4096
+_MAX_QUEUED = 4096
 _log = get_logger(__name__)
 
 
 class Outbox:
-    """Sends without waiting; what gossip loses is repeated by its author or pulled.
+    """Non-blocking sender of envelopes.
 
-    Whoever missed it gets it by comparing what it holds with us, so it is kept.
+    Each is also added to the statement pool, so that a peer that misses it gets it by anti-entropy.
     """
 
     def __init__(self, statements: StatementPool) -> None:
         self._statements = statements
-        self._waiting: asyncio.Queue[bytes] = asyncio.Queue(_QUEUED)
+        self._waiting: asyncio.Queue[bytes] = asyncio.Queue(_MAX_QUEUED)
 
     def send(self, envelope: Envelope) -> None:
-        """Tell everyone, whoever's words these are; dropped when too much waits to be sent."""
+        """Queue an envelope, by any author, for gossip; drop it if the queue is full."""
         self._statements.add(envelope)
         try:
             self._waiting.put_nowait(envelope.raw)
         except asyncio.QueueFull:
-            _log.debug("too much to say at once: left to anti-entropy")
+            _log.debug("outbox full; message left to anti-entropy")
 
     async def run(self, gossip: Gossip) -> None:
-        """Send what was said, until cancelled."""
+        """Gossip queued envelopes until cancelled."""
         while True:
             data = await self._waiting.get()
             try:

@@ -1,7 +1,7 @@
-"""Whom we know in the run, where they can be asked, and who of them is trusted.
+"""The known peers of a run, with their addresses and the certificates to trust.
 
-Addresses and certificates come from the DHT, membership from the log; a member's certificate counts
-only if it is the one that its own join names.
+Addresses and certificates come from the DHT, membership from the block log. A member's certificate
+is trusted only if its join names that fingerprint.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_ce
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.records import MemberStatus
 
-_CALM_S = 10.0
-_PATIENT_LOOKS = 5
+_REFRESH_S = 10.0
+_MAX_ATTEMPTS = 5
 MAX_KNOWN = 1024
-"""Of more than this, who is neither in the run nor in the DHT any more is forgotten."""
-MAX_STRANGERS = 128
-"""Are asked at a time: what each may answer takes 3 MiB, and anybody can be a thousand of them."""
-_HURRY_S = 1.0  # while someone who is trusted has not been found
+"""Above this many records, peers that are in neither the run nor the DHT are evicted."""
+MAX_NON_MEMBERS = 128
+"""Non-members queried at a time: a response can take 3 MiB, and Sybil identities are free."""
+_FAST_REFRESH_S = 1.0  # while a trusted peer has not been found
 # A dropped member still follows the run; an ejected one is no longer answered.
 _TRUSTED = frozenset(MemberStatus) - {MemberStatus.EJECTED}
 _log = get_logger(__name__)
 
 
 class PeerDirectory:
-    """Kept up by `run`; asked by everyone."""
+    """Cache of a run's peer records, which `run` keeps up to date."""
 
     def __init__(
         self,
@@ -50,23 +50,23 @@ class PeerDirectory:
         self._trust = trust
         self._on_trust = on_trust
         self.on_moved: list[Callable[[PeerId], None]] = []
-        """Called when a known peer is reached another way than before, or lets us in now."""
-        self._found: dict[PeerId, FoundPeer] = {}
+        """Called when a known peer changes its address, or starts to trust this peer."""
+        self._records: dict[PeerId, FoundPeer] = {}
         self._pinned: dict[PeerId, PinnedCertificate] = {}
         self._wanted: dict[PeerId, bytes] = {}
         self._joined: dict[PeerId, int] = {}
-        """When each of them last joined: who comes back may have another address."""
+        """Each participant's last join time: a peer that rejoins may have a new address."""
         self._listed: frozenset[PeerId] = frozenset()
-        """Who was in the DHT at the last look."""
-        self._passed_over: frozenset[PeerId] = frozenset()
-        """Strangers that are not asked until the next look."""
+        """The peers in the last DHT lookup."""
+        self._skipped: frozenset[PeerId] = frozenset()
+        """Non-members that are not queried until the next refresh."""
         self._trusted: frozenset[tuple[PeerId, bytes]] = frozenset()
-        self._has_told_trust = True
+        self._is_trust_applied = True
         self._is_stale = asyncio.Event()
-        self._has_news = asyncio.Event()
+        self._has_changed = asyncio.Event()
 
     def follow(self, state: State) -> None:
-        """Trust who is in the run now."""
+        """Set the peers to trust from the state's membership."""
         joins = _participants(state).items()
         self._trust.guests = frozenset(peer for peer, _ in joins if _is_guest(state, peer))
         wanted: dict[PeerId, bytes] = {peer: join.tls_fingerprint for peer, join in joins}
@@ -80,105 +80,109 @@ class PeerDirectory:
         self._wanted = wanted
         if is_let_in:
             for peer in wanted:
-                self._tell_of(peer)
+                self._notify_moved(peer)
 
     def members(self) -> dict[PeerId, Contact]:
-        """Those we trust and can ask as a member, ourselves left out."""
+        """Return the member endpoints of all other trusted peers."""
         return {
-            peer: Contact(self._pinned[peer], self._found[peer].record.bulk_addresses[0])
+            peer: Contact(self._pinned[peer], self._records[peer].record.bulk_addresses[0])
             for peer, _ in self._trusted
-            if peer != self._me and self._found[peer].record.bulk_addresses
+            if peer != self._me and self._records[peer].record.bulk_addresses
         }
 
     def join_endpoints(self) -> dict[PeerId, Contact]:
-        """Those who answer newcomers, ourselves left out; of a crowd of strangers only some.
+        """Return the other peers' endpoints for joining peers.
 
-        Who may have left long ago comes last.
+        Non-members are limited to `MAX_NON_MEMBERS`. Peers that have left the DHT come last.
         """
         return {
-            peer: Contact(self._pinned[peer], self._found[peer].record.joiner_addresses[0])
+            peer: Contact(self._pinned[peer], self._records[peer].record.joiner_addresses[0])
             for peer in sorted(self._pinned, key=self._is_gone)
             if peer != self._me
-            and peer not in self._passed_over
-            and self._found[peer].record.joiner_addresses
+            and peer not in self._skipped
+            and self._records[peer].record.joiner_addresses
         }
 
     async def find_join_endpoints(self, count: int) -> list[Contact]:
-        """Those who answer newcomers, once there are so many."""
+        """Wait for at least `count` join endpoints, and return all."""
         while len(self.join_endpoints()) < count:
-            self._has_news.clear()
-            await self._has_news.wait()
+            self._has_changed.clear()
+            await self._has_changed.wait()
         return list(self.join_endpoints().values())
 
-    def is_missing_anyone(self) -> bool:
-        """Whether someone in the run has not been found yet."""
+    def has_missing_peers(self) -> bool:
+        """Return whether a participant's record has not been found yet."""
         return any(peer not in self._pinned for peer in self._wanted if peer != self._me)
 
     async def run(self) -> None:
-        """Look again and again, sooner while someone is missing, until cancelled."""
+        """Refresh until cancelled, more often while a participant is missing."""
         while True:
-            await self._try_to_look()
-            pause_s = _HURRY_S if self.is_missing_anyone() or not self._found else _CALM_S
+            await self._try_refresh()
+            pause_s = (
+                _FAST_REFRESH_S if self.has_missing_peers() or not self._records else _REFRESH_S
+            )
             self._is_stale.clear()
             try:
                 await asyncio.wait_for(self._is_stale.wait(), pause_s)
             except asyncio.TimeoutError:
                 continue
 
-    async def look_patiently(self) -> None:
-        """Read the DHT until it answers, for a few seconds at most."""
-        for _ in range(_PATIENT_LOOKS):
-            if await self._try_to_look():
+    async def refresh_with_retries(self) -> None:
+        """Refresh, retrying for a few seconds if the DHT does not respond."""
+        for _ in range(_MAX_ATTEMPTS):
+            if await self._try_refresh():
                 return
-            await asyncio.sleep(_HURRY_S)
+            await asyncio.sleep(_FAST_REFRESH_S)
 
-    async def _try_to_look(self) -> bool:
+    async def _try_refresh(self) -> bool:
         try:
             await self.look()
         except PsycheError as error:
-            _log.debug("the directory will look again", cause=str(error))
+            _log.debug("peer lookup failed; will retry", cause=str(error))
             return False
         return True
 
     async def look(self) -> None:
-        """Read the DHT once."""
+        """Refresh from one DHT lookup."""
         listed = await self._discovery.lookup(self._run_id)
         for peer, found in listed.items():
             if found.record.certificate:
-                self._take(peer, found)
-        if len(self._found) > MAX_KNOWN:
-            for peer in self._found.keys() - listed.keys() - self._wanted.keys():
-                del self._found[peer], self._pinned[peer]
+                self._add_record(peer, found)
+        if len(self._records) > MAX_KNOWN:
+            for peer in self._records.keys() - listed.keys() - self._wanted.keys():
+                del self._records[peer], self._pinned[peer]
         self._listed = frozenset(listed)
-        strangers = list(self._found.keys() - self._wanted.keys())
-        random.SystemRandom().shuffle(strangers)
-        strangers.sort(key=self._is_gone)
-        self._passed_over = frozenset(strangers[MAX_STRANGERS:])
+        non_members = list(self._records.keys() - self._wanted.keys())
+        random.SystemRandom().shuffle(non_members)
+        non_members.sort(key=self._is_gone)
+        self._skipped = frozenset(non_members[MAX_NON_MEMBERS:])
         await self._apply_trust()
 
     def _is_gone(self, peer: PeerId) -> bool:
         return peer not in self._listed
 
-    def _take(self, peer: PeerId, found: FoundPeer) -> None:
+    def _add_record(self, peer: PeerId, found: FoundPeer) -> None:
         record = found.record
-        known = self._found.get(peer)
+        known = self._records.get(peer)
         if known is not None and known.record.certificate == record.certificate:
-            self._found[peer] = found
+            self._records[peer] = found
             if known.record.bulk_addresses != record.bulk_addresses:
-                self._tell_of(peer)
-                self._has_news.set()
+                self._notify_moved(peer)
+                self._has_changed.set()
             return
         try:
             pinned = pin_certificate(peer, record.certificate, record.certificate_signature)
         except RemoteError as error:
-            _log.warning("a peer's record is not its own", peer=short_id(peer), cause=str(error))
+            _log.warning(
+                "peer record has an invalid certificate", peer=short_id(peer), cause=str(error)
+            )
             return
-        self._found[peer], self._pinned[peer] = found, pinned
-        self._has_news.set()
+        self._records[peer], self._pinned[peer] = found, pinned
+        self._has_changed.set()
 
-    def _tell_of(self, peer: PeerId) -> None:
-        for tell in self.on_moved:
-            tell(peer)
+    def _notify_moved(self, peer: PeerId) -> None:
+        for callback in self.on_moved:
+            callback(peer)
 
     async def _apply_trust(self) -> None:
         trusted = frozenset(
@@ -189,22 +193,22 @@ class PeerDirectory:
         if trusted != self._trusted:
             self._trusted = trusted
             self._trust.replace(self._pinned[peer] for peer, _ in trusted)
-            self._has_told_trust = False
-        if not self._has_told_trust:  # it may fail, without free files, say
+            self._is_trust_applied = False
+        if not self._is_trust_applied:  # the callback can fail, e.g. without file descriptors
             await self._on_trust()
-            self._has_told_trust = True
+            self._is_trust_applied = True
 
 
 def _is_guest(state: State, peer: PeerId) -> bool:
-    """Whether this peer has done nothing yet but to join, which costs nothing."""
+    """Return whether a peer has done nothing but join, which is free."""
     member = state.find_member(peer)
     return not state.has_worked(peer) and (member is None or not member.has_voting_rights)
 
 
 def _participants(state: State) -> dict[PeerId, Join]:
-    """Members that were not ejected, and who waits to become one; of two joins the newer."""
-    pairs = [(one.peer, one.join) for one in state.members if one.status in _TRUSTED]
-    pairs += [(one.peer, one.join) for one in (*state.applicants, *state.entrants)]
+    """Return the newest join of each applicant and each member that was not ejected."""
+    pairs = [(member.peer, member.join) for member in state.members if member.status in _TRUSTED]
+    pairs += [(entry.peer, entry.join) for entry in (*state.applicants, *state.entrants)]
     joins: dict[PeerId, Join] = {}
     for peer, join in pairs:
         known = joins.get(peer)

@@ -1,7 +1,7 @@
-"""Whether others can reach this machine, and how: found out at the start, mended through a relay.
+"""NAT detection and fallback to a relay.
 
-One line says what two peers found that were asked to dial us. Where that is bad news, or the
-operator says so, the peer keeps nothing for the DHT and has others come through a relay.
+At start-up two peers are asked to dial this one back. If they cannot, or with --reach relay, the
+peer becomes a DHT client and accepts connections through a relay.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from psyche_p2p.net.dial_back import (
     find_reachability,
 )
 from psyche_p2p.net.libp2p.ports import has_moved
-from psyche_p2p.net.relay.client import LocalDoors, RelayListener, RelayUser
+from psyche_p2p.net.relay.client import LocalPorts, RelayListener, RelayUser
 from psyche_p2p.net.relay.probe import try_relay
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.relay_address import (
@@ -43,15 +43,15 @@ from psyche_p2p.wire import PeerRecord
 from psyche_p2p.wire.requests import DialBackReport, DialBackRequest
 
 Locate: TypeAlias = Callable[[PeerRecord], Awaitable[PeerRecord]]
-"""The same record with where this peer is at present."""
-_PATIENCE_S = 60.0
-_LOOK_AGAIN_S = 30.0
+"""Returns the given record with this peer's current addresses."""
+_HELPER_TIMEOUT_S = 60.0
+_ADDRESS_CHECK_S = 30.0
 _TEST_AGAIN_S = {Reach.UNREACHABLE: 600.0, Reach.UNKNOWN: 60.0}
 _log = get_logger(__name__)
 
 
-class SelfTest:
-    """Asks peers to dial us back."""
+class DialBackTest:
+    """Dial-back test of this peer's reachability."""
 
     def __init__(self, directory: PeerDirectory, fingerprint: bytes, port: int) -> None:
         self._directory = directory
@@ -59,31 +59,31 @@ class SelfTest:
         self._port = port
 
     async def run(self) -> Reachability | None:
-        """What they found; None while nobody is there. One line says it."""
+        """Run the test and log its verdict; None if there is no peer to ask."""
         helpers = await self._wait_for_helpers()
         if not helpers:
             return None
-        found = await find_reachability(helpers, self._ask, self._port)
-        say = _log.warning if found.reach is Reach.UNREACHABLE else _log.info
-        say("reachability", verdict=found.reach.value, why=str(found))
-        return found
+        result = await find_reachability(helpers, self._ask, self._port)
+        log = _log.warning if result.reach is Reach.UNREACHABLE else _log.info
+        log("reachability", verdict=result.reach.value, why=str(result))
+        return result
 
     async def _ask(self, helper: Contact) -> DialBackReport:
         require_direct(helper)
         return await ask_over_grpc(helper, self._request)
 
     async def _wait_for_helpers(self) -> list[Contact]:
-        """Two peers that we can dial, or however many there are when patience ends."""
+        """Wait for two peers to ask, and return those that are known at the timeout."""
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(
-                self._directory.find_join_endpoints(AGREEING_ANSWERS), _PATIENCE_S
+                self._directory.find_join_endpoints(AGREEING_ANSWERS), _HELPER_TIMEOUT_S
             )
-        doors = self._directory.join_endpoints().values()
-        # who is reached through a relay itself sees us come from its own machine
-        return sorted(doors, key=lambda door: is_relay_address(door.address))
+        contacts = self._directory.join_endpoints().values()
+        # last, peers behind a relay: to them this peer's calls come from their own machine
+        return sorted(contacts, key=lambda contact: is_relay_address(contact.address))
 
 
-async def reaching(
+async def maintain_reachability(
     options: PeerOptions,
     user: RelayUser,
     record: PeerRecord,
@@ -93,13 +93,15 @@ async def reaching(
     bulk: BulkEndpoint,
     own: TlsCertificate,
 ) -> None:
-    """Have others reach this machine, through our bootstrap peers' relays first if at all."""
-    test = SelfTest(directory, own.fingerprint, bulk.members.ports[0])
-    known = frozenset(one.peer for one in options.bootstrap if one.peer is not None)
+    """Keep this peer reachable until cancelled, preferring its bootstrap peers' relays."""
+    test = DialBackTest(directory, own.fingerprint, bulk.members.ports[0])
+    preferred = frozenset(address.peer for address in options.bootstrap if address.peer is not None)
 
     async def stay(here: PeerRecord) -> None:
-        detour = Detour(user, discovery, here, bulk.doors, options.reach.relay, known)
-        await stay_reachable(options, test, detour, discovery.become_client)
+        keepalive = RelayKeepalive(
+            user, discovery, here, bulk.local_ports, options.reach.relay, preferred
+        )
+        await stay_reachable(options, test, keepalive, discovery.become_client)
 
     await follow_moves(record, locate, partial(discovery.revise, user.run_id), stay)
 
@@ -110,9 +112,9 @@ async def follow_moves(
     revise: Callable[[PeerRecord], Awaitable[None]],
     stay: Callable[[PeerRecord], Coroutine[None, None, None]],
 ) -> None:
-    """Have `stay` keep others able to reach us, and begin anew whenever our address is another.
+    """Run `stay`, and restart it with a revised record whenever this peer's address changes.
 
-    A laptop is taken along, a router gives out addresses anew.
+    That happens when a laptop changes networks or a DHCP lease is replaced.
     """
     while True:
         staying = asyncio.create_task(stay(record), name="stay-reachable")
@@ -120,7 +122,7 @@ async def follow_moves(
             record = await _until_moved(record, locate, staying)
         finally:
             await cancel_all([staying])
-        _log.info("this machine has another address", address=", ".join(record.bulk_addresses))
+        _log.info("this machine's address changed", address=", ".join(record.bulk_addresses))
         await revise(record)
 
 
@@ -128,14 +130,14 @@ async def _until_moved(
     record: PeerRecord, locate: Locate, staying: asyncio.Task[None]
 ) -> PeerRecord:
     while True:
-        done, _ = await asyncio.wait({staying}, timeout=_LOOK_AGAIN_S)
+        done, _ = await asyncio.wait({staying}, timeout=_ADDRESS_CHECK_S)
         if done:
             staying.result()
-            await asyncio.sleep(_LOOK_AGAIN_S)
-        with suppress(Unavailable):  # the daemon is started again
-            found = await locate(record)
-            if found.bulk_addresses and has_moved(_host_of(record), _host_of(found)):
-                return found
+            await asyncio.sleep(_ADDRESS_CHECK_S)
+        with suppress(Unavailable):  # the daemon is restarting
+            current = await locate(record)
+            if current.bulk_addresses and has_moved(_host_of(record), _host_of(current)):
+                return current
 
 
 def _host_of(record: PeerRecord) -> str:
@@ -145,100 +147,102 @@ def _host_of(record: PeerRecord) -> str:
 
 async def stay_reachable(
     options: PeerOptions,
-    test: SelfTest,
-    detour: Detour,
+    test: DialBackTest,
+    keepalive: RelayKeepalive,
     become_client: Callable[[], Awaitable[None]],
 ) -> None:
-    """Have others reach this machine, for as long as this runs.
+    """Test reachability and use a relay for as long as one is needed.
 
-    Who relays for others is told to be dialled by them: bad news changes nothing.
+    A peer that is itself a relay stays direct, whatever the test finds.
     """
     how = Reached.DIRECT if options.relay else options.reach.how
     if how is Reached.RELAY:
-        await detour.run()
+        await keepalive.run()
         return
-    found = await test.run()
+    result = await test.run()
     if how is Reached.DIRECT:
         return
-    if found is None:
-        _log.info("nobody is there yet to tell whether this machine can be reached")
-    while found is None:
-        found = await test.run()
-    if not found.needs_relay:
+    if result is None:
+        _log.info("no peer is available yet to test this machine's reachability")
+    while result is None:
+        result = await test.run()
+    if not result.needs_relay:
         return
-    if found.reach is Reach.UNREACHABLE:
+    if result.reach is Reach.UNREACHABLE:
         await become_client()
-    going = asyncio.create_task(detour.run(), name="detour")
+    relay_task = asyncio.create_task(keepalive.run(), name="detour")
     try:
-        await _until_reachable(test, found, going)
+        await _until_reachable(test, result, relay_task)
     finally:
-        going.cancel()
-        await asyncio.gather(going, return_exceptions=True)
-    await detour.end()
+        relay_task.cancel()
+        await asyncio.gather(relay_task, return_exceptions=True)
+    await keepalive.end()
 
 
 async def _until_reachable(
-    test: SelfTest, found: Reachability | None, going: asyncio.Task[None]
+    test: DialBackTest, result: Reachability | None, relay_task: asyncio.Task[None]
 ) -> None:
-    """Test again now and then; what the detour cannot bear is raised here."""
+    """Repeat the test until no relay is needed; re-raise a failure of the relay task."""
     pause_s = 0.0
-    while found is None or found.needs_relay:
-        pause_s = pause_s if found is None else _TEST_AGAIN_S[found.reach]
-        await asyncio.wait({going}, timeout=pause_s)
-        if going.done():
-            going.result()
-        found = await test.run()
+    while result is None or result.needs_relay:
+        pause_s = pause_s if result is None else _TEST_AGAIN_S[result.reach]
+        await asyncio.wait({relay_task}, timeout=pause_s)
+        if relay_task.done():
+            relay_task.result()
+        result = await test.run()
 
 
 REGISTER_S = 10.0
 LOST_AFTER_S = 10.0
-"""A relay that is started again within this is waited for."""
+"""Time that a relay has to come back after a restart."""
 TRY_AGAIN_S = 300.0
 _FIRST_PAUSE_S = 0.5
 _LONGEST_PAUSE_S = 10.0
 
 
 class Announcements(Protocol):
-    """The part of discovery that this needs."""
+    """The subset of `Discovery` that `RelayKeepalive` uses."""
 
     async def find_relays(self) -> tuple[str, ...]:
-        """Addresses of relays."""
+        """Return the addresses of the network's relays."""
 
     async def revise(self, run_id: RunId, record: PeerRecord) -> None:
-        """Publish another record of this peer."""
+        """Publish a new record for this peer."""
 
 
-class Detour:
-    """Keeps this peer reachable through a relay while `run` runs."""
+class RelayKeepalive:
+    """Keeper of this peer's registration at a relay."""
 
     def __init__(
         self,
         user: RelayUser,
         discovery: Announcements,
         record: PeerRecord,
-        doors: LocalDoors,
+        local_ports: LocalPorts,
         relay: RelayAddress | None,
         preferred: frozenset[PeerId],
     ) -> None:
-        """What `record` says holds when this peer can be dialled.
+        """`record` holds the direct addresses.
 
-        `relay` is the only one to use; `preferred` are those whose relays are tried first.
+        `relay`, if given, is the only one to use; the relays of `preferred` peers are tried first.
         """
         self._user = user
         self._discovery = discovery
         self._record = record
-        self._doors = doors
+        self._local_ports = local_ports
         self._relay = relay
         self._preferred = preferred
-        self._said = ""
+        self._last_warning = ""
 
     async def run(self) -> None:
-        """Be at one relay or on the way to one, until cancelled."""
+        """Stay registered at a relay, failing over to others, until cancelled."""
         pause_s = _FIRST_PAUSE_S
         while True:
             relays = await self._find_relays()
             if relays == [] and pause_s > _FIRST_PAUSE_S:
-                self._say("no relay is known: who cannot dial this machine fetches nothing from it")
+                self._warn_once(
+                    "no relay found: peers that cannot dial this machine cannot fetch from it"
+                )
             for relay in relays or ():
                 if await self._stay_at(relay):
                     pause_s = _FIRST_PAUSE_S
@@ -247,73 +251,73 @@ class Detour:
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
     async def end(self) -> None:
-        """Say that this machine can be dialled after all."""
+        """Publish the direct addresses again."""
         await self._discovery.revise(self._user.run_id, self._record)
-        _log.info("others dial this machine, and need no relay any more")
+        _log.info("this machine is directly reachable; relay no longer needed")
 
     async def _stay_at(self, relay: RelayAddress) -> bool:
-        """Whether the relay took us; returns when it is lost."""
-        async with RelayListener(self._user, relay, self._doors) as listener:
+        """Use a relay until it is lost, and return whether it accepted this peer."""
+        async with RelayListener(self._user, relay, self._local_ports) as listener:
             try:
                 await asyncio.wait_for(listener.is_listening.wait(), REGISTER_S)
             except asyncio.TimeoutError:
-                self._warn("a relay is no help", relay, listener.last_problem)
+                self._warn("relay unusable", relay, listener.last_problem)
                 return False
-            if not await self._carries(relay):
+            if not await self._passes_probe(relay):
                 return False
             here = (str(relay),)
             record = replace(self._record, bulk_addresses=here, joiner_addresses=here)
             await self._discovery.revise(self._user.run_id, record)
             _log.info("others reach this machine through a relay", relay=str(relay))
-            self._said = ""
+            self._last_warning = ""
             await self._until_useless(listener, relay)
             return True
 
     async def _until_useless(self, listener: RelayListener, relay: RelayAddress) -> None:
-        """Wait until the relay is lost, or does not carry enough any more."""
+        """Wait until the relay is lost or fails its throughput probe."""
         lost = asyncio.create_task(listener.lost(LOST_AFTER_S))
         try:
             while not lost.done():
                 await asyncio.wait({lost}, timeout=TRY_AGAIN_S)
-                if listener.is_listening.is_set() and not await self._carries(relay):
+                if listener.is_listening.is_set() and not await self._passes_probe(relay):
                     return
         finally:
             lost.cancel()
-        self._warn("the relay is lost, looking for one", relay, listener.last_problem)
+        self._warn("relay lost; looking for another", relay, listener.last_problem)
 
-    def _warn(self, what: str, relay: RelayAddress, cause: str) -> None:
-        """Once, and not each time that the same is tried and fails again."""
-        self._say(what, relay=str(relay), cause=cause)
+    def _warn(self, message: str, relay: RelayAddress, cause: str) -> None:
+        self._warn_once(message, relay=str(relay), cause=cause)
 
-    def _say(self, what: str, **details: str) -> None:
-        line = f"{what} {details}"
-        if line != self._said:
-            self._said = line
-            _log.warning(what, **details)
+    def _warn_once(self, message: str, **details: str) -> None:
+        line = f"{message} {details}"
+        if line != self._last_warning:
+            self._last_warning = line
+            _log.warning(message, **details)
 
-    async def _carries(self, relay: RelayAddress) -> bool:
+    async def _passes_probe(self, relay: RelayAddress) -> bool:
         verdict = await try_relay(self._user, relay)
         if not verdict.is_trusted:
-            self._warn("a relay is no help", relay, str(verdict))
+            self._warn("relay unusable", relay, str(verdict))
         return verdict.is_trusted
 
     async def _find_relays(self) -> list[RelayAddress] | None:
-        """Those to try, our bootstrap peers' first, the others differently for each peer.
+        """List relays to try: the bootstrap peers' first, the rest in an order that differs per
+        peer.
 
-        None if that cannot be told now.
+        Returns None if the DHT lookup fails.
         """
         if self._relay is not None:
             return [self._relay]
         try:
-            found = [parse_relay_address(text) for text in await self._discovery.find_relays()]
+            relays = [parse_relay_address(text) for text in await self._discovery.find_relays()]
         except PsycheError as error:
-            _log.debug("no relays can be looked for", cause=str(error))
+            _log.debug("relay lookup failed", cause=str(error))
             return None
         own = public_key_from_peer_id(self._user.identity.peer_id)
-        others = [one for one in found if one.peer != self._user.identity.peer_id]
+        others = [relay for relay in relays if relay.peer != self._user.identity.peer_id]
 
-        def rank(one: RelayAddress) -> tuple[bool, bytes]:
-            key = public_key_from_peer_id(one.peer)
-            return one.peer not in self._preferred, hash_parts("relay choice", own, key)
+        def rank(relay: RelayAddress) -> tuple[bool, bytes]:
+            key = public_key_from_peer_id(relay.peer)
+            return relay.peer not in self._preferred, hash_parts("relay choice", own, key)
 
         return sorted(others, key=rank)

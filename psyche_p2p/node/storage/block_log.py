@@ -1,7 +1,7 @@
-"""The run's log on this machine's disk: appended to, read back, served to others.
+"""The run's block log on disk, in the format of `coordinator.log_format`.
 
-The format is `coordinator.log_format`'s. A crash may cut the last entry short, and a power cut
-leave zeros in its place; it is dropped, because whoever decided it can be asked for it again.
+A crash may truncate the last entry, and a power cut may leave zeros in its place. Such an entry is
+dropped, because it can be fetched again from other peers.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ class BlockLog:
         self._path = path
         self._descriptor = descriptor
         self._ends = ends
-        """Of the head and of each block: eight bytes a block is all that memory has of them."""
+        """End offsets of the head and of each block: only 8 bytes per block stay in memory."""
 
     @classmethod
     def create(cls, path: Path, head: LogHead) -> Self:
-        """Begin a log; an existing one is left alone and reported."""
+        """Create a log; an existing file is an error."""
         write_atomically(path, encode_log_head(head), mode=0o600, replace=False)
         return cls.open(path)
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """The log in a file, cut back to its last whole block; BrokenLog if its head is damaged."""
+        """Open a log and truncate it to its last whole block; BrokenLog if its head is corrupt."""
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError as error:
@@ -74,11 +74,11 @@ class BlockLog:
 
     @property
     def height(self) -> Height:
-        """The last block's."""
+        """The height of the last block."""
         return Height(len(self._ends) - 1)
 
     def append(self, decided: DecidedBlock) -> None:
-        """Keep the next block; it survives a power cut when this returns."""
+        """Append the next block and sync it to disk."""
         if decided.block.height != self.height + 1:
             raise StorageError(f"block {decided.block.height} does not follow {self.height}")
         entry, end = encode_log_entry(decided), self._ends[-1]
@@ -91,7 +91,7 @@ class BlockLog:
         self._ends.append(end + len(entry))
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
-        """Up to `count` blocks from a height on, as many as there are."""
+        """Read up to `count` blocks, starting at height `first`."""
         last = min(first + count, self.height + 1)
         return [self._read(height) for height in range(max(first, 1), last)]
 
@@ -111,7 +111,7 @@ class BlockLog:
 
 @contextmanager
 def copied_log(path: Path) -> Iterator[BlockLog]:
-    """A log that its peer may be writing, and that is left as it is."""
+    """Open a temporary copy of a log that a running peer may be writing."""
     with (
         TemporaryDirectory() as temporary,
         closing(BlockLog.open(Path(shutil.copy(path, temporary)))) as log,
@@ -120,7 +120,7 @@ def copied_log(path: Path) -> Iterator[BlockLog]:
 
 
 def _scan(descriptor: int, path: Path) -> array[int]:
-    """Where every whole frame ends."""
+    """Return the end offset of every whole frame."""
     end, at = os.fstat(descriptor).st_size, 0
     ends = array("Q")
     while (prefix := _read_prefix(descriptor, at)) is not None:
@@ -132,21 +132,21 @@ def _scan(descriptor: int, path: Path) -> array[int]:
         ends.append(at)
     if at < end and len(ends) >= _HEAD_FRAMES:
         blocks = len(ends) - _HEAD_FRAMES
-        _log.warning("the end of the log is dropped", bytes=end - at, blocks_left=blocks)
+        _log.warning("incomplete tail of the block log dropped", bytes=end - at, blocks_left=blocks)
     if len(ends) < _HEAD_FRAMES:
         raise StorageError(f"{str(path)!r} is not the log of a run", _CURE)
     return ends
 
 
 def _read_frame(descriptor: int, begin: int, end: int) -> bytes:
-    """The content of a frame that is known to be whole; nothing, if it no longer is."""
+    """Read the content of a frame that was whole at the scan; empty if it no longer is."""
     frame = os.pread(descriptor, end - begin, begin)
     prefix = _read_prefix(descriptor, begin)
     return b"" if prefix is None else frame[prefix[1] :]
 
 
 def _read_prefix(descriptor: int, at: int) -> tuple[int, int] | None:
-    """A frame's length and the bytes that takes; None where no frame begins."""
+    """Return a frame's length and the size of its varint; None if no frame starts at `at`."""
     try:
         return decode_varint(os.pread(descriptor, MAX_VARINT_BYTES, at))
     except ValueError:

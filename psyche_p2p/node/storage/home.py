@@ -1,15 +1,15 @@
-"""A peer's folder on this machine: its key, its certificate's span, and a folder for each run.
+"""A peer's home directory: its key, its certificate's validity, and a directory for each run.
 
-peer.key          the identity (made at the first start)
-certificate       the span of its TLS certificate, which with the key makes the same one again
-lock              held while a peer runs here, and says which process that is
-runs/<run id>/    log, wal (and wal.incomplete while votes may be forgotten), commitments, store/,
+peer.key          the identity (generated at the first start)
+certificate       first valid day of the TLS certificate, which is derived from it and the key
+lock              locked while a peer runs here; holds its pid
+runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), commitments, store/,
                   checkpoints/, consent, and the downloads: data/ and base/
-events.jsonl      what happened, a line of JSON each
-page-port         where its page was served the last time
-port              where its daemon listened the last time
-met-peers         where others were that it was connected to
-bookmarks/        how far `run status` has checked the logs of runs
+events.jsonl      the event log
+page-port         the dashboard's last port
+port              the libp2p daemon's last port
+met-peers         cached addresses of peers that it was connected to
+bookmarks/        the last state of each run that `run status` has verified
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ EVENTS = "events.jsonl"
 _DAY_S = 86400
 _PID_BYTES = 32
 _RENEWED_AFTER_DAYS = 335
-_VALID_DAYS = _RENEWED_AFTER_DAYS + 365  # it is made at a start, and a peer may run for long
+_VALID_DAYS = _RENEWED_AFTER_DAYS + 365  # only renewed at start-up, and uptimes can be long
 
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """What a peer keeps of one run."""
+    """The paths of a peer's files for one run."""
 
     root: Path
 
@@ -84,14 +84,14 @@ class RunFolder:
 
 
 class Home:
-    """A peer's folder, in use by at most one process."""
+    """A peer's home directory, used by at most one process."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the folder; ResourceError if another peer runs in it."""
+        """Lock the directory, or raise ResourceError if another peer holds it."""
         try:
             self._root.mkdir(parents=True, exist_ok=True, mode=0o700)
             descriptor = os.open(self._root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -112,9 +112,9 @@ class Home:
             os.close(descriptor)
 
     def runner(self) -> int | None:
-        """The process of the peer that runs here; None if none does.
+        """Return the pid of the peer that holds the lock, or None.
 
-        The lock is what counts: what a file says of a process that is gone means nothing.
+        Only the lock counts: the file may still name a process that has exited.
         """
         try:
             descriptor = os.open(self._root / "lock", os.O_RDONLY | os.O_CLOEXEC)
@@ -136,18 +136,18 @@ class Home:
         return self._root / "peer.key"
 
     def identity(self) -> Identity:
-        """The peer's key; a new one at the first start."""
+        """Load the peer's key, generating it at the first start."""
         path = self.key_path
         if not path.exists():
             save_key(Identity.generate(), path)
         return load_key(path)
 
     def certificate(self, identity: Identity, clock: Clock) -> TlsCertificate:
-        """The same certificate after a restart, until it has to be renewed."""
+        """Return the TLS certificate, which stays the same across restarts until renewal."""
         path, today = self._root / "certificate", clock.time_ms() // 1000 // _DAY_S
         first_day = _read_day(path)
         if first_day is None or not first_day <= today < first_day + _RENEWED_AFTER_DAYS:
-            first_day = today - 1  # clocks differ
+            first_day = today - 1  # allow for clock skew
             write_atomically(path, f"{first_day}\n".encode())
         begins_s = first_day * _DAY_S
         return make_certificate(identity, begins_s, begins_s + _VALID_DAYS * _DAY_S)
@@ -157,7 +157,7 @@ class Home:
         return RunFolder(self._root / "runs" / run_id.hex()[:16])
 
     def run_folder(self, run_id: RunId) -> RunFolder:
-        """The folder of a run, made if need be."""
+        """Return the directory of a run, creating it if necessary."""
         root = self.locate_run(run_id).root
         try:
             root.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -166,67 +166,67 @@ class Home:
         return RunFolder(root)
 
     def known_runs(self) -> list[RunFolder]:
-        """The runs that this peer has a log of."""
+        """List the runs that have a block log here."""
         folder = self._root / "runs"
         roots = sorted(folder.iterdir()) if folder.is_dir() else []
         return [RunFolder(root) for root in roots if (root / "log").exists()]
 
     def newest_run(self) -> RunFolder | None:
-        """The one whose log was written to last."""
+        """Return the run whose block log was written last."""
         return max(self.known_runs(), key=lambda run: run.log.stat().st_mtime, default=None)
 
     @property
     def bookmarks(self) -> Path:
-        """Where visitors keep how far they have checked the logs of runs."""
+        """The directory of the light client's verified states."""
         return self._root / "bookmarks"
 
     @property
     def page_port(self) -> Path:
-        """Where it is written on which port the peer's page was the last time."""
+        """The file that records the dashboard's last port."""
         return self._root / "page-port"
 
     def read_port(self) -> int:
-        """Where the peer's daemon listened the last time; 0 if that is not known.
+        """Return the daemon's last listen port, or 0 if it is unknown.
 
-        Nor in a copy of the folder: a second peer with this key is only found out if it listens
-        elsewhere.
+        A copy of the directory also gets 0: a second peer with the same key is only detected if it
+        listens elsewhere.
         """
         port, _, folder = _read_text(self._root / "port").strip().partition(" ")
-        is_ours = folder == self._find_place()
+        is_ours = folder == self._directory_id()
         return int(port) if is_ours and port.isdigit() and int(port) < 1 << 16 else 0
 
     def write_port(self, port: int) -> None:
         if port != self.read_port():
-            write_atomically(self._root / "port", f"{port} {self._find_place()}\n".encode())
+            write_atomically(self._root / "port", f"{port} {self._directory_id()}\n".encode())
 
-    def _find_place(self) -> str:
-        """What a copy of the folder has otherwise, on this machine or another one."""
+    def _directory_id(self) -> str:
+        """Return an id that differs for a copy of the directory, on any machine."""
         machine = _read_text(Path("/etc/machine-id")).strip()
         return f"{self._root.stat().st_ino}-{machine}"
 
-    def read_met(self, network: str) -> tuple[Multiaddr, ...]:
-        """Where others were that this peer met, if it was told the same of where to go."""
+    def read_peer_cache(self, network: str) -> tuple[Multiaddr, ...]:
+        """Return the cached peer addresses, if they were stored for the same `network`."""
         first, *lines = _read_text(self._root / "met-peers").splitlines() or [""]
-        found = []
+        addresses = []
         for line in lines if first == network else ():
             with suppress(ValueError):  # damaged
-                found.append(parse_multiaddr(line))
-        return tuple(one for one in found if one.peer)
+                addresses.append(parse_multiaddr(line))
+        return tuple(address for address in addresses if address.peer)
 
-    def write_met(self, network: str, addresses: Sequence[Multiaddr]) -> None:
+    def write_peer_cache(self, network: str, addresses: Sequence[Multiaddr]) -> None:
         text = "\n".join([network, *map(str, addresses), ""])
         write_atomically(self._root / "met-peers", text.encode())
 
     def knows(self, run_id: RunId) -> bool:
-        """Whether there is a log of this run here."""
-        return any(one.root.name == run_id.hex()[:16] for one in self.known_runs())
+        """Return whether this home has a block log of the run."""
+        return any(run.root.name == run_id.hex()[:16] for run in self.known_runs())
 
 
 def _read_text(path: Path) -> str:
     try:
         return path.read_text()
     except (OSError, ValueError):
-        return ""  # missing or damaged: what is in it only helps
+        return ""  # missing or damaged: the content is only a hint
 
 
 def _read_pid(text: bytes) -> int | None:

@@ -1,4 +1,4 @@
-"""What binds this peer, on disk: its votes and its commitments, each written before it is sent.
+"""Write-ahead storage of this peer's votes and commitments: each is persisted before it is sent.
 
 The write-ahead log holds checksummed records after a header that names the run:
 
@@ -8,8 +8,8 @@ The write-ahead log holds checksummed records after a header that names the run:
     prefix  = u32le length of the body, BLAKE3(length) cut to 4 bytes, BLAKE3(body) cut to 16 bytes
 
 The body is a StoredStatement. The file may end before its last record does, or have zeros in its
-place: that is a write which a crash cut short, its statement was never sent, and it is dropped.
-Anything else that does not check is damage, and the peer must not vote as if it remembered
+place: that is a torn write, whose statement was never sent, and it is dropped.
+Any other checksum failure is corruption, and the peer must not vote as if its WAL were complete
 (`consensus.wal`).
 """
 
@@ -36,7 +36,7 @@ _PREFIX_BYTES = _LENGTH_BYTES + _LENGTH_CHECK_BYTES + _BODY_CHECK_BYTES
 _log = get_logger(__name__)
 _CURE = "move the file away and start again: the peer votes once it has caught up"
 _MAX_FRAME_BYTES = 1 << 12
-_COMMITMENTS_CURE = "move it away and start again: the peer lets the rounds pass that are open now"
+_COMMITMENTS_CURE = "move it away and start again: the peer skips the rounds that are open now"
 
 
 class FileWal:
@@ -44,42 +44,41 @@ class FileWal:
 
     def __init__(self, path: Path, run_id: RunId) -> None:
         self._path = path
-        self._gap = path.with_name(path.name + ".incomplete")
-        """There while something that bound this peer may be missing in the log."""
+        self._incomplete_marker = path.with_name(path.name + ".incomplete")
         self._header = _MAGIC + run_id
         self._run_id = run_id
         self._latest: Height | None = None
 
     def create(self) -> None:
-        """Begin an empty log, for a peer that never spoke in this run; refuses an existing one."""
+        """Create an empty WAL; an existing file is an error."""
         write_atomically(self._path, self._header, mode=0o600, replace=False)
 
     @property
     def is_whole(self) -> bool:
-        """Whether everything is here that still binds this peer, as far as this disk knows."""
-        return not self._gap.exists()
+        """True unless a record that still binds this peer may be missing."""
+        return not self._incomplete_marker.exists()
 
     def note_gap(self) -> None:
-        """What bound this peer may be lost, and stays so however often it is started again."""
-        write_atomically(self._gap, b"", mode=0o600)
+        """Mark the WAL as incomplete; the mark survives restarts."""
+        write_atomically(self._incomplete_marker, b"", mode=0o600)
 
     def note_whole(self) -> None:
-        """Nothing that is missing here binds this peer any more."""
+        """Mark the WAL as complete: no missing record binds this peer any more."""
         if self.is_whole:
             return
         try:
-            self._gap.unlink()
-            sync_folder(self._gap.parent)
+            self._incomplete_marker.unlink()
+            sync_folder(self._incomplete_marker.parent)
         except OSError as error:
-            raise storage_error("cannot remove", self._gap, error) from error
+            raise storage_error("cannot remove", self._incomplete_marker, error) from error
 
     def has_founded(self, genesis: BlockHash) -> bool:
-        """Whether this log is as old as the run: this peer's signature of its beginning is here."""
-        founding = [one.own.message for one in self.load() if one.height == 0]
+        """Return whether the WAL holds this peer's vote for `genesis`, and so predates the run."""
+        founding = [record.own.message for record in self.load() if record.height == 0]
         return any(vote.block_hash == genesis for vote in founding)
 
     def append(self, record: WalRecord) -> None:
-        """Keep a record; on return it survives a power cut."""
+        """Append a record and fsync it."""
         body = encode_record(record)
         try:
             with self._path.open("r+b") as file:
@@ -92,22 +91,21 @@ class FileWal:
         self._latest = record.height
 
     def load(self) -> list[WalRecord]:
-        """Every record, oldest first; StorageError if the log is missing or damaged.
+        """Read all records, oldest first, or raise StorageError if the WAL is missing or corrupt.
 
-        A write cut short at the end is removed from the file, so that the next append follows a
-        whole record.
+        A torn write at the end is truncated, so that the next append follows a whole record.
         """
         data = self._read()
         records, end = self._parse(data)
         if end < len(data):
             try:
-                os.truncate(self._path, end)  # on a full disk, too: it may have cut the write short
+                os.truncate(self._path, end)  # also works on a full disk, a cause of torn writes
             except OSError as error:
                 raise storage_error("cannot write", self._path, error) from error
         return records
 
     def find_damage(self) -> StorageError | None:
-        """What is wrong with the file; that it cannot be read now is raised, and no damage."""
+        """Return the error for a corrupt file, or None. A read error is raised instead."""
         data = self._read()
         try:
             self._parse(data)
@@ -116,7 +114,7 @@ class FileWal:
         return None
 
     def _parse(self, data: bytes) -> tuple[list[WalRecord], int]:
-        """Every record, and where the last one ends; StorageError if anything else is there."""
+        """Return the records and the offset of their end; raise StorageError on corruption."""
         if not data.startswith(self._header):
             raise StorageError(f"{str(self._path)!r} is not this run's write-ahead log", _CURE)
         records, offset = [], len(self._header)
@@ -126,9 +124,9 @@ class FileWal:
         return records, offset
 
     def forget_through(self, height: Height) -> None:
-        """Drop the records of decided heights; usually that is all of them, unread."""
+        """Drop the records of decided heights, without reading the file if that is all of them."""
         is_all = self._latest is not None and self._latest <= height
-        kept = [] if is_all else [one for one in self.load() if one.height > height]
+        kept = [] if is_all else [record for record in self.load() if record.height > height]
         frames = (_frame(encode_record(record)) for record in kept)
         write_atomically(self._path, self._header + b"".join(frames), mode=0o600)
 
@@ -139,16 +137,16 @@ class FileWal:
             raise storage_error("cannot read", self._path, error) from error
 
     def _body_at(self, data: bytes, offset: int) -> bytes | None:
-        """The record that begins here; None at the end, or where a write was cut short."""
+        """Return the record body at `offset`; None at the end of the file or at a torn write."""
         prefix = data[offset : offset + _PREFIX_BYTES]
         if len(prefix) < _PREFIX_BYTES or not (any(prefix) or any(data[offset:])):
             return None
         length = int.from_bytes(prefix[:_LENGTH_BYTES], "little")
         body = data[offset + _PREFIX_BYTES : offset + _PREFIX_BYTES + length]
-        is_sound = prefix.startswith(_length_prefix(length))
-        if is_sound and len(body) < length:
+        has_valid_length = prefix.startswith(_length_prefix(length))
+        if has_valid_length and len(body) < length:
             return None
-        if not is_sound or prefix != _prefix(body):
+        if not has_valid_length or prefix != _prefix(body):
             raise StorageError(f"{str(self._path)!r} is damaged at byte {offset}", _CURE)
         return body
 
@@ -162,13 +160,13 @@ def _prefix(body: bytes) -> bytes:
 
 
 def _length_prefix(length: int) -> bytes:
-    """The length with a check of its own: a damaged one must not look like a short file."""
+    """Encode a length with its own checksum: a corrupt one must not look like a torn write."""
     encoded = length.to_bytes(_LENGTH_BYTES, "little")
     return encoded + hash_parts("wal-length", encoded)[:_LENGTH_CHECK_BYTES]
 
 
 def open_wal(path: Path, run_id: RunId) -> FileWal:
-    """The write-ahead log in a file; a damaged one is put aside, and the new one is not whole."""
+    """Open or create a WAL. A corrupt one is moved aside, and a new one is marked incomplete."""
     wal = FileWal(path, run_id)
     if path.exists():
         damage = wal.find_damage()
@@ -176,7 +174,7 @@ def open_wal(path: Path, run_id: RunId) -> FileWal:
             return wal
         wal.note_gap()
         aside = path.with_name(path.name + ".damaged")
-        _log.error("the write-ahead log is put aside", cause=str(damage), path=str(aside))
+        _log.error("corrupt write-ahead log moved aside", cause=str(damage), path=str(aside))
         path.replace(aside)
     wal.note_gap()
     wal.create()
@@ -184,15 +182,15 @@ def open_wal(path: Path, run_id: RunId) -> FileWal:
 
 
 class CommitmentFile:
-    """The commitments of the last rounds, on disk before they are said (`member.rounds`)."""
+    """This peer's recent commitments, persisted before they are sent (`member.rounds`)."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def load(self, *, may_be_lost: bool) -> tuple[Commitment, ...] | None:
-        """What an earlier process committed to; None if there may have been a file, and it is lost.
+        """Read the stored commitments; None if the file is missing and `may_be_lost`.
 
-        A StorageError if the file is damaged.
+        Raises StorageError if the file is corrupt.
         """
         if not may_be_lost and not self._path.exists():
             self.write(())  # so that the next start knows that nothing was lost
@@ -210,6 +208,6 @@ class CommitmentFile:
             raise storage_error("cannot read", self._path, error) from error
 
     def write(self, commitments: Iterable[Commitment]) -> None:
-        """Keep these, and no others."""
-        data = b"".join(encode_frame(encode(one)) for one in commitments)
+        """Replace the stored commitments."""
+        data = b"".join(encode_frame(encode(commitment)) for commitment in commitments)
         write_atomically(self._path, data, mode=0o600)

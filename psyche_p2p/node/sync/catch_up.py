@@ -1,4 +1,4 @@
-"""Coming to the head of the log, from this disk and from others, and staying there."""
+"""Block log sync: replay the local log, fetch missing blocks from peers, and detect forks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from psyche_p2p.net.sync.log_fetch import fetch_log
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.node.reporting import what_is_missing
+from psyche_p2p.node.reporting import explain_stall
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
@@ -33,38 +33,38 @@ from psyche_p2p.wire import DecidedBlock
 _PULLED_BLOCKS = 64
 _WATCH_S = 3.0
 _log = get_logger(__name__)
-_BLOCKS_AT_ONCE = 256
-_COMPARED_DOORS = 8
+_REPLAY_BATCH = 256
+_COMPARED_PEERS = 8
 _COMPARE_S = 10.0
-_LATER_S = 60.0
-"""So that those who come back together have the same blocks."""
+_FORK_CHECK_DELAY_S = 60.0
+"""Delay of the late fork check, so that peers that restart together have the same blocks."""
 OnState = Callable[[State], None]
 
 
-class Keeper(Protocol):
-    """Where fetched blocks go."""
+class BlockSink(Protocol):
+    """Destination of fetched blocks."""
 
     def append(self, decided: DecidedBlock) -> None:
-        """Keep the next block."""
+        """Store the next block."""
 
 
-class Doors(Protocol):
-    """The part of the directory that says who answers newcomers."""
+class JoinEndpoints(Protocol):
+    """The subset of `PeerDirectory` that lists join endpoints."""
 
     async def find_join_endpoints(self, count: int) -> list[Contact]:
-        """Those who do, once there are so many."""
+        """Wait for at least `count` endpoints, and return all."""
 
     def join_endpoints(self) -> Mapping[PeerId, Contact]:
-        """Those who do now."""
+        """Return the endpoints known now."""
 
 
 def replay_own(log: BlockLog, on_state: OnState) -> State:
-    """The state after the blocks on this disk, which were checked before they came there."""
+    """Replay the local log. Its signatures were verified before they were stored."""
     state = begin_log(log.head)
     on_state(state)
     follower = _follower(state, is_checked=True)
     first = 1
-    while blocks := log.blocks(Height(first), _BLOCKS_AT_ONCE):
+    while blocks := log.blocks(Height(first), _REPLAY_BATCH):
         for decided in blocks:
             follower.apply_block(decided.block)
             on_state(follower.state)
@@ -74,12 +74,12 @@ def replay_own(log: BlockLog, on_state: OnState) -> State:
 
 async def catch_up(
     state: State,
-    log: Keeper,
+    log: BlockSink,
     client: BulkClient,
     contacts: Sequence[Contact],
     on_state: OnState,
 ) -> State:
-    """The state after every block that others have; each one's certificate is checked."""
+    """Fetch, verify and apply the blocks after `state`, and return the new state."""
     follower = _follower(state, is_checked=False)
     checker = SignatureChecker(state.genesis)
 
@@ -93,7 +93,7 @@ async def catch_up(
                 log.append(decided)
                 on_state(follower.state)
     except Unavailable as error:
-        _log.info("nobody to fetch the log from yet", cause=str(error))
+        _log.info("no peer to fetch the log from yet", cause=str(error))
     gained = follower.state.height - state.height
     if gained:
         _log.info("log fetched", blocks=gained, height=follower.state.height)
@@ -104,83 +104,86 @@ async def follow_one_log(
     state: State,
     log: BlockLog,
     client: BulkClient,
-    doors: Sequence[Contact],
-    known: TrustedBlock | None,
+    contacts: Sequence[Contact],
+    trusted: TrustedBlock | None,
     on_state: OnState,
 ) -> State:
-    """The state at the head of the run's log; ForkedLog if nobody can tell which log that is.
+    """Catch up with peers and return the head state; raise ForkedLog on a fork.
 
-    Doors that disagree are no reason to stop before a log was followed: anybody can make up a hash,
-    and only who knows the log up to there can tell whether a quorum decided it. But where the
-    operator was told a block, whoever has another in its place is left out from the beginning.
+    Logs are compared only after catching up: any peer can invent a hash, and checking that a quorum
+    decided it takes the log up to that height. With a trusted block, peers that lack it are
+    excluded from the start.
     """
-    if known is not None:
-        doors = await _find_doors_with(known, client, doors)
-        if not doors and log.height < known.height:
+    if trusted is not None:
+        contacts = await _find_peers_with(trusted, client, contacts)
+        if not contacts and log.height < trusted.height:
             raise ForkedLog(
-                f"none of the peers that answer has block {known}",
+                f"none of the peers that answer has block {trusted}",
                 "try again later, or through another --bootstrap",
             )
-    if doors:
-        state = await catch_up(state, log, client, doors, on_state)
-        await require_one_log(log, client, doors)
-    if known is not None:
-        require_trusted_block(log, known)
+    if contacts:
+        state = await catch_up(state, log, client, contacts, on_state)
+        await require_one_log(log, client, contacts)
+    if trusted is not None:
+        require_trusted_block(log, trusted)
     return state
 
 
-async def _find_doors_with(
-    known: TrustedBlock, client: BulkClient, doors: Sequence[Contact]
+async def _find_peers_with(
+    trusted: TrustedBlock, client: BulkClient, contacts: Sequence[Contact]
 ) -> list[Contact]:
-    """Those in whose log this block is."""
+    """Return the peers whose log contains the trusted block."""
 
     async def has_it(contact: Contact) -> bool:
         try:
-            blocks = await asyncio.wait_for(client.log(contact, known.height, 1), _COMPARE_S)
+            blocks = await asyncio.wait_for(client.log(contact, trusted.height, 1), _COMPARE_S)
         except (PsycheError, asyncio.TimeoutError) as error:
             _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
             return False
-        found = [TrustedBlock(one.block.height, compute_block_hash(one.block)) for one in blocks]
-        if found and found != [known]:
+        found = [
+            TrustedBlock(decided.block.height, compute_block_hash(decided.block))
+            for decided in blocks
+        ]
+        if found and found != [trusted]:
             _log.warning("a peer has another log", peer=short_id(contact.peer), block=str(found[0]))
-        return found == [known]
+        return found == [trusted]
 
-    answers = await asyncio.gather(*map(has_it, doors))
-    return [contact for contact, is_right in zip(doors, answers, strict=True) if is_right]
+    answers = await asyncio.gather(*map(has_it, contacts))
+    return [contact for contact, is_right in zip(contacts, answers, strict=True) if is_right]
 
 
 class ForkedLog(RemoteError):
-    """Two logs of one run, each decided by those who could decide it."""
+    """Two different logs of one run, each with valid certificates."""
 
     exit_code = ExitCode.INVALID
 
 
-def require_trusted_block(log: BlockLog, known: TrustedBlock) -> None:
-    """ForkedLog if the log does not hold the block that the operator was told."""
-    found = log.blocks(known.height, 1)
+def require_trusted_block(log: BlockLog, trusted: TrustedBlock) -> None:
+    """Raise ForkedLog unless the log contains the trusted block."""
+    found = log.blocks(trusted.height, 1)
     if not found:
         cause = f"the log ends at height {log.height}, before the block that was given"
-        raise ForkedLog(f"{cause}, {known}", "try again later, or through another --bootstrap")
-    ours = TrustedBlock(known.height, compute_block_hash(found[0].block))
-    if ours != known:
+        raise ForkedLog(f"{cause}, {trusted}", "try again later, or through another --bootstrap")
+    ours = TrustedBlock(trusted.height, compute_block_hash(found[0].block))
+    if ours != trusted:
         raise ForkedLog(
-            f"this is another log of the run: it has block {ours}, and not {known}",
+            f"this is another log of the run: it has block {ours}, and not {trusted}",
             "move runs/ID out of --home, and join through the peer that gave the block",
         )
 
 
 async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[Contact]) -> None:
-    """ForkedLog if one of these peers has another log that was decided as rightly as ours.
+    """Raise ForkedLog if one of these peers has a different log with valid certificates.
 
-    Whoever once decided alone can write the run anew from there on, also years after it left, and
-    its certificates are good. Nobody can tell from two such logs which one is the run's, so it is
-    no lie of whoever gives the other: a person has to say.
+    This detects a long-range attack: a peer that once held a quorum alone can rewrite the run from
+    there, even years after it left. The logs do not show which is genuine, so the serving peer is
+    not blamed and the operator must choose.
     """
     if not log.height:
         return
-    asked = random.SystemRandom().sample(contacts, min(len(contacts), _COMPARED_DOORS))
-    answers = await asyncio.gather(*(_find_difference(log, client, one) for one in asked))
-    others = [(one, theirs) for one, theirs in zip(asked, answers, strict=True) if theirs]
+    sampled = random.SystemRandom().sample(contacts, min(len(contacts), _COMPARED_PEERS))
+    answers = await asyncio.gather(*(_find_difference(log, client, contact) for contact in sampled))
+    others = [(contact, theirs) for contact, theirs in zip(sampled, answers, strict=True) if theirs]
     if not others:
         return
     follower = _follower(begin_log(log.head), is_checked=True)
@@ -188,7 +191,7 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
     for contact, theirs in sorted(others, key=lambda other: other[1].block.height):
         height = theirs.block.height
         while follower.height < height:
-            count = min(_BLOCKS_AT_ONCE, height - follower.height)
+            count = min(_REPLAY_BATCH, height - follower.height)
             for decided in log.blocks(follower.height, count):
                 follower.apply_block(decided.block)
             await asyncio.sleep(0)
@@ -205,20 +208,20 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
         _log.warning("a peer has another log", peer=short_id(contact.peer), cause=fault)
 
 
-async def compare_later(log: BlockLog, client: BulkClient, directory: Doors) -> None:
-    """The same for whoever came back first, and could ask nobody; once, when others are there.
+async def compare_later(log: BlockLog, client: BulkClient, directory: JoinEndpoints) -> None:
+    """Run the fork check once peers appear, for a peer that restarted before all others.
 
-    More often an earlier founder could stop peers whenever it likes.
+    It runs only once: otherwise a former founder could stop peers at any time.
     """
     await directory.find_join_endpoints(1)
-    await asyncio.sleep(_LATER_S)
+    await asyncio.sleep(_FORK_CHECK_DELAY_S)
     await require_one_log(log, client, list(directory.join_endpoints().values()))
 
 
 async def _find_difference(
     log: BlockLog, client: BulkClient, contact: Contact
 ) -> DecidedBlock | None:
-    """The first block that a peer has in the place of another of ours; None if there is none."""
+    """Binary-search for the first block in which a peer's log differs; None if none does."""
 
     async def get(height: int) -> DecidedBlock | None:
         blocks = await client.log(contact, Height(height), 1)
@@ -229,7 +232,7 @@ async def _find_difference(
         return compute_block_hash(ours.block) == compute_block_hash(theirs.block)
 
     async def find_end(missing: int) -> DecidedBlock | None:
-        """The last block of a log that is shorter than ours."""
+        """Binary-search for the last block of a log that is shorter than ours."""
         last: DecidedBlock | None = None
         height = 0
         while missing > height + 1:
@@ -270,11 +273,11 @@ def _follower(state: State, *, is_checked: bool) -> RunApplication:
 
 
 def _never_sign(_context: str, _message: bytes) -> NoReturn:
-    raise AssertionError("whoever only follows a log signs nothing")
+    raise AssertionError("a follower never signs")
 
 
 class BlockPuller:
-    """Asks others for the blocks that a member lacks while it takes part."""
+    """Fetcher of the blocks that a running member lacks."""
 
     def __init__(
         self,
@@ -282,72 +285,72 @@ class BlockPuller:
         endpoint: BulkEndpoint,
         directory: PeerDirectory,
         tree: TaskTree,
-        tell: Callable[[Input], None],
-        until_heard: Callable[[], Awaitable[object]],
+        dispatch: Callable[[Input], None],
+        until_handled: Callable[[], Awaitable[object]],
     ) -> None:
-        """`until_heard` waits until the member has handled what it was told."""
+        """`until_handled` waits until the member has handled all dispatched inputs."""
         self._member = member
         self._endpoint = endpoint
         self._directory = directory
         self._tree = tree
-        self._tell = tell
-        self._until_heard = until_heard
+        self._dispatch = dispatch
+        self._until_handled = until_handled
         self._pulling: set[PeerId] = set()
 
     def pull_from(self, peer: PeerId) -> None:
-        """A peer may be ahead: ask it for the blocks we lack, once at a time."""
+        """Fetch missing blocks from a peer, unless that is already in progress."""
         if peer not in self._pulling:
             self._pulling.add(peer)
             self._tree.start(f"pull-from-{short_id(peer)}", self._pull(peer))
 
     async def watch(self) -> None:
-        """Now and then ask somebody who answers anyone whether there is more of the log.
+        """Poll a random join endpoint for blocks while the log is stalled, and log why it is.
 
-        Members tell each other. Whoever was away for long is no member any more, and those it
-        knows from its old log may be gone.
+        Members learn of blocks from each other. A peer that was offline for long is no longer a
+        member, and the peers in its old log may be gone.
         """
-        told = suspected = None
+        logged = suspected = None
         while True:
             height = self._member.state.height
             await asyncio.sleep(_WATCH_S)
             state = self._member.state
             missing = None
             if state.height == height:
-                missing = what_is_missing(state, self._member.awaited)
-            if missing == suspected and missing != told:  # it is no mere moment
-                told = missing
+                missing = explain_stall(state, self._member.awaited)
+            if missing == suspected and missing != logged:  # the same cause twice in a row
+                logged = missing
                 if missing is not None:
-                    _log.info("the run waits", cause=missing)
+                    _log.info("run stalled", cause=missing)
             suspected = missing
-            doors = sorted(self._directory.join_endpoints())
-            if doors and state.height == height:
-                self.pull_from(random.SystemRandom().choice(doors))
+            contacts = sorted(self._directory.join_endpoints())
+            if contacts and state.height == height:
+                self.pull_from(random.SystemRandom().choice(contacts))
 
     async def _pull(self, peer: PeerId) -> None:
         endpoint, directory = self._endpoint, self._directory
-        ways = (
+        routes = (
             (endpoint.client, directory.members().get(peer)),
-            # to it we may be a stranger
+            # the peer may not regard this one as a member
             (endpoint.joiner_client, directory.join_endpoints().get(peer)),
         )
         try:
-            for client, contact in ways:
+            for client, contact in routes:
                 if contact is not None and await self._pull_over(client, contact):
                     return
         finally:
             self._pulling.discard(peer)
 
     async def _pull_over(self, client: BulkClient, contact: Contact) -> bool:
-        """All blocks that a peer has and we have not; whether it answered.
+        """Fetch a peer's newer blocks, and return whether it responded.
 
-        It is asked for more only if the last ones were of use: a liar never runs out of blocks.
+        Stops when a batch brings no progress: a Byzantine peer never runs out of blocks.
         """
         try:
             while True:
                 first = Height(self._member.state.height + 1)
                 blocks = await client.log(contact, first, _PULLED_BLOCKS)
-                self._tell(BlocksReceived(blocks))
-                await self._until_heard()
+                self._dispatch(BlocksReceived(blocks))
+                await self._until_handled()
                 if len(blocks) < _PULLED_BLOCKS or self._member.state.height < first:
                     return True
         except PsycheError as error:

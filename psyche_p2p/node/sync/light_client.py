@@ -1,6 +1,7 @@
-"""A run seen from outside: found, described, its log fetched and checked, and no part taken in it.
+"""A light client: it finds a run and verifies its block log without taking part.
 
-A visitor has an identity of the moment, and announces nothing. It may keep how far it has checked.
+It uses an ephemeral identity, announces nothing, and can bookmark the last verified state. The
+owner's commands are sent through it.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, PeerId, RunId, Signature, View, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.bulk.client import BulkClient, Contact, Patience
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, Validation, ignore
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.relay.client import RelayPaths, RelayUser
-from psyche_p2p.net.sync.run_description import most_described, typical_losses
+from psyche_p2p.net.sync.run_description import median_losses, most_common_head
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
@@ -51,12 +52,12 @@ from psyche_p2p.wire.requests import LossReport
 
 Names: TypeAlias = dict[PeerId, str]
 _COMPARED = 4
-_LISTEN = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)  # a visitor calls, and is not called
+_LISTEN = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)  # only outbound connections
 
 
 @dataclass
-class Visitor:
-    """What a visitor knows of the run, as far as it has looked."""
+class LightClient:
+    """A light client's view of a run, as of the last `look`."""
 
     run_id: RunId
     config: RunConfig
@@ -67,73 +68,75 @@ class Visitor:
     _bookmarks: Bookmarks
     _head: LogHead | None = None
     state: State | None = None
-    """After the last block that was fetched and checked; None while the run has not begun."""
+    """The state after the last verified block; None before genesis."""
     heights: dict[PeerId, Height] = field(default_factory=dict)
-    """How long each peer that answered says its log is."""
+    """The log height that each responding peer reports."""
     losses: tuple[LossReport, ...] = ()
-    """What most of them say of the loss."""
+    """The median of the losses that peers report."""
     names: Names = field(default_factory=dict)
-    """What everybody in the ledger calls itself, those who have left included."""
+    """The display names of all accounts, including peers that have left."""
 
     async def look(self, on_state: Callable[[State], None] = lambda _: None) -> State | None:
-        """Ask everyone who answers, and follow the log to where they say it ends."""
+        """Query all peers, then fetch and verify the log up to its head."""
         await self._directory.look()
-        doors = list(self._directory.join_endpoints().values())
-        described = await describe(self._client, doors, self.run_id)
-        self.heights = {one.contact.peer: one.height for one in described}
-        self.losses = typical_losses(described)
+        endpoints = list(self._directory.join_endpoints().values())
+        described = await describe(self._client, endpoints, self.run_id)
+        self.heights = {description.contact.peer: description.height for description in described}
+        self.losses = median_losses(described)
         if self._head is None:
-            self._head = most_described(described)
+            self._head = most_common_head(described)
         if self._head is not None:
-            known = self.state or self._recall(self._head)
+            known = self.state or self._load_bookmark(self._head)
 
             def note(state: State) -> None:
                 self.names |= find_names(state)
                 on_state(state)
 
-            contacts = [one.contact for one in described]
-            self.state = await catch_up(known, _Nowhere(), self._client, contacts, note)
+            contacts = [description.contact for description in described]
+            self.state = await catch_up(known, _DiscardBlocks(), self._client, contacts, note)
             if self.state is not known:
                 self._bookmarks.keep(self._head, self.state, self.names)
-            await asyncio.gather(*(self._compare(one, self.state) for one in contacts[:_COMPARED]))
+            await asyncio.gather(
+                *(self._compare(contact, self.state) for contact in contacts[:_COMPARED])
+            )
         return self.state
 
-    def _recall(self, head: LogHead) -> State:
-        """Where the last look ended, or the beginning of the log."""
+    def _load_bookmark(self, head: LogHead) -> State:
+        """Return the bookmarked state, or the genesis state."""
         state, self.names = self._bookmarks.find(head) or (begin_log(head), {})
         self.names |= find_names(state)
         return state
 
     async def _compare(self, contact: Contact, state: State) -> None:
-        """Say so if a peer has another log: then what we saw may not be the run that is meant."""
+        """Warn if a peer has a different block at our height: we may be on a fork."""
         try:
             theirs = await self._client.log(contact, state.height, 1) if state.height else ()
         except PsycheError as error:
             _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
             return
         for decided in theirs:
-            found = compute_block_hash(decided.block)
-            if decided.block.height == state.height and found != state.block_hash:
+            their_hash = compute_block_hash(decided.block)
+            if decided.block.height == state.height and their_hash != state.block_hash:
                 _log.warning(
                     "a peer has another log of this run: ask people of the run which is theirs",
                     peer=short_id(contact.peer),
                     height=state.height,
                     ours=state.block_hash.hex()[:16],
-                    theirs=found.hex()[:16],
+                    theirs=their_hash.hex()[:16],
                 )
 
 
 def find_names(state: State) -> Names:
-    """What everybody who is here calls itself; the state forgets it of those who leave."""
-    names = {one.peer: one.join.name for one in state.members}
-    return names | {one.peer: one.join.name for one in (*state.applicants, *state.entrants)}
+    """Return the display names of current participants; the state drops those who leave."""
+    names = {member.peer: member.join.name for member in state.members}
+    return names | {entry.peer: entry.join.name for entry in (*state.applicants, *state.entrants)}
 
 
-class _Nowhere:
-    """Keeps no blocks: what they lead to is all that a visitor wants."""
+class _DiscardBlocks:
+    """A block sink that stores nothing: a light client needs only the resulting state."""
 
     def append(self, _decided: DecidedBlock) -> None:
-        """Let it go."""
+        """Discard the block."""
 
 
 @asynccontextmanager
@@ -142,8 +145,8 @@ async def visit(
     wanted: str | None,
     clock: Clock,
     bookmarks: Bookmarks | None = None,
-) -> AsyncIterator[Visitor]:
-    """Enter the network and find a run by its name or id; Unavailable if it is not there."""
+) -> AsyncIterator[LightClient]:
+    """Open a light client for a run's name or id; raise Unavailable if it is not found."""
     async with AsyncExitStack() as stack:
         guest = Identity.generate()
         config = DaemonConfig(guest, listen=_LISTEN, is_private=True)
@@ -151,37 +154,37 @@ async def visit(
         discovery = await stack.enter_async_context(Discovery(daemon, bootstrap))
         run_id = await find_run(discovery, wanted)
         paths = await stack.enter_async_context(RelayPaths(RelayUser(guest, run_id)))
-        client = await stack.enter_async_context(BulkClient(None, Patience(), paths=paths))
+        bulk = await stack.enter_async_context(BulkClient(None, CallTimeouts(), paths=paths))
         directory = PeerDirectory(
-            run_id, guest.peer_id, discovery, MemberTrust(clock), _trust_nobody
+            run_id, guest.peer_id, discovery, MemberTrust(clock), _skip_renewal
         )
-        run_config = await fetch_config(client, directory, run_id)
+        run_config = await fetch_config(bulk, directory, run_id)
         kept = bookmarks or Bookmarks(None)
-        yield Visitor(run_id, run_config, daemon, discovery, client, directory, kept)
+        yield LightClient(run_id, run_config, daemon, discovery, bulk, directory, kept)
 
 
-async def _trust_nobody() -> None:
-    """A visitor serves no members, so there is nothing to renew."""
+async def _skip_renewal() -> None:
+    """Do nothing: a light client has no server whose credentials need renewal."""
 
 
-_LOOK_S = 0.5
-_SAY_AGAIN_S = 2.0
+_POLL_S = 0.5
+_RESEND_S = 2.0
 _NO_SIGNATURE = Signature(bytes(64))
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Obeyed:
-    """The order is in the log."""
+class DecidedOrder:
+    """Confirmation that an order is in the log."""
 
     height: Height
-    """Of the block that holds it."""
+    """The height of the block that holds the order."""
     state: State
-    """At the end of the log as it is known by now."""
+    """The state at the head of the log."""
 
 
 def require_owner(config: RunConfig, key: Identity) -> None:
-    """Rejected, with the reason, unless this key's word counts in the run."""
+    """Raise Rejected unless `key` is the run owner's."""
     owner = config.run.owner
     if not owner:
         raise Rejected(
@@ -196,41 +199,44 @@ def require_owner(config: RunConfig, key: Identity) -> None:
 
 
 async def give_order(
-    visitor: Visitor,
+    client: LightClient,
     key: Identity,
     action: OwnerAction,
     clock: Clock,
     wait_s: float,
     peer: PeerId | None = None,
-) -> Obeyed:
-    """Have the run do this; Rejected if it would not, Unavailable if nobody decides it."""
-    require_owner(visitor.config, key)
-    state = await _require_begun(visitor)
+) -> DecidedOrder:
+    """Gossip an owner's order and wait until a block holds it.
+
+    Raises:
+        Rejected: the log would refuse the order.
+        Unavailable: the run has not begun, or did not decide it within `wait_s`.
+    """
+    require_owner(client.config, key)
+    state = await _require_begun(client)
     order = OwnerOrder(action, max(state.owner_nonce + 1, clock.time_ms()), peer)
-    apply_owner_command(
-        state, OwnerCommand(order, _NO_SIGNATURE), trust
-    )  # says why it would change nothing
+    apply_owner_command(state, OwnerCommand(order, _NO_SIGNATURE), trust)  # dry run
 
     def is_obeyed(later: State) -> bool:
         if later.owner_nonce > order.nonce:
             raise Rejected("a newer order of the owner overtook this one", "look at: run status")
         return later.owner_nonce == order.nonce
 
-    return await _insist(
-        visitor, key, seal(order, state.run_id, key, state.genesis), is_obeyed, wait_s
+    return await _submit(
+        client, key, seal(order, state.run_id, key, state.genesis), is_obeyed, wait_s
     )
 
 
 async def revoke_invitation(
-    visitor: Visitor, key: Identity, signed: SignedInvitation, clock: Clock, wait_s: float
-) -> Obeyed:
+    client: LightClient, key: Identity, signed: SignedInvitation, clock: Clock, wait_s: float
+) -> DecidedOrder:
     """Have the log void an invitation, with the key of the run's owner or of its inviter.
 
     Raises:
         Rejected: the log would refuse the revocation.
         Unavailable: the run has not begun, or did not decide it within `wait_s`.
     """
-    state, revocation = await _require_begun(visitor), Revocation(signed)
+    state, revocation = await _require_begun(client), Revocation(signed)
     at_now = replace(state, time_ms=max(state.time_ms, clock.time_ms()))
     apply_revoke(at_now, Revoke(key.peer_id, revocation, _NO_SIGNATURE), trust)
 
@@ -238,32 +244,33 @@ async def revoke_invitation(
         return later.roster.find_record(signed.invitation).is_revoked
 
     sealed = seal(revocation, state.run_id, key, state.genesis)
-    return await _insist(visitor, key, sealed, is_revoked, wait_s)
+    return await _submit(client, key, sealed, is_revoked, wait_s)
 
 
-async def _require_begun(visitor: Visitor) -> State:
-    state = await visitor.look()
+async def _require_begun(client: LightClient) -> State:
+    state = await client.look()
     if state is None:
         raise Unavailable("the run has not begun", "wait until its founders are there")
     return state
 
 
 async def sign_founding(
-    visitor: Visitor, key: Identity, trusted: Collection[PeerId], wait_s: float
+    client: LightClient, key: Identity, trusted: Collection[PeerId], wait_s: float
 ) -> State:
-    """Sign the beginning that one of these peers signs, as the run's owner, until it has begun.
+    """Co-sign, as the owner, the genesis that a `trusted` peer signs, until the run has begun.
 
-    Only somebody who trains can tell what a run begins with, so the owner takes a peer's word.
+    Only a trainer can compute the initial weights and the data manifest, so the owner relies on
+    one.
     """
-    require_owner(visitor.config, key)
+    require_owner(client.config, key)
     signed: set[View] = set()
 
-    def judge(envelope: Envelope) -> Validation:
+    def validate(envelope: Envelope) -> Validation:
         vote = envelope.message
         is_wanted = isinstance(vote, Vote) and vote.height == 0 and vote.view not in signed
         return ACCEPTED if is_wanted and envelope.sender in trusted else ignore("not asked for")
 
-    async def sign_along(gossip: Gossip) -> None:
+    async def co_sign(gossip: Gossip) -> None:
         while True:
             vote = (await gossip.receive()).message
             if vote.view not in signed:  # two documents in one attempt would be refused
@@ -271,16 +278,16 @@ async def sign_founding(
                 await gossip.publish(vote)
 
     give_up_at = asyncio.get_running_loop().time() + wait_s
-    async with Gossip(visitor.daemon, key, visitor.run_id, judge) as gossip:
-        signing = asyncio.create_task(sign_along(gossip))
+    async with Gossip(client.daemon, key, client.run_id, validate) as gossip:
+        signing = asyncio.create_task(co_sign(gossip))
         try:
-            while (state := await visitor.look()) is None:
-                await _is_heard(visitor, gossip)
+            while (state := await client.look()) is None:
+                await _ensure_connected(client, gossip)
                 if signing.done():
                     signing.result()
                 if asyncio.get_running_loop().time() >= give_up_at:
                     raise Unavailable(*_why_not_founded(signed, trusted, wait_s))
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
         finally:
             await cancel_all([signing])
     return state
@@ -292,62 +299,66 @@ def _why_not_founded(
     if signed:
         return f"the run has not begun after {wait_s:.0f} s", "wait until more founders are there"
     peers = ", ".join(map(short_id, trusted))
-    cause = f"{peers} signed no beginning of the run within {wait_s:.0f} s"
+    cause = f"{peers} signed no genesis within {wait_s:.0f} s"
     return cause, "give --bootstrap the address of a peer of yours that trains"
 
 
-async def _insist(
-    visitor: Visitor, key: Identity, sealed: bytes, is_done: Callable[[State], bool], wait_s: float
-) -> Obeyed:
-    """Gossip a signed statement again and again, until a decided block has its effect."""
-    found: list[Height] = []
+async def _submit(
+    client: LightClient,
+    key: Identity,
+    sealed: bytes,
+    is_done: Callable[[State], bool],
+    wait_s: float,
+) -> DecidedOrder:
+    """Gossip a signed statement repeatedly, until a decided block has its effect."""
+    heights: list[Height] = []
 
     def note(state: State) -> None:
-        if not found and is_done(state):
-            found.append(state.height)
+        if not heights and is_done(state):
+            heights.append(state.height)
 
     clock = asyncio.get_running_loop().time
-    give_up_at, said_at = clock() + wait_s, float("-inf")
-    async with Gossip(visitor.daemon, key, visitor.run_id, _deaf) as gossip:
+    give_up_at, sent_at = clock() + wait_s, float("-inf")
+    async with Gossip(client.daemon, key, client.run_id, _ignore_all) as gossip:
         while True:
-            if clock() - said_at >= _SAY_AGAIN_S and await _is_heard(visitor, gossip):
-                said_at = clock()
+            if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
+                sent_at = clock()
                 await gossip.pass_on(sealed)
-            state = await visitor.look(note)
-            if found and state is not None:
-                return Obeyed(found[0], state)
+            state = await client.look(note)
+            if heights and state is not None:
+                return DecidedOrder(heights[0], state)
             if clock() >= give_up_at:
                 raise Unavailable(
                     f"the log does not hold the order after {wait_s:.0f} s",
-                    "it was said and may still be obeyed: look at psyche-peer run status",
+                    "it was sent and may still take effect: check psyche-peer run status",
                 )
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
-async def _is_heard(visitor: Visitor, gossip: Gossip) -> bool:
-    """Whether somebody of the run is connected; connects to some of its peers if not."""
+async def _ensure_connected(client: LightClient, gossip: Gossip) -> bool:
+    """Return whether a gossip peer is connected, dialling some of the run's peers if none is."""
     try:
         if await gossip.peers():
             return True
-        await visitor.discovery.meet(visitor.run_id)
+        await client.discovery.meet(client.run_id)
         return bool(await gossip.peers())
     except Unavailable as error:
         _log.debug("not connected yet", cause=str(error))
         return False
 
 
-def _deaf(_envelope: Envelope) -> Validation:
-    return ignore("whoever only gives an order listens to nobody")
+def _ignore_all(_envelope: Envelope) -> Validation:
+    return ignore("a light client only sends")
 
 
 class Bookmarks:
-    """One for each beginning of a run; without a folder, none is kept."""
+    """Cache of the last verified state per genesis; disabled if `folder` is None."""
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
 
     def find(self, head: LogHead) -> tuple[State, Names] | None:
-        """The state to go on from, with all names; None if there is none, or it is damaged."""
+        """Load the bookmarked state and names; None if they are missing or corrupt."""
         if self._folder is None:
             return None
         try:
@@ -362,10 +373,12 @@ class Bookmarks:
             return None
 
     def keep(self, head: LogHead, state: State, names: Names) -> None:
-        """Go on from this state the next time; a folder that cannot be written costs only time."""
+        """Store a bookmark. A write error is ignored, since it only costs time later."""
         if self._folder is None:
             return
-        known = {one.peer: names[one.peer] for one in state.accounts if one.peer in names}
+        known = {
+            account.peer: names[account.peer] for account in state.accounts if account.peer in names
+        }
         kept = json.dumps(known).encode() + b"\n" + encode_state(state)
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -1,10 +1,10 @@
-"""This peer's checkpoints: written by the trainer, published once the log vouches for them.
+"""This peer's checkpoints: written by the trainer, published once the log confirms their root.
 
-    checkpoints/round-00000016/             a Hugging Face folder; its psyche.json names the block
+    checkpoints/round-00000016/             Hugging Face format; its psyche.json names the block
     checkpoints/.unproven-round-00000032/   written, and the log has not agreed on its root yet
 
-A folder with the proper name always holds parameters whose root is the log's. One whose root the
-log contradicts, or passes over, is removed.
+A published checkpoint always has the root that the log agreed on. One whose root the log
+contradicts or skips is deleted.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from psyche_p2p.model.checkpoint.manifest import (
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
 _UNPROVEN = ".unproven-"
-_FEWEST_MEASURED, _MOST_MEASURED = 4, 64
-MOST_BEHIND = 2  # rounds; whoever is further behind catches up first
+_MIN_EVAL_SAMPLES, _MAX_EVAL_SAMPLES = 4, 64
+MAX_LAG_ROUNDS = 2  # rounds; a peer that lags more catches up first
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A checkpoint, and what the log says of its round; None if it says nothing."""
+    """A pending checkpoint and the roots agreed for its round; None if the log skipped it."""
 
     param_round: RoundIndex
     folder: Path
@@ -45,27 +45,27 @@ class Decision:
 
 
 class Checkpoints:
-    """The folder of a run's checkpoints on this machine, in use by one peer."""
+    """Manager of one run's checkpoint directory."""
 
     def __init__(
         self,
         folder: Path,
         config: RunConfig,
         tier: Tier,
-        settled: RoundHistory,
+        history: RoundHistory,
         data_manifest: BlobHash,
     ) -> None:
         self._folder = folder
         self._config = config
         self._tier = tier
-        self._settled = settled
+        self._history = history
         self._data_manifest = data_manifest
         self._unproven: dict[RoundIndex, Path] = {}
         self.on_published: Callable[[Path, RoundIndex], None] = lambda _folder, _round: None
-        """Called when there is a new one."""
+        """Called for each newly published checkpoint."""
 
     def open(self) -> None:
-        """Have the folder, without what an earlier process left unproven."""
+        """Create the directory and delete the unverified checkpoints of earlier processes."""
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             for path in self._folder.iterdir():
@@ -75,66 +75,69 @@ class Checkpoints:
             raise storage_error("cannot use", self._folder, error) from error
 
     def is_scheduled(self, applied: RoundIndex) -> bool:
-        """Whether the configuration wants a checkpoint of just these parameters."""
+        """Return whether a periodic checkpoint is due after `applied` rounds."""
         every = self._config.checkpoint.every_rounds
         is_turn = every > 0 and applied > 0 and applied % every == 0
-        return is_turn and self._settled.closed_count - applied <= MOST_BEHIND
+        return is_turn and self._history.closed_count - applied <= MAX_LAG_ROUNDS
 
     @property
     def measured_samples(self) -> int:
-        """On how many held-out samples the loss is measured with every checkpoint.
+        """The number of held-out samples to evaluate at each checkpoint.
 
-        That takes about a twentieth of a trainer's time, and more where there are tiers, which are
-        measured one by one. A gradient takes as long as three samples that are only read.
+        Sized to about 5% of training time, counting a gradient as three forward passes. Tiers are
+        evaluated one by one, which adds to that.
         """
         every, rounds = self._config.checkpoint.every_rounds, self._config.rounds
         if not every:
-            return _MOST_MEASURED  # while nobody trains
+            return _MAX_EVAL_SAMPLES  # evaluated between epochs, when no peer trains
         trained = every * rounds.global_batch_size_end // self._config.members.init_min_members
-        return min(max(_FEWEST_MEASURED, 3 * trained // 20), _MOST_MEASURED)
+        return min(max(_MIN_EVAL_SAMPLES, 3 * trained // 20), _MAX_EVAL_SAMPLES)
 
     def is_missing(self, applied: RoundIndex) -> bool:
-        """Whether there is no checkpoint of these parameters, proven or not."""
+        """Return whether this round has no checkpoint, verified or not."""
         return applied not in self._unproven and not self._place(applied).exists()
 
     def unproven_place(self, applied: RoundIndex) -> Path:
-        """Where the trainer is to write the parameters after so many rounds."""
+        """Return the path at which the trainer writes this round's checkpoint."""
         return self._folder / f"{_UNPROVEN}{self._place(applied).name}"
 
     def take(self, applied: RoundIndex) -> None:
-        """The trainer has written them."""
+        """Register a checkpoint that the trainer has written."""
         self._unproven[applied] = self.unproven_place(applied)
 
     @property
     def is_any_decided(self) -> bool:
-        """Whether the log has spoken of one that is not published yet."""
-        return any(one <= self._settled.agreed_through for one in self._unproven)
+        """True if the log has reached the round of an unpublished checkpoint."""
+        return any(param_round <= self._history.agreed_through for param_round in self._unproven)
 
     def take_decided(self) -> list[Decision]:
-        """Those of whose round the log has spoken; each is handed out once."""
-        through = self._settled.agreed_through
-        decided = sorted(one for one in self._unproven if one <= through)
+        """Pop the pending checkpoints whose round the log has reached."""
+        through = self._history.agreed_through
+        decided = sorted(param_round for param_round in self._unproven if param_round <= through)
         return [
-            Decision(one, self._unproven.pop(one), self._settled.agreement(one)) for one in decided
+            Decision(
+                param_round, self._unproven.pop(param_round), self._history.agreement(param_round)
+            )
+            for param_round in decided
         ]
 
     def carry_out(self, decision: Decision) -> Path | None:
-        """Publish it where the log agrees, and keep a few; else remove it."""
+        """Publish a checkpoint whose root matches the log and return its path; else delete it."""
         try:
             fault = self._find_fault(decision)
             if fault is None:
                 return self._publish(decision)
         except PsycheError as error:
             fault = str(error)
-        tell = _log.info if decision.agreed is None else _log.warning
-        tell("a checkpoint is not kept", rounds=decision.param_round, cause=fault)
+        log = _log.info if decision.agreed is None else _log.warning
+        log("checkpoint discarded", rounds=decision.param_round, cause=fault)
         shutil.rmtree(decision.folder, ignore_errors=True)
         return None
 
     def published(self) -> list[Path]:
-        """Every checkpoint that the log vouches for, the oldest first."""
-        found = ((_PUBLISHED.fullmatch(path.name), path) for path in self._folder.iterdir())
-        return [path for _, path in sorted((int(name[1]), path) for name, path in found if name)]
+        """List the verified checkpoints, oldest first."""
+        matches = ((_PUBLISHED.fullmatch(path.name), path) for path in self._folder.iterdir())
+        return [path for _, path in sorted((int(name[1]), path) for name, path in matches if name)]
 
     def _find_fault(self, decision: Decision) -> str | None:
         if decision.agreed is None:
@@ -146,9 +149,9 @@ class Checkpoints:
         return f"its root is {ours.hex()[:16]}, the log says {theirs.hex()[:16]}"
 
     def _publish(self, decision: Decision) -> Path:
-        """Say in it where it comes from, then give it its name."""
+        """Record the checkpoint's origin in its manifest, rename it, and prune old ones."""
         agreed, place = decision.agreed, self._place(decision.param_round)
-        assert agreed is not None, "looked at before"
+        assert agreed is not None, "checked by `_find_fault`"
         origin = CheckpointOrigin(
             config=self._config,
             data_manifest=self._data_manifest,
@@ -172,9 +175,10 @@ class Checkpoints:
         return place
 
     def _list_surplus(self) -> list[Path]:
-        """More than are to be kept: the newest one stays, and longest those that were scheduled.
+        """List the checkpoints to prune: never the newest, and periodic ones last.
 
-        Or only an epoch or two would be left of a long run, whose best parameters may be older.
+        Otherwise a long run would keep only its last epochs, although its best weights may be
+        older.
         """
         every = self._config.checkpoint.every_rounds or 1
         *older, _ = self.published()
@@ -185,8 +189,8 @@ class Checkpoints:
         return _place(self._folder, applied)
 
 
-def is_beginning(folder: Path, resume: ResumeConfig) -> bool:
-    """Whether a run begins with one of the checkpoints that another has in its folder."""
+def has_resume_checkpoint(folder: Path, resume: ResumeConfig) -> bool:
+    """Return whether `resume` names one of the checkpoints in another run's directory."""
     manifest = read_manifest(_place(folder, RoundIndex(resume.round)))
     origin = None if manifest is None else manifest.origin
     return origin is not None and origin.param_roots[-1].hex() == resume.param_root
@@ -199,5 +203,7 @@ def _place(folder: Path, applied: RoundIndex) -> Path:
 def _require_manifest(folder: Path) -> CheckpointManifest:
     manifest = read_manifest(folder)
     if manifest is None:
-        raise StorageError(f"{str(folder / MANIFEST_FILE)!r} is gone", "leave the folder alone")
+        raise StorageError(
+            f"{str(folder / MANIFEST_FILE)!r} is gone", "do not modify the directory"
+        )
     return manifest

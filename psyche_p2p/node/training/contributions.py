@@ -1,7 +1,7 @@
-"""Contributions of others: fetched from whoever has them, checked against the log, kept.
+"""Download, validation and retention of other peers' updates and teacher targets.
 
-What a member wants looked at is looked at once, beside everything else, and the member is told what
-came of it.
+Each blob that the member asks for is checked once, in its own task, and the result is dispatched to
+the member.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from psyche_p2p.blobs import (
     Expectation,
     Origin,
     Reason,
-    StoredVotes,
+    StoredSigns,
     Update,
     expect_run_targets,
-    has_votes,
+    has_signs,
     list_tensors,
     open_update,
     read_layout,
@@ -44,19 +44,19 @@ from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
 
-_NOTHING = Reason(Flaw.CONTENT, "it carries nothing: not one vote")
+_EMPTY_UPDATE = Reason(Flaw.CONTENT, "the update is empty: it has no signs")
 _log = get_logger(__name__)
 
 
 class Members(Protocol):
-    """Knows whom to ask."""
+    """The subset of `PeerDirectory` that lists members."""
 
     def members(self) -> Mapping[PeerId, Contact]:
-        """Those who answer us as a member."""
+        """Return the member endpoints of all other trusted peers."""
 
 
 class Fetcher(Protocol):
-    """Brings blobs here."""
+    """Downloader of blobs into the store."""
 
     async def fetch(
         self,
@@ -65,11 +65,11 @@ class Fetcher(Protocol):
         *,
         size_bytes: int | None = None,
     ) -> None:
-        """Have a blob in the store; BlobError if there is no acceptable one, else Unavailable."""
+        """Download a blob; raise BlobError if no valid one has this hash, else Unavailable."""
 
 
 class Contributions:
-    """Brings updates and targets here, and says what is wrong with them."""
+    """Fetcher and validator of updates and teacher targets."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Contributions:
         store: BlobStore,
         swarm: Fetcher,
         directory: Members,
-        tell: Callable[[Input | Event], None],
+        dispatch: Callable[[Input | Event], None],
     ) -> None:
         self._config = config
         self._run_id = run_id(config)
@@ -86,101 +86,104 @@ class Contributions:
         self._store = store
         self._swarm = swarm
         self._directory = directory
-        self._tell = tell
+        self._dispatch = dispatch
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
-        """Of the log that we follow: whatever its members sign names it."""
+        """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
-        self._looks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash]] = {}
-        self._one_at_a_time = asyncio.Lock()  # decoding targets takes many times a blob's bytes
+        self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash]] = {}
+        self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
 
-    def look_at(self, asked: FetchUpdate | FetchTargets) -> None:
-        """Fetch and check what a commitment promises, and tell the member."""
-        commitment: Commitment = asked.signed.message
-        task = asyncio.create_task(self._look_at(asked), name="look-at-contribution")
-        self._looks[task] = (commitment.round, commitment.blob_hash)
-        task.add_done_callback(self._looks.pop)
+    def start_check(self, request: FetchUpdate | FetchTargets) -> None:
+        """Start fetching and validating a committed blob; the result goes to the member."""
+        commitment: Commitment = request.signed.message
+        task = asyncio.create_task(self._fetch_and_check(request), name="check-contribution")
+        self._checks[task] = (commitment.round, commitment.blob_hash)
+        task.add_done_callback(self._checks.pop)
 
     def forget_rounds(self, forget: ForgetRounds) -> None:
-        """Fetch nothing more for closed rounds, but what they accepted."""
-        for task, (index, blob) in list(self._looks.items()):
+        """Cancel the fetches for closed rounds, except those of accepted updates."""
+        for task, (index, blob) in list(self._checks.items()):
             if index < forget.before and blob not in forget.wanted:
                 task.cancel()
 
     async def close(self) -> None:
-        """Look at nothing any more."""
-        await end_tasks(tuple(self._looks))
+        """Cancel all fetches."""
+        await end_tasks(tuple(self._checks))
 
-    async def _look_at(self, asked: FetchUpdate | FetchTargets) -> None:
-        signed, clock = asked.signed, asyncio.get_running_loop().time
+    async def _fetch_and_check(self, request: FetchUpdate | FetchTargets) -> None:
+        signed, clock = request.signed, asyncio.get_running_loop().time
         commitment: Commitment = signed.message
         began_s = clock()
         try:
-            expected = self._expect(asked)
+            expected = self._expect(request)
             _require_possible(commitment, expected)
             await self._fetch(commitment.blob_hash, (signed.sender,), commitment.size_bytes)
             fetched_s = clock()
-            reasons, received = await self._check(asked, expected)
-            if not reasons and (isinstance(asked, FetchUpdate) or asked.is_needed):
-                await self._keep_good(commitment)
+            reasons, received = await self._check(request, expected)
+            if not reasons and (isinstance(request, FetchUpdate) or request.is_needed):
+                await self._keep_valid(commitment)
         except (Unavailable, StorageError) as error:
             _log.warning(
-                "a contribution cannot be had",
+                "contribution unavailable",
                 round=commitment.round,
                 peer=short_id(signed.sender),
                 cause=str(error),
             )
-            self._tell(BlobMissing(signed))
-        except BlobError as error:  # whoever is asked, there is no acceptable blob of this hash
-            self._tell(BlobRefused(signed, str(error)))
+            self._dispatch(BlobMissing(signed))
+        except BlobError as error:  # no source can have a valid blob with this hash
+            self._dispatch(BlobRefused(signed, str(error)))
         else:
             times = fetched_s - began_s, clock() - fetched_s
             held = BlobHeld(signed, *times)
-            self._tell(BlobRefused(signed, str(reasons[0])) if reasons else held)
+            self._dispatch(BlobRefused(signed, str(reasons[0])) if reasons else held)
             if received is not None:
-                self._tell(received)
+                self._dispatch(received)
 
     async def fetch(
         self, blob: BlobHash, round_index: RoundIndex, likely: Iterable[PeerId] = ()
     ) -> None:
-        """Have a blob here for a round, from those who likely hold it or else from any member."""
+        """Pin and fetch a blob for a round, trying the `likely` holders before other members."""
         if (blob, round_index) not in self._kept:
-            await self._keep_beside(blob, round_index)
+            await self._keep_in_thread(blob, round_index)
         await self._fetch(blob, likely)
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
-        """Have all updates of a settled round here."""
+        """Fetch all accepted updates of a closed round."""
         await asyncio.gather(
-            *(self.fetch(one.blob_hash, closed.round, (one.trainer,)) for one in closed.accepted)
+            *(
+                self.fetch(update.blob_hash, closed.round, (update.trainer,))
+                for update in closed.accepted
+            )
         )
 
-    async def fetch_lesson(self, update: BlobHash, round_index: RoundIndex) -> None:
-        """Have the targets here that a student's update was made with; StorageError if not."""
-        lesson = read_layout(self._store.read(update)).header.lesson
-        if lesson is None:
+    async def fetch_teacher_targets(self, update: BlobHash, round_index: RoundIndex) -> None:
+        """Fetch the teacher targets that an update was trained on, or raise StorageError."""
+        targets_commitment = read_layout(self._store.read(update)).header.targets_commitment
+        if targets_commitment is None:
             return
         try:
-            await self.fetch(lesson.commitment.blob_hash, round_index)
+            await self.fetch(targets_commitment.commitment.blob_hash, round_index)
         except (Unavailable, BlobError) as error:
-            raise StorageError(f"a student's lesson cannot be had: {error}") from error
+            raise StorageError(f"a student's teacher targets are unavailable: {error}") from error
 
     async def most_anomalous_peer(
         self, rounds: Iterable[Mapping[PeerId, BlobHash]], suspects: frozenset[PeerId]
     ) -> PeerId | None:
-        """Whose updates look least like work, as far as they are still here."""
+        """Return the suspect with the highest anomaly score over the stored updates."""
         updates = (
-            {peer: self._open_update(blob) for peer, blob in one.items() if self._store.has(blob)}
-            for one in rounds
+            {peer: self._open_update(blob) for peer, blob in blobs.items() if self._store.has(blob)}
+            for blobs in rounds
         )
         return await asyncio.to_thread(most_anomalous_peer, updates, suspects)
 
-    def _open_update(self, blob: BlobHash) -> Update[StoredVotes]:
+    def _open_update(self, blob: BlobHash) -> Update[StoredSigns]:
         return open_update(read_layout(self._store.read(blob)))
 
     async def _fetch(
         self, blob: BlobHash, likely: Iterable[PeerId], size_bytes: int | None = None
     ) -> None:
-        """Have a blob here for a look; the store may drop it as soon as it needs the room."""
+        """Fetch a blob without pinning it, so the store may evict it at any time."""
         first = list(likely)
 
         async def find_sources() -> list[Contact]:
@@ -191,91 +194,97 @@ class Contributions:
         await self._swarm.fetch(blob, find_sources, size_bytes=size_bytes)
 
     async def _check(
-        self, asked: FetchUpdate | FetchTargets, expected: Expectation
+        self, request: FetchUpdate | FetchTargets, expected: Expectation
     ) -> tuple[list[Reason], Received | None]:
-        """Every reason to refuse a blob that is here as what was committed to.
+        """Validate a blob against its commitment.
 
-        Of a good update also what its header says, for whoever watches.
+        Returns the reasons to refuse it, and for a valid update the event that reports it.
         """
-        commitment: Commitment = asked.signed.message
+        commitment: Commitment = request.signed.message
         size_bytes = len(self._store.read(commitment.blob_hash))
-        if size_bytes != commitment.size_bytes:  # it was here already, or came for somebody else
+        if size_bytes != commitment.size_bytes:  # already stored, or fetched for another commitment
             cause = f"{size_bytes} bytes, its commitment says {commitment.size_bytes}"
             return [Reason(Flaw.SIZE, cause)], None
-        if isinstance(asked, FetchUpdate):
-            return await asyncio.to_thread(self._check_update, asked, expected)
-        async with self._one_at_a_time:
+        if isinstance(request, FetchUpdate):
+            return await asyncio.to_thread(self._check_update, request, expected)
+        async with self._targets_lock:
             reasons = await asyncio.to_thread(
                 lambda: validate_blob(self._store.read(commitment.blob_hash), expected)
             )
         return reasons, None
 
-    async def _keep_good(self, commitment: Commitment) -> None:
-        """Hold what was found good; only that, or promises alone could fill the store."""
-        if not await self._keep_beside(commitment.blob_hash, commitment.round):
-            cause = f"blob {short_id(commitment.blob_hash)} had to make room for others"
+    async def _keep_valid(self, commitment: Commitment) -> None:
+        """Pin a validated blob. Pinning before validation would let commitments fill the store."""
+        if not await self._keep_in_thread(commitment.blob_hash, commitment.round):
+            cause = f"blob {short_id(commitment.blob_hash)} was evicted from the store"
             raise Unavailable(cause, "raise the store's budget")
 
     def keep(self, blob: BlobHash, round_index: RoundIndex) -> bool:
-        """Do not let the store drop a blob before its round is forgotten; whether it is here."""
+        """Pin a blob until its round is forgotten, and return whether it is in the store."""
         is_here = self._store.pin(blob, round_index)
         self._kept.add((blob, round_index))
         return is_here
 
-    async def _keep_beside(self, blob: BlobHash, round_index: RoundIndex) -> bool:
-        """The same while others go on: the store's lock may be held for a disk's sync."""
+    async def _keep_in_thread(self, blob: BlobHash, round_index: RoundIndex) -> bool:
+        """Run `keep`'s pin in a thread: the store's lock may be held during an fsync."""
         is_here = await asyncio.to_thread(self._store.pin, blob, round_index)
         self._kept.add((blob, round_index))
         return is_here
 
     def forget_before(self, round_index: RoundIndex) -> None:
-        """Let the store drop what was kept for earlier rounds."""
+        """Unpin the blobs of earlier rounds."""
         self._store.release_rounds(round_index)
-        self._kept = {one for one in self._kept if one[1] >= round_index}
+        self._kept = {pin for pin in self._kept if pin[1] >= round_index}
 
     def _check_update(
-        self, asked: FetchUpdate, expected: Expectation
+        self, request: FetchUpdate, expected: Expectation
     ) -> tuple[list[Reason], Received | None]:
-        signed, commitment = asked.signed, asked.signed.message
+        signed, commitment = request.signed, request.signed.message
         data = self._store.read(commitment.blob_hash)
         reasons = validate_blob(data, expected)
         if reasons:
             return reasons, None
         header, batch = read_layout(data).header, commitment.batch
-        if asked.opened.learning_rate_bits != 0 and not has_votes(header):
-            return [_NOTHING], None
-        fault = self._find_lesson_fault(header, asked)
+        if request.opened.learning_rate_bits != 0 and not has_signs(header):
+            return [_EMPTY_UPDATE], None
+        fault = self._find_targets_fault(header, request)
         if fault is not None:
-            return [Reason(Flaw.UNEXPECTED, f"lesson: {fault}")], None
-        said = (header.loss, header.tokens)
-        return [], Received(commitment.round, signed.sender, batch.start, batch.end, *said)
+            return [Reason(Flaw.UNEXPECTED, f"targets: {fault}")], None
+        stats = (header.loss, header.tokens)
+        return [], Received(commitment.round, signed.sender, batch.start, batch.end, *stats)
 
-    def _find_lesson_fault(self, header: BlobHeader, asked: FetchUpdate) -> str | None:
-        """Why an update does not prove what its teacher gave it, if it had to learn from one.
+    def _find_targets_fault(self, header: BlobHeader, request: FetchUpdate) -> str | None:
+        """Check a student's reference to its teacher's signed targets; return the fault or None.
 
-        Without that nobody could do a student's work again.
+        Without that reference a student's update could not be audited.
         """
-        lesson, slot = header.lesson, asked.slot
-        if not is_student(self._config.distillation, asked.opened, slot):
-            return None if lesson is None else "this trainer has no teacher"
-        if lesson is None and self._config.distillation.teachers:
-            return None  # the teacher was late: this is what the data says
-        if lesson is None or slot.teacher is None:
+        targets_commitment, slot = header.targets_commitment, request.slot
+        if not is_student(self._config.distillation, request.opened, slot):
+            return None if targets_commitment is None else "this trainer has no teacher"
+        if targets_commitment is None and self._config.distillation.teachers:
+            return None  # the teacher was late, so the student trained on the data alone
+        if targets_commitment is None or slot.teacher is None:
             return "a student's update names its teacher's targets"
-        one = lesson.commitment
-        if (one.epoch, one.round, one.batch) != (header.epoch, header.round, header.batch):
+        targets = targets_commitment.commitment
+        if (targets.epoch, targets.round, targets.batch) != (
+            header.epoch,
+            header.round,
+            header.batch,
+        ):
             return "these targets are for another batch"
         try:
-            require_signed(verify, self.genesis, slot.teacher, one, lesson.signature)
+            require_signed(
+                verify, self.genesis, slot.teacher, targets, targets_commitment.signature
+            )
         except Rejected as rejected:
             return rejected.cause
         return None
 
-    def _expect(self, asked: FetchUpdate | FetchTargets) -> Expectation:
-        commitment: Commitment = asked.signed.message
-        if isinstance(asked, FetchUpdate):
-            return self._expect_update(commitment, asked.opened, asked.slot)
-        return self._expect_targets(commitment, asked.signed.sender)
+    def _expect(self, request: FetchUpdate | FetchTargets) -> Expectation:
+        commitment: Commitment = request.signed.message
+        if isinstance(request, FetchUpdate):
+            return self._expect_update(commitment, request.opened, request.slot)
+        return self._expect_targets(commitment, request.signed.sender)
 
     def _expect_targets(self, commitment: Commitment, teacher: PeerId) -> Expectation:
         origin = Origin(
@@ -319,7 +328,7 @@ class Contributions:
 
 
 def _require_possible(commitment: Commitment, expected: Expectation) -> None:
-    """A BlobError for a size that no such blob has, before anybody is asked for it."""
+    """Raise BlobError for an impossible size, before any download."""
     if not 0 < commitment.size_bytes <= expected.most_bytes:
         cause = f"{commitment.size_bytes} bytes, 1 to {expected.most_bytes} are possible"
         raise BlobError(str(Reason(Flaw.SIZE, cause)))

@@ -1,9 +1,8 @@
-"""Puts a checkpoint onto a Hugging Face hub: `python -m ... FOLDER REPO MESSAGE`.
+"""Upload a checkpoint to the Hugging Face Hub: `python -m ... DIRECTORY REPO MESSAGE`.
 
-A process of its own, so that a slow or broken hub can hold up nothing, and can be given up. It
-prints the commit's id. Whatever goes wrong ends in a last line on standard error that says what.
-The hub's own library finds the token (HF_TOKEN, or what `hf auth login` stored) and, where it is
-not the usual one, the hub (HF_ENDPOINT).
+This is a separate process so that a slow or broken hub blocks nothing and the upload can be killed.
+It prints the commit id; on failure the last line of stderr gives the cause. huggingface_hub finds
+the token (HF_TOKEN, or `hf auth login`) and the endpoint (HF_ENDPOINT).
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ from huggingface_hub import HfApi
 
 
 def main(folder: str, repo: str, message: str) -> int:
-    """Upload, as the next commit of the repository's main branch; 0 when it is there."""
+    """Commit the directory to the repository's main branch, and return the exit code."""
     api = HfApi()
-    # a model that nobody decided to show is not shown
+    # publishing the model is left to its owner
     api.create_repo(repo, private=True, exist_ok=True)
     done = api.upload_folder(repo_id=repo, folder_path=folder, commit_message=message)
     sys.stdout.write(f"{done.oid}\n")

@@ -1,8 +1,8 @@
-"""The run's model on this machine: the trainer that holds it, and what becomes of its parameters.
+"""The run's model on this machine: loading it into the trainer, and working on it.
 
-Each step is taken as early as it can be. The trainer loads the model while the peer enters the
-network; files that it lacks come from the first peers that are found; and once the peer takes part,
-the member says what is done.
+Each step happens as early as possible. The trainer loads the model while the peer enters the
+network, and missing files come from the first peers found. Once the log is synced, `ModelWorker`
+performs the member's effects.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
@@ -21,26 +22,26 @@ from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import get_logger
-from psyche_p2p.member.effects import RecountParameters
+from psyche_p2p.member.effects import ApplyRounds, RecountParameters
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import Member
-from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import find_trial, write_card
+from psyche_p2p.node.reporting import format_generate_command, write_model_card
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.sync.genesis import require_checkpoint
+from psyche_p2p.node.sync.genesis_inputs import require_checkpoint
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.checkpoints import Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.node.training.recount import Recounter
 from psyche_p2p.node.training.scheduler import (
+    Dispatch,
     ParameterWork,
-    Tell,
     TrainerScheduler,
-    WitnessedRounds,
 )
 from psyche_p2p.node.training.snapshots import Snapshots, require_room
 from psyche_p2p.node.training.trainer_client import TrainerClient
@@ -48,215 +49,252 @@ from psyche_p2p.node.training.uploads import Uploader
 from psyche_p2p.train.ipc.messages import Ready, Setup
 
 ModelWork: TypeAlias = ParameterWork | RecountParameters
+_WITNESSED_ROUNDS = 96
+"""Rounds of updates that a witness keeps, for returning peers and for its own recounts."""
 _log = get_logger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
 class LocalModel:
-    """What a peer does with the run's model, from loading it to the last checkpoint.
+    """The run's model on this machine, which the trainer has been asked to load."""
 
-    A witness has no trainer: it keeps updates, and can work out from them what others should hold.
-    """
+    config: RunConfig
+    options: PeerOptions
+    folder: RunFolder
+    footprint: Footprint
+    setup: Setup
+    trainer: TrainerClient | None
+    """None on a witness."""
+    mirror: DataMirror | None
+    """The trainer's proxy for files that the run's peers serve, if it needs any."""
 
-    def __init__(
-        self,
-        config: RunConfig,
-        options: PeerOptions,
-        folder: RunFolder,
-        peer: PeerId,
-        trainer: TrainerClient | None,
-        tell: Tell,
-    ) -> None:
-        self._config = config
-        self._options = options
-        self._footprint = compute_footprint(config, options)
-        self._folder = folder
-        self._peer = peer
-        self._trainer = trainer
-        self._tell = tell
-        self._mirror: DataMirror | None = None
-        """For the trainer, if the run's peers give away its data."""
-        self._uploader = Uploader(options.upload, tell) if options.upload else None
-        self._newest: Path | None = None
+    def open_mirror(self, endpoint: BulkEndpoint, directory: PeerDirectory) -> None:
+        """Let the trainer download missing files from other peers."""
+        if self.mirror is not None:
+            self.mirror.open(endpoint.joiner_client, lambda: directory.find_join_endpoints(1))
 
-    # Loading
-
-    async def begin(self, stack: AsyncExitStack) -> None:
-        """Have the trainer load the model."""
-        model, options = self._config.model, self._options
-        require_room(model, options.tier, options.store_bytes, self._folder.store)
-        if self._footprint.data_from_peers or self._footprint.base_from_peers:
-            files = (line.split() for line in model.lora.files)
-            sizes = {name: int(size) for name, size, _ in files}
-            mirror = DataMirror(run_id(self._config), sizes)
-            self._mirror = await stack.enter_async_context(mirror)
-        self._setup = self._make_setup()
-        if self._trainer is not None:
-            require_teacher(self._config, options, self._peer)
-            self._trainer.set_up(self._setup)
-
-    def _make_setup(self) -> Setup:
-        """The run and this machine's part in it."""
-        options, mirror, footprint = self._options, self._mirror, self._footprint
-        return Setup(
-            config=canonical_bytes(self._config).decode(),
-            store=str(self._folder.store),
-            store_bytes=options.store_bytes,
-            peer=self._peer,
-            tier=options.tier or Tier(0),
-            device=options.device,
-            threads=options.threads,
-            micro_batch=options.micro_batch,
-            checkpoint=str(options.checkpoint or ""),
-            data_dir=str(options.data_dir or ""),
-            download_dir=str(self._folder.data),
-            allowed_hosts=footprint.hosts.allowed,
-            compile=options.compile,
-            mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
-            base=options.base,
-            base_dir=str(self._folder.base),
-            base_url=footprint.base_url,
-            base_peers=mirror.address if mirror and footprint.base_from_peers else "",
-            base_precision=options.base_precision,
-            offload=options.offload,
-            teacher=options.teacher,
-            teacher_api=options.teacher_api,
-        )
-
-    def open(
-        self,
-        served: ServedRun,
-        endpoint: BulkEndpoint,
-        directory: PeerDirectory,
-        contributions: Contributions,
-    ) -> None:
-        """From now on other peers can be asked for what is missing here."""
-        self._served = served
-        self._endpoint = endpoint
-        self._directory = directory
-        self._contributions = contributions
-        if self._mirror is not None:
-            self._mirror.open(endpoint.joiner_client, lambda: directory.find_join_endpoints(1))
-
-    async def loaded(self) -> Ready | None:
-        """What the trainer says once it has the model; None for a witness."""
-        if self._trainer is None:
+    async def wait_until_loaded(self, served: ServedRun) -> Ready | None:
+        """Wait for the trainer's `Ready` and start serving its files; None on a witness."""
+        if self.trainer is None:
             return None
-        ready = await self._trainer.started()
-        self._serve_files(ready)
-        require_checkpoint(self._config, ready)
+        ready = await self.trainer.started()
+        self._serve_files(served, ready)
+        require_checkpoint(self.config, ready)
         return ready
 
-    def _serve_files(self, ready: Ready) -> None:
+    def _serve_files(self, served: ServedRun, ready: Ready) -> None:
         """Serve the files that the footprint permits. The trainer matched them with the pins."""
-        model, footprint, served = self._config.model, self._footprint, self._served
+        model, footprint = self.config.model, self.footprint
         served.manifest = ready.data_files.encode()
         if footprint.serves_data:
             manifest = decode_manifest(served.manifest, "the trainer's manifest")
-            served.data = DataServer(self._options.data_dir or self._folder.data, manifest)
-        elif self._config.data.serve_to_peers:
+            served.data = DataServer(self.options.data_dir or self.folder.data, manifest)
+        elif self.config.data.serve_to_peers:
             _log.info("joining peers cannot get the data from here: --share-data would allow it")
         if footprint.serves_base:
             served.base = BaseModelServer(
                 Path(ready.base), model.lora.files + model.pretrained.files
             )
-        elif self._config.data.serve_to_peers and model.lora.rank:
+        elif self.config.data.serve_to_peers and model.lora.rank:
             _log.info("joining peers cannot get the model from here: --share-base would allow it")
 
-    # Taking part
 
-    def join_in(self, member: Member, tree: TaskTree) -> None:
-        """Bring the parameters to the head of the log, and keep them there."""
-        self._parameters = self._open_parameters(member)
+async def load_model(
+    stack: AsyncExitStack,
+    config: RunConfig,
+    options: PeerOptions,
+    folder: RunFolder,
+    peer: PeerId,
+    trainer: TrainerClient | None,
+) -> LocalModel:
+    """Ask the trainer to load the model, without waiting for it."""
+    footprint, mirror = compute_footprint(config, options), None
+    require_room(config.model, options.tier, options.store_bytes, folder.store)
+    if footprint.data_from_peers or footprint.base_from_peers:
+        files = (line.split() for line in config.model.lora.files)
+        sizes = {name: int(size) for name, size, _ in files}
+        mirror = await stack.enter_async_context(DataMirror(run_id(config), sizes))
+    setup = _make_setup(config, options, folder, peer, footprint, mirror)
+    if trainer is not None:
+        require_teacher(config, options, peer)
+        trainer.set_up(setup)
+    return LocalModel(config, options, folder, footprint, setup, trainer, mirror)
+
+
+def _make_setup(
+    config: RunConfig,
+    options: PeerOptions,
+    folder: RunFolder,
+    peer: PeerId,
+    footprint: Footprint,
+    mirror: DataMirror | None,
+) -> Setup:
+    return Setup(
+        config=canonical_bytes(config).decode(),
+        store=str(folder.store),
+        store_bytes=options.store_bytes,
+        peer=peer,
+        tier=options.tier or Tier(0),
+        device=options.device,
+        threads=options.threads,
+        micro_batch=options.micro_batch,
+        checkpoint=str(options.checkpoint or ""),
+        data_dir=str(options.data_dir or ""),
+        download_dir=str(folder.data),
+        allowed_hosts=footprint.hosts.allowed,
+        compile=options.compile,
+        mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
+        base=options.base,
+        base_dir=str(folder.base),
+        base_url=footprint.base_url,
+        base_peers=mirror.address if mirror and footprint.base_from_peers else "",
+        base_precision=options.base_precision,
+        offload=options.offload,
+        teacher=options.teacher,
+        teacher_api=options.teacher_api,
+    )
+
+
+class WitnessedRounds:
+    """A witness's counterpart of `TrainerScheduler`, which only retains updates."""
+
+    def __init__(self, history: RoundHistory, contributions: Contributions) -> None:
+        self._history = history
+        self._contributions = contributions
+
+    def perform(self, effect: ParameterWork) -> None:
+        """Release the updates of old rounds, and ignore all other effects."""
+        if isinstance(effect, ApplyRounds):
+            first = RoundIndex(max(0, self._history.closed_count - _WITNESSED_ROUNDS))
+            self._history.forget_before(first)
+            self._contributions.forget_before(first)
+
+    async def drain(self) -> None:
+        """Return at once: a witness queues no jobs."""
+
+    async def run(self) -> None:
+        """Wait until cancelled."""
+        await asyncio.Event().wait()
+
+
+class ModelWorker:
+    """Executor of the member's effects on the model: training, recounts, checkpoints, uploads.
+
+    A witness has no trainer. It keeps updates, from which it can recompute the weights.
+    """
+
+    def __init__(
+        self,
+        model: LocalModel,
+        member: Member,
+        served: ServedRun,
+        endpoint: BulkEndpoint,
+        directory: PeerDirectory,
+        contributions: Contributions,
+        dispatch: Dispatch,
+    ) -> None:
+        self._model = model
+        self._member = member
+        self._served = served
+        self._endpoint = endpoint
+        self._directory = directory
+        self._contributions = contributions
+        self._dispatch = dispatch
+        self._uploader = Uploader(model.options.upload, dispatch) if model.options.upload else None
+        self._newest: Path | None = None
+        self._checkpoints = self._make_checkpoints()
+        self._scheduler = self._make_scheduler()
         self._recounter = Recounter(
-            self._setup,
-            self._served.offers.current,
-            lambda tier: self._open_source(member, tier, lambda _: None),
+            model.setup,
+            served.offers.current,
+            lambda tier: self._open_source(tier, lambda _: None),
             member.history,
-            self._contributions,
-            self._tell,
+            contributions,
+            dispatch,
         )
-        tree.start("parameters", self._parameters.run())
+
+    def _make_checkpoints(self) -> Checkpoints | None:
+        model, head, history = self._model, self._served.head, self._member.history
+        if (tier := model.options.tier) is None:
+            return None
+        assert head is not None, "the log is synced"
+        manifest = head.genesis.data_manifest
+        checkpoints = Checkpoints(model.folder.checkpoints, model.config, tier, history, manifest)
+        checkpoints.on_published = self._on_checkpoint
+        return checkpoints
+
+    def _make_scheduler(self) -> TrainerScheduler | WitnessedRounds:
+        model, member, served = self._model, self._member, self._served
+        tier = model.options.tier
+        if model.trainer is None or tier is None or self._checkpoints is None:
+            return WitnessedRounds(member.history, self._contributions)
+        past_rounds = count_past_rounds(member.state.rules)
+        return TrainerScheduler(
+            model.trainer,
+            member,
+            self._contributions,
+            Snapshots(model.folder.snapshots, served.store, tier, served.offers, past_rounds),
+            self._open_source(tier, self._dispatch),
+            self._checkpoints,
+            self._dispatch,
+        )
+
+    def _open_source(self, tier: Tier, emit: Callable[[events.Event], None]) -> ParameterSource:
+        return ParameterSource(
+            self._model.config,
+            tier,
+            self._served.store,
+            self._endpoint,
+            self._directory,
+            self._member.history,
+            emit,
+        )
+
+    def start(self, tree: TaskTree) -> None:
+        """Start the tasks that bring the weights to the head of the log and keep them there."""
+        if self._checkpoints is not None:
+            self._checkpoints.open()
+            self._newest = next(reversed(self._checkpoints.published()), None)
+        tree.start("parameters", self._scheduler.run())
         tree.start("recount", self._recounter.run())
         if self._uploader is not None:
             tree.start("uploads", self._uploader.run())
 
     def perform(self, effect: ModelWork) -> None:
-        """One thing that the member wants done."""
+        """Queue an effect of the member."""
         if isinstance(effect, RecountParameters):
             self._recounter.perform(effect)
         else:
-            self._parameters.perform(effect)
-
-    def _open_parameters(self, member: Member) -> TrainerScheduler | WitnessedRounds:
-        served, tier = self._served, self._options.tier
-        if self._trainer is None or tier is None:
-            return WitnessedRounds(member.history, self._contributions)
-        past_rounds = count_past_rounds(member.state.rules)
-        snapshots = Snapshots(
-            self._folder.snapshots, served.store, tier, served.offers, past_rounds
-        )
-        assert served.head is not None, "the member follows its log"
-        data_manifest = served.head.genesis.data_manifest
-        checkpoints = Checkpoints(
-            self._folder.checkpoints, self._config, tier, member.history, data_manifest
-        )
-        checkpoints.open()
-        self._newest = next(reversed(checkpoints.published()), None)
-        checkpoints.on_published = self._on_checkpoint
-        source = self._open_source(member, tier, self._tell)
-        return TrainerScheduler(
-            self._trainer,
-            member,
-            self._contributions,
-            snapshots,
-            source,
-            checkpoints,
-            self._tell,
-        )
-
-    def _open_source(
-        self, member: Member, tier: Tier, emit: Callable[[events.Event], None]
-    ) -> ParameterSource:
-        return ParameterSource(
-            self._config,
-            tier,
-            self._served.store,
-            self._endpoint,
-            self._directory,
-            member.history,
-            emit,
-        )
+            self._scheduler.perform(effect)
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
         self._newest = folder
-        write_card(folder, self._config, self._served.course, param_round)
-        self._tell(events.CheckpointWritten(param_round, str(folder)))
+        write_model_card(folder, self._model.config, self._served.history, param_round)
+        self._dispatch(events.CheckpointWritten(param_round, str(folder)))
         if self._uploader is not None:
             self._uploader.offer(folder, param_round)
 
-    # The end
-
     async def drain(self) -> None:
-        """Wait until everything asked for so far is done."""
-        await self._parameters.drain()
+        """Wait until all queued work is done."""
+        await self._scheduler.drain()
 
     async def deliver(self, stop: asyncio.Event) -> None:
-        """Say where the newest checkpoint is, and stay until it is uploaded, or we are to stop."""
+        """Log the newest checkpoint's path, and wait for its upload or for `stop`."""
         if self._newest is not None:
             _log.info(f"the model is in {self._newest}")
-            if self._config.model.architecture != "custom":
-                _log.info(f"try it: {find_trial(self._newest)}")
+            if self._model.config.model.architecture != "custom":
+                _log.info(f"try it: {format_generate_command(self._newest)}")
         if self._uploader is not None:
             await self._uploader.drain(stop)
 
 
 def require_teacher(config: RunConfig, options: PeerOptions, peer: PeerId) -> None:
-    """ConfigError unless those who are to teach the run can, and nobody else means to."""
+    """Raise ConfigError unless --teacher is given exactly on the run's teachers, at tier 0."""
     is_teacher = peer in config.distillation.teachers
     if is_teacher and not options.teacher:
         raise ConfigError(
-            "this peer teaches the run, and has nothing to teach it with",
-            "name a model's folder, or the address of a server that runs one: --teacher PLACE",
+            "this peer is one of the run's teachers, but has no teacher model",
+            "give a model directory or the URL of an inference server: --teacher PLACE",
         )
     if options.teacher and not is_teacher:
         raise ConfigError(
@@ -264,4 +302,4 @@ def require_teacher(config: RunConfig, options: PeerOptions, peer: PeerId) -> No
             "leave the option out, or begin a run with this peer in distillation.teachers",
         )
     if is_teacher and options.tier:
-        raise ConfigError(f"--tier {options.tier}: who teaches the run holds all of it", "use 0")
+        raise ConfigError(f"--tier {options.tier}: a teacher must hold the full model", "use 0")

@@ -1,4 +1,4 @@
-"""Other peers as a source of parameters: fetched from all at once, checked against the log."""
+"""Download of weight snapshots from several members in parallel, verified against the log."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from psyche_p2p.wire.requests import ParameterOffer
 _log = get_logger(__name__)
 
 
-class Fetching(Protocol):
-    """What fetches from members."""
+class Downloader(Protocol):
+    """The subset of `BulkEndpoint` that downloads from members."""
 
     client: BulkClient
     swarm: Swarm
 
 
 class ParameterSource:
-    """The members of the run, who make snapshots when asked."""
+    """The run's members as a source of snapshots, which they take on demand."""
 
     def __init__(
         self,
         config: RunConfig,
         tier: Tier,
         store: BlobStore,
-        endpoint: Fetching,
+        endpoint: Downloader,
         directory: Members,
         history: RoundHistory,
         emit: Callable[[events.Event], None],
@@ -57,20 +57,22 @@ class ParameterSource:
         self._fetcher = ParameterFetcher(endpoint.swarm, self.find_fault)
 
     async def fetch(self) -> ParameterOffer:
-        """The newest parameters that we can check and whose later updates we know."""
+        """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
         if not self._directory.members():
-            raise Unavailable("no member of the run is known that could be asked", "wait a moment")
+            raise Unavailable("no member of the run has been found yet", "wait a moment")
         rounds: dict[BlobHash, RoundIndex] = {}
 
         async def ask() -> list[Description]:
             contacts = list(self._directory.members().values())
             run = run_id(self._config)
-            told = await describe(self._client, contacts, run, self._tier, straggler_s=STRAGGLER_S)
-            rounds.update(rounds_offered(told))
-            return told
+            descriptions = await describe(
+                self._client, contacts, run, self._tier, straggler_s=STRAGGLER_S
+            )
+            rounds.update(rounds_offered(descriptions))
+            return descriptions
 
-        arrival = Arrival(rounds, self._emit)
-        fetched = await self._fetcher.fetch(ask, self._find_wanted, arrival.on_progress)
+        reporter = ProgressReporter(rounds, self._emit)
+        fetched = await self._fetcher.fetch(ask, self._find_wanted, reporter.on_progress)
         _log.info(
             "parameters fetched",
             rounds=fetched.offer.param_round,
@@ -95,16 +97,16 @@ class ParameterSource:
         return Wanted(self._tier, agreed, expected.most_bytes)
 
     def find_fault(self, offer: ParameterOffer) -> str | None:
-        """Why a blob in our store does not hold what the log says."""
+        """Verify a stored snapshot against the log; return the fault or None."""
         roots = self._history.agreed_roots
         return find_parameters_fault(self._store, self._config, offer, roots)
 
 
-TOLD_EVERY_S = 1.0
+REPORT_INTERVAL_S = 1.0
 
 
-class Arrival:
-    """Takes in the progress of one attempt, blob after blob, and tells of it now and then."""
+class ProgressReporter:
+    """Rate-limited reporter of one download attempt's progress."""
 
     def __init__(
         self,
@@ -113,29 +115,33 @@ class Arrival:
     ) -> None:
         self._rounds = rounds
         self._emit = emit
-        self._given: dict[BlobHash, Counter[PeerId]] = {}
+        self._chunks_by_source: dict[BlobHash, Counter[PeerId]] = {}
         self._next_at = 0.0
 
     def on_progress(self, progress: FetchProgress) -> None:
-        """A chunk came: the first and the last are told of, and others once a second."""
-        is_first = progress.blob_hash not in self._given
-        given = self._given.setdefault(progress.blob_hash, Counter())
-        given[progress.source] += 1
+        """Count a chunk, and emit an event for the first, the last, and once a second."""
+        is_first = progress.blob_hash not in self._chunks_by_source
+        chunks = self._chunks_by_source.setdefault(progress.blob_hash, Counter())
+        chunks[progress.source] += 1
         now = asyncio.get_running_loop().time()
         is_last = progress.chunks_here == progress.chunks_total
         if is_first or is_last or now >= self._next_at:
-            self._next_at = now + TOLD_EVERY_S
+            self._next_at = now + REPORT_INTERVAL_S
             self._emit(
                 events.WeightsDownloadProgressed(
                     self._rounds[progress.blob_hash],
                     progress.chunks_here,
                     progress.chunks_total,
-                    tuple(sorted(given)),
-                    tuple(given[peer] for peer in sorted(given)),
+                    tuple(sorted(chunks)),
+                    tuple(chunks[peer] for peer in sorted(chunks)),
                 )
             )
 
 
 def rounds_offered(descriptions: Iterable[Description]) -> dict[BlobHash, RoundIndex]:
-    """Of which round each blob is said to be."""
-    return {offer.blob_hash: offer.param_round for one in descriptions for offer in one.offers}
+    """Map each offered blob to the round that its peer claims for it."""
+    return {
+        offer.blob_hash: offer.param_round
+        for description in descriptions
+        for offer in description.offers
+    }

@@ -1,7 +1,7 @@
-"""Finding out what an epoch's parameters are where those who hold them do not agree.
+"""Recomputation of an epoch's weights when the peers that hold them disagree.
 
-They follow from public things: the parameters that the log agreed on last, and every update that it
-accepted since. So anyone can compute them, in a trainer process that does nothing else.
+The weights follow from public data: the last agreed snapshot and every update accepted since. Any
+peer can therefore recompute them, in a separate trainer process.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _log = get_logger(__name__)
 
 
 class Recounter:
-    """Recounts when the member asks for it, one epoch at a time."""
+    """Worker that recomputes parameter roots on the member's request, one epoch at a time."""
 
     def __init__(
         self,
@@ -36,53 +36,53 @@ class Recounter:
         open_source: Callable[[Tier], Source],
         history: RoundHistory,
         contributions: Contributions,
-        tell: Callable[[Input], None],
+        dispatch: Callable[[Input], None],
     ) -> None:
         self._setup = replace(setup, device="cpu", checkpoint="", only_applies=True, compile=False)
         self._list_own = list_own
         self._open_source = open_source
         self._history = history
         self._contributions = contributions
-        self._tell = tell
-        self._asked: asyncio.Queue[RecountParameters] = asyncio.Queue()
+        self._dispatch = dispatch
+        self._requests: asyncio.Queue[RecountParameters] = asyncio.Queue()
         self._epoch: EpochIndex | None = None
-        """Which is being recounted, or was."""
+        """The epoch of the current or last recount."""
 
     def perform(self, effect: RecountParameters) -> None:
-        """Do this, unless it is being done."""
+        """Queue a recount, unless that epoch's is already queued or done."""
         if effect.epoch != self._epoch:
             self._epoch = effect.epoch
-            self._asked.put_nowait(effect)
+            self._requests.put_nowait(effect)
 
     async def run(self) -> None:
-        """Recount whatever is asked for, until cancelled."""
+        """Process queued recounts until cancelled."""
         while True:
-            asked = await self._asked.get()
-            _log.warning("an epoch does not end: its parameters are recounted", tier=asked.tier)
+            request = await self._requests.get()
+            _log.warning("epoch cannot end; recomputing its weights", tier=request.tier)
             try:
-                roots = await self._recount(asked)
+                roots = await self._recount(request)
             except PsycheError as error:
-                _log.warning("the parameters cannot be recounted", cause=str(error))
+                _log.warning("recomputing the weights failed", cause=str(error))
                 self._epoch = None  # it may be possible later
             else:
-                self._tell(ParametersRecounted(asked.epoch, roots))
+                self._dispatch(ParametersRecounted(request.epoch, roots))
 
-    async def _recount(self, asked: RecountParameters) -> Roots:
-        offer = await self._find_parameters(asked.tier)
-        async with TrainerClient(replace(self._setup, tier=asked.tier)) as trainer:
+    async def _recount(self, request: RecountParameters) -> Roots:
+        offer = await self._find_parameters(request.tier)
+        async with TrainerClient(replace(self._setup, tier=request.tier)) as trainer:
             await trainer.started()
             done = await trainer.ask(messages.Load(offer.blob_hash.hex()))
-            for index in range(offer.param_round, asked.rounds):
+            for index in range(offer.param_round, request.rounds):
                 closed = self._history.round(RoundIndex(index))
                 if closed is None:
-                    raise Unavailable(f"nothing is known here of round {index} any more")
+                    raise Unavailable(f"round {index} is no longer in the local history")
                 await self._contributions.fetch_accepted(closed)
                 done = await trainer.ask(make_apply(closed))
         assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
         return decode_roots(done.roots)
 
     async def _find_parameters(self, tier: Tier) -> ParameterOffer:
-        """The newest that the log names, of ours or else of others."""
+        """Return the newest snapshot with an agreed root: a local one, else a peer's."""
         source = self._open_source(tier)
         for offer in self._list_own():
             if offer.tier == tier and await asyncio.to_thread(source.find_fault, offer) is None:

@@ -1,11 +1,11 @@
-"""The trainer's parameters, kept in step with the log by one worker, job after job.
+"""The trainer's job queue, which keeps its weights in step with the block log.
 
-The order of jobs is the order in which the log settled rounds and opened new ones, so a round's
-update is applied before the training that should see it. What trains has read the parameters when
-it begins: while it goes on the next jobs are done, up to the next that trains.
+Jobs run in the order in which the log closed and opened rounds, so a round's update is applied
+before the training that should see it. A training job reads the weights when it starts; later jobs
+overlap with it, up to the next training job.
 
-Whatever goes wrong (the trainer dies, a blob is gone, a root differs) ends in the same place:
-parameters from a snapshot, ours or the others', and every settled round after it.
+Every failure (a trainer crash, a missing blob, a root mismatch) has the same recovery: load a
+snapshot, local or from peers, and apply every round closed since.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from psyche_p2p.member.effects import (
     StoreParameters,
     Train,
 )
-from psyche_p2p.member.history import RememberedWork, RoundHistory
+from psyche_p2p.member.history import WorkDependencies
 from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
@@ -55,7 +55,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.member.member import Member
 from psyche_p2p.node.training.audit_runner import AuditRunner, Job
-from psyche_p2p.node.training.checkpoints import MOST_BEHIND, Checkpoints
+from psyche_p2p.node.training.checkpoints import MAX_LAG_ROUNDS, Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.snapshots import SNAPSHOT_ROUNDS, Snapshots
 from psyche_p2p.node.training.trainer_client import (
@@ -70,26 +70,24 @@ from psyche_p2p.wire import Commitment, encode
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
-MOST_REPLAYED = 2 * SNAPSHOT_ROUNDS  # since the beginning, by whoever has no snapshot
+MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
 DEMAND_ROUNDS = 4
-_SNAPSHOT_SHARE = 50  # at most one part in so many of the time goes into our own snapshots
-_DEMAND_SHARE = 20  # and into those that others asked for, however many ask
+_SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
+_DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
 _KEPT_ROOTS = 64
 _RETRY_S = 1.0
-_DOUBTS = 3
-_MOST_MISDRAWN = 0.5
-"""Honest teachers come to 0.3 and less, others to 0.8 and more (docs/assumptions.md)."""
-_COMPARED = 8  # one in so many of other teachers' targets is compared with what our model says
+_ROLLOUT_CHECKS = 3
+_MAX_ROLLOUT_MISMATCH = 0.5
+"""Honest teachers score up to 0.3, dishonest ones 0.8 or more (docs/concepts/threat-model.md)."""
+_COMPARED = 8  # 1 in N of other teachers' targets is compared with our teacher model's
 _COMPARISONS = 16
-_MOST_APART = 0.1
-"""One model in two precisions comes to 0.04 and less, two models to 0.11 and more."""
-_CANNOT_GO_ON = (Unavailable, StorageError, BlobError)
+_MAX_TARGET_DISTANCE = 0.1
+"""One model in two precisions scores up to 0.04, two different models 0.11 or more."""
+_RECOVERABLE = (Unavailable, StorageError, BlobError)
 
-_WITNESSED_ROUNDS = 96
-"""Whose updates a witness keeps, for those who come back, and to recount them itself."""
 EventT = TypeVar("EventT")
-Tell: TypeAlias = Callable[[Input | events.Event], None]
-"""Takes what the member has to know, and what people may want to."""
+Dispatch: TypeAlias = Callable[[Input | events.Event], None]
+"""Queues an input for the member, or emits an event."""
 ParameterWork: TypeAlias = (
     ApplyRounds
     | Train
@@ -105,17 +103,17 @@ _log = get_logger(__name__)
 
 
 class Source(Protocol):
-    """Gets parameters from other peers."""
+    """Other peers as a source of snapshots."""
 
     async def fetch(self) -> ParameterOffer:
-        """A blob, now in our store, that holds what the log says."""
+        """Download a snapshot that matches the log into the store."""
 
     def find_fault(self, offer: ParameterOffer) -> str | None:
-        """Why a blob in our store does not hold what the log says."""
+        """Verify a stored snapshot against the log; return the fault or None."""
 
 
 class TrainerScheduler:
-    """Carries out what the member wants of the trainer, and tells it how far the parameters are."""
+    """Executor of the member's effects on the trainer, which reports back the parameter roots."""
 
     def __init__(
         self,
@@ -125,46 +123,45 @@ class TrainerScheduler:
         snapshots: Snapshots,
         source: Source,
         checkpoints: Checkpoints,
-        tell: Tell,
+        dispatch: Dispatch,
     ) -> None:
         self._trainer = trainer
         self._member = member
         self._history = member.history
         self._divergences = DivergenceStreak(member.history)
-        self._remembered = RememberedWork(member.history)
+        self._remembered = WorkDependencies(member.history)
         self._contributions = contributions
         self._snapshots = snapshots
         self._source = source
         self._checkpoints = checkpoints
-        self._tell = tell
+        self._dispatch = dispatch
         self._tier = snapshots.tier
         self._jobs: asyncio.Queue[Job] = asyncio.Queue()
         self._roots: dict[RoundIndex, Roots] = {}
         self._next_snapshot_at = self._next_demand_at = 0.0
         self._is_fresh = True  # the trainer has the run's initial parameters
-        self._is_misled = False  # our own copies are in doubt
+        self._diverged = False  # the local snapshots are suspect too
         self._applied = self._history.start_round
-        self._is_sound = False
-        """Whether they are known, and the log's as far as this peer can tell."""
-        self._told_trouble = ""
-        """Why they are not here, as it was said last."""
-        self._doubts: dict[PeerId, deque[float]] = {}
+        self._in_sync = False
+        """True if the weights are loaded and, as far as this peer knows, match the log."""
+        self._last_logged_error = ""
+        self._teacher_scores: dict[PeerId, deque[float]] = {}
         self._training: tuple[Job, asyncio.Task[bool]] | None = None
-        self._restarts = self._told_restarts = 0
-        """Of the trainer: when the parameters were last brought to it, and when we last told so."""
+        self._restarts = self._reported_restarts = 0
+        """The trainer's restart count at the last restore, and at the last `Restarted` event."""
         self._audits = AuditRunner(
             trainer,
             self._history,
             self._find_past,
-            contributions.fetch_lesson,
+            contributions.fetch_teacher_targets,
             self._is_audited,
             lambda: member.is_behind,
             self._queue_training,
-            tell,
+            dispatch,
         )
 
     def perform(self, effect: ParameterWork) -> None:
-        """Do this after everything that was asked before."""
+        """Queue the jobs for an effect."""
         if self._checkpoints.is_any_decided:
             self._jobs.put_nowait(self._settle_checkpoints)
         match effect:
@@ -173,23 +170,23 @@ class TrainerScheduler:
             case Train():
                 self._queue_training(partial(self._train, effect))
             case MakeTargets():
-                self._queue_training(partial(self._teach, effect))
+                self._queue_training(partial(self._make_targets, effect))
             case CompareTargets():
-                if secrets.randbelow(_COMPARED) == 0:  # nobody else knows when we look
+                if secrets.randbelow(_COMPARED) == 0:  # unpredictable to the other teacher
                     self._queue_training(partial(self._compare, effect))
             case FindSuspect():
-                self._jobs.put_nowait(partial(self._find_oddest, effect))
+                self._jobs.put_nowait(partial(self._find_suspect, effect))
             case RepeatWork():
                 self._audits.add(effect)
             case ReplaceParameters():
-                self._is_sound, self._is_misled = False, True
+                self._in_sync, self._diverged = False, True
             case StoreParameters(tiers):
                 self._jobs.put_nowait(partial(self._store_for, tiers))
             case Evaluate(is_last):
                 self._evaluate_and_save(is_last=is_last)
 
     async def _train(self, train: Train) -> None:
-        """Train a batch, unless it is of no use any more."""
+        """Train a batch and commit to its update, if the round is still open."""
         if not self._member.is_open(train.opened.round):
             return
         batch, opened = train.slot.batch, train.opened
@@ -201,64 +198,78 @@ class TrainerScheduler:
             learning_rate_bits=opened.learning_rate_bits,
             teacher=train.slot.teacher or "",
             targets="" if train.targets is None else train.targets.hex(),
-            lesson="" if train.lesson is None else encode(train.lesson).hex(),
+            targets_commitment=""
+            if train.targets_commitment is None
+            else encode(train.targets_commitment).hex(),
             stretch=opened.stretch,
             is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
         if made.distillation is not None:
-            self._tell(events.DistillStatsMeasured(made.round, **asdict(made.distillation)))
-        self._tell(
+            self._dispatch(events.DistillStatsMeasured(made.round, **asdict(made.distillation)))
+        self._dispatch(
             events.Trained(made.round, batch.start, batch.end, made.loss, made.tokens, made.seconds)
         )
-        if made.misdrawn is not None:
-            fault = f"round {made.round}: what it says the run's model answered is something else"
-            self._doubt(PeerId(command.teacher), made.misdrawn, _DOUBTS, _MOST_MISDRAWN, fault)
+        if made.rollout_mismatch is not None:
+            fault = f"round {made.round}: its rollouts were not sampled from the run's model"
+            self._score_teacher(
+                PeerId(command.teacher),
+                made.rollout_mismatch,
+                _ROLLOUT_CHECKS,
+                _MAX_ROLLOUT_MISMATCH,
+                fault,
+            )
         if made.expert_loads:
-            self._tell(events.ExpertLoadMeasured(made.round, made.expert_loads))
+            self._dispatch(events.ExpertLoadMeasured(made.round, made.expert_loads))
         if made.free_bytes:
-            self._tell(events.DeviceMemoryMeasured(made.round, made.free_bytes))
+            self._dispatch(events.DeviceMemoryMeasured(made.round, made.free_bytes))
         speed = int(made.tokens / max(made.seconds, 1e-3))
         commitment = self._commit(made, train.epoch, batch, speed)
         needs_previous = self._remembered.finish(opened.round)
-        self._tell(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
+        self._dispatch(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
         self._audits.begin()
 
-    def _doubt(self, teacher: PeerId, found: float, looks: int, most: float, fault: str) -> None:
-        """Name a teacher if so many looks at what it said come to more than this on average.
+    def _score_teacher(
+        self, teacher: PeerId, score: float, window: int, limit: float, fault: str
+    ) -> None:
+        """Report a teacher if the mean of its last `window` scores exceeds `limit`.
 
-        One alone proves nothing: an honest one may have been some rounds behind. To be named again
-        takes as many new ones.
+        One score proves nothing, since an honest teacher may lag some rounds. A report clears the
+        window.
         """
-        doubts = self._doubts.setdefault(teacher, deque(maxlen=looks))
-        doubts.append(found)
-        if len(doubts) == looks and fmean(doubts) > most:
-            self._tell(events.PeerFaulted(teacher, fault))
-            doubts.clear()
+        scores = self._teacher_scores.setdefault(teacher, deque(maxlen=window))
+        scores.append(score)
+        if len(scores) == window and fmean(scores) > limit:
+            self._dispatch(events.PeerFaulted(teacher, fault))
+            scores.clear()
 
-    async def _teach(self, teach: MakeTargets) -> None:
+    async def _make_targets(self, request: MakeTargets) -> None:
         """Compute a student's targets, if the round is still open."""
-        if not self._member.is_open(teach.round):
+        if not self._member.is_open(request.round):
             return
-        batch = teach.batch
-        lessons = tuple((one.start, one.end) for one in teach.lessons)
-        command = messages.MakeTargets(teach.epoch, teach.round, batch.start, batch.end, lessons)
+        batch = request.batch
+        intervals = tuple((interval.start, interval.end) for interval in request.student_batches)
+        command = messages.MakeTargets(
+            request.epoch, request.round, batch.start, batch.end, intervals
+        )
         made = await self._ask(command, messages.TargetsMade)
-        if made.answers is not None:
-            self._tell(events.RolloutStatsMeasured(made.round, **asdict(made.answers)))
-        self._tell(TargetsMade(self._commit(made, teach.epoch, batch, 0)))
+        if made.rollouts is not None:
+            self._dispatch(events.RolloutStatsMeasured(made.round, **asdict(made.rollouts)))
+        self._dispatch(TargetsMade(self._commit(made, request.epoch, batch, 0)))
         self._audits.begin()
 
     async def _compare(self, compare: CompareTargets) -> None:
-        """See whether our model says what another teacher said, if that is still here."""
-        teacher, said = compare.signed.sender, compare.signed.message
-        blob, index, batch = said.blob_hash, said.round, said.batch
+        """Compare another teacher's targets with our teacher model's, if they are still stored."""
+        teacher, commitment = compare.signed.sender, compare.signed.message
+        blob, index, batch = commitment.blob_hash, commitment.round, commitment.batch
         if not self._member.is_open(index) or not self._contributions.keep(blob, index):
             return
-        command = messages.Compare(said.epoch, index, batch.start, batch.end, teacher, blob.hex())
-        found = await self._ask(command, messages.Compared)
-        fault = f"round {index}: another teacher's model does not say what it said"
-        self._doubt(teacher, found.distance, _COMPARISONS, _MOST_APART, fault)
+        command = messages.Compare(
+            commitment.epoch, index, batch.start, batch.end, teacher, blob.hex()
+        )
+        compared = await self._ask(command, messages.Compared)
+        fault = f"round {index}: its targets differ from another teacher's"
+        self._score_teacher(teacher, compared.distance, _COMPARISONS, _MAX_TARGET_DISTANCE, fault)
 
     def _commit(
         self,
@@ -267,7 +278,7 @@ class TrainerScheduler:
         batch: BatchInterval,
         tokens_per_s: int,
     ) -> Commitment:
-        """What we say of a blob of ours, which the store keeps from now on."""
+        """Build the commitment to a blob of this peer, and pin the blob."""
         commitment = Commitment(
             epoch=epoch,
             round=RoundIndex(made.round),
@@ -281,11 +292,11 @@ class TrainerScheduler:
         return commitment
 
     def _is_audited(self, audit: Audit) -> bool:
-        """Whether the log still waits for what comes of an audit."""
+        """Return whether the log still awaits the audit's result."""
         return find_audit(self._member.state, audit.peer, audit.first_round) == audit
 
     async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
-        """The run's parameters as they were before a round, or the last before that."""
+        """Return the newest valid local snapshot from before round `index`."""
         first = self._history.first_round
         for offer in self._snapshots.own:
             is_known = first <= offer.param_round <= index
@@ -293,46 +304,46 @@ class TrainerScheduler:
                 return offer
         return None
 
-    async def _find_oddest(self, asked: FindSuspect) -> None:
-        """Look at what everybody said in these rounds, as far as it is still here."""
-        indices = range(asked.first_round, asked.first_round + asked.rounds)
+    async def _find_suspect(self, request: FindSuspect) -> None:
+        """Find the most anomalous suspect in these rounds, and report it to the member."""
+        indices = range(request.first_round, request.first_round + request.rounds)
         rounds = [
-            {one.trainer: one.blob_hash for one in closed.accepted}
+            {update.trainer: update.blob_hash for update in closed.accepted}
             for closed in map(self._history.round, map(RoundIndex, indices))
             if closed is not None
         ]
         try:
-            peer = await self._contributions.most_anomalous_peer(rounds, asked.suspects)
+            peer = await self._contributions.most_anomalous_peer(rounds, request.suspects)
         except (StorageError, BlobError) as error:  # our own work does not depend on it
-            _log.warning("nobody can be searched for", cause=str(error))
+            _log.warning("suspect search failed", cause=str(error))
             return
         if peer is not None:
-            self._tell(SuspectFound(asked.first_round, peer))
+            self._dispatch(SuspectFound(request.first_round, peer))
 
     async def _store_for(self, tiers: frozenset[Tier]) -> None:
-        """The parameters rest: store them for whoever needs them, and for our own restart."""
-        for tier in {self._tier, *(one for one in tiers if one > self._tier)}:
+        """Snapshot this peer's tier and the requested smaller ones, while no round is open."""
+        for tier in {self._tier, *(wanted for wanted in tiers if wanted > self._tier)}:
             await self._take_snapshot(tier)
 
     def _evaluate_and_save(self, *, is_last: bool) -> None:
-        """Measure the held-out loss and write a checkpoint.
+        """Queue a held-out evaluation and a checkpoint.
 
-        Whoever is still catching up leaves that to the others: the next epoch would begin without
-        it, unless these parameters are the run's last.
+        A peer that is catching up skips this, or it would miss the next epoch, unless the run is
+        ending.
         """
-        is_behind = self._history.closed_count - self._applied > MOST_BEHIND
-        if is_last or (self._is_sound and not is_behind):
+        is_behind = self._history.closed_count - self._applied > MAX_LAG_ROUNDS
+        if is_last or (self._in_sync and not is_behind):
             self._jobs.put_nowait(self._evaluate)
 
     async def _evaluate(self) -> None:
         command = messages.Evaluate(self._checkpoints.measured_samples)
-        found = await self._ask(command, messages.Evaluated)
-        for tier, loss in zip(found.tiers, found.losses, strict=True):
-            self._tell(events.Evaluated(self._applied, tier, loss))
+        evaluated = await self._ask(command, messages.Evaluated)
+        for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
+            self._dispatch(events.Evaluated(self._applied, tier, loss))
         await self._save_checkpoint()
 
     async def drain(self) -> None:
-        """Wait until everything asked for so far is done."""
+        """Wait until all queued jobs are done."""
         done = asyncio.Event()
 
         async def job() -> None:
@@ -345,12 +356,12 @@ class TrainerScheduler:
     # The worker
 
     async def run(self) -> None:
-        """Bring the parameters here, then do job after job, until cancelled."""
+        """Restore the weights, then run jobs until cancelled."""
         try:
             await self._restore()
             while True:
                 job = await self._jobs.get()
-                if not self._is_sound:
+                if not self._in_sync:
                     await self._restore()
                 if not await self._try_job(job):
                     await self._try_again(job)
@@ -359,12 +370,12 @@ class TrainerScheduler:
                 self._training[1].cancel()
 
     def _queue_training(self, job: Job) -> None:
-        """Do this in its turn, and what comes after it meanwhile."""
+        """Queue a job that runs concurrently with the non-training jobs after it."""
         self._jobs.put_nowait(partial(self._begin_training, job))
 
     async def _begin_training(self, job: Job) -> None:
         await self._finish_training()
-        if not self._is_sound:
+        if not self._in_sync:
             await self._restore()
         task = asyncio.create_task(self._try_job(job), name="training")
         task.add_done_callback(lambda _: self._jobs.put_nowait(self._settle_training))
@@ -376,7 +387,7 @@ class TrainerScheduler:
             await self._finish_training()
 
     async def _finish_training(self) -> None:
-        """Wait for what trains."""
+        """Wait for the running training job, and retry it if it was interrupted."""
         if self._training is None:
             return
         job, task = self._training
@@ -386,46 +397,46 @@ class TrainerScheduler:
             await self._try_again(job)
 
     async def _try_again(self, job: Job) -> None:
-        """The trainer died over a job, or what it needs was not here."""
+        """Restore the weights and retry a job that a crash or a missing blob interrupted."""
         await self._restore()
         await self._try_job(job)
 
     async def _try_job(self, job: Job) -> bool:
-        """Whether a job is over; if not, the parameters have to be brought back."""
+        """Run a job; return False if the weights must be restored and the job retried."""
         try:
             await job()
         except TrainerFailed as failed:
-            _log.error("the trainer could not do it", command=failed.command, cause=str(failed))
-        except _CANNOT_GO_ON as error:
-            self._note_trouble(error)
+            _log.error("trainer command failed", command=failed.command, cause=str(failed))
+        except _RECOVERABLE as error:
+            self._on_failure(error)
             return False
         return True
 
-    def _note_trouble(self, error: Exception) -> None:
-        self._is_sound = False
-        self._tell_roots()
+    def _on_failure(self, error: Exception) -> None:
+        self._in_sync = False
+        self._report_roots()
         if isinstance(error, TrainerLost):
             self._is_fresh = True
-            if self._told_restarts != self._trainer.restarts:  # two jobs may have gone on
-                self._told_restarts = self._trainer.restarts
-                self._tell(events.Restarted("trainer", str(error)))
-        elif self._told_trouble != str(error):
-            # a newcomer has to ask more than once, until somebody has stored them for it
-            self._told_trouble = str(error)
-            tell = _log.info if isinstance(error, Unavailable) else _log.warning
-            tell("waiting for the parameters", cause=str(error))
+            if self._reported_restarts != self._trainer.restarts:  # two jobs may see the same crash
+                self._reported_restarts = self._trainer.restarts
+                self._dispatch(events.Restarted("trainer", str(error)))
+        elif self._last_logged_error != str(error):
+            # a joining peer retries until a member has taken a snapshot for it
+            self._last_logged_error = str(error)
+            log = _log.info if isinstance(error, Unavailable) else _log.warning
+            log("waiting for the parameters", cause=str(error))
 
     async def _restore(self) -> None:
         """Load parameters that the log vouches for, and apply every round settled since.
 
         Retries until a source is available; raises DivergenceError if reloading does not help.
         """
-        attempts = [self._begin_with_own, self._begin_with_others]
-        has_diverged = self._is_misled
+        attempts = [self._restore_locally, self._restore_from_peers]
+        has_diverged = self._diverged
         if has_diverged:
             self._divergences.on_diverged(self._roots)
             attempts.reverse()
-        while not self._is_sound:
+        while not self._in_sync:
             for attempt in attempts:
                 self._restarts = self._trainer.restarts
                 try:
@@ -433,27 +444,27 @@ class TrainerScheduler:
                         if has_diverged:
                             self._divergences.on_reloaded(self._applied)
                         await self._apply_settled()
-                        self._is_sound, self._is_misled, self._told_trouble = True, False, ""
+                        self._in_sync, self._diverged, self._last_logged_error = True, False, ""
                         break
-                except (*_CANNOT_GO_ON, TrainerFailed) as error:
-                    self._note_trouble(error)
+                except (*_RECOVERABLE, TrainerFailed) as error:
+                    self._on_failure(error)
             else:
                 await asyncio.sleep(_RETRY_S)
-        self._tell_roots()
+        self._report_roots()
 
-    def _tell_roots(self) -> None:
-        """What they are now; nothing while we do not know."""
-        known = dict(self._roots) if self._is_sound else {}
-        self._tell(ParametersChanged(self._applied, known))
+    def _report_roots(self) -> None:
+        """Report the current roots to the member; none while out of sync."""
+        known = dict(self._roots) if self._in_sync else {}
+        self._dispatch(ParametersChanged(self._applied, known))
 
-    async def _begin_with_own(self) -> bool:
-        """Our newest good snapshot, or what the run began with; False if we have neither."""
+    async def _restore_locally(self) -> bool:
+        """Load the newest valid snapshot or keep the initial weights; False if neither works."""
         for offer in self._snapshots.own:
             fault = await asyncio.to_thread(self._source.find_fault, offer)
             if fault is None:
                 await self._load(offer)
                 return True
-            _log.warning("a snapshot is of no use", rounds=offer.param_round, cause=fault)
+            _log.warning("invalid snapshot skipped", rounds=offer.param_round, cause=fault)
         if self._is_fresh and self._trainer.ready is not None and self._has_all_rounds():
             roots = decode_roots(self._trainer.ready.roots)
             first = self._history.start_round
@@ -462,13 +473,13 @@ class TrainerScheduler:
         return False
 
     def _has_all_rounds(self) -> bool:
-        """Whether what was settled since the beginning is little enough to be replayed."""
+        """Return whether all rounds since genesis are known and few enough to replay."""
         settled = range(self._history.start_round, self._history.closed_count)
-        return len(settled) <= MOST_REPLAYED and all(
+        return len(settled) <= MAX_REPLAYED_ROUNDS and all(
             self._history.round(RoundIndex(index)) is not None for index in settled
         )
 
-    async def _begin_with_others(self) -> bool:
+    async def _restore_from_peers(self) -> bool:
         await self._load(await self._source.fetch())
         return True
 
@@ -486,19 +497,23 @@ class TrainerScheduler:
                 await self._evaluate()
 
     async def _apply(self, closed: ClosedRound) -> None:
-        """One round's accepted updates: all of them, from whoever has what is missing here."""
+        """Fetch and apply all accepted updates of a round."""
         await self._contributions.fetch_accepted(closed)
         self._is_fresh = False
         applied = await self._ask(make_apply(closed), messages.Applied)
         if applied.uncounted:
-            left_out = (one for one in closed.accepted if one.blob_hash.hex() in applied.uncounted)
-            self._tell(events.UpdateExcluded(closed.round, tuple(one.trainer for one in left_out)))
+            excluded = (
+                update for update in closed.accepted if update.blob_hash.hex() in applied.uncounted
+            )
+            self._dispatch(
+                events.UpdateExcluded(closed.round, tuple(update.trainer for update in excluded))
+            )
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = decode_roots(applied.roots)
         while len(self._roots) > _KEPT_ROOTS:
             del self._roots[next(iter(self._roots))]
-        self._tell(events.Applied(self._applied, applied.roots, applied.seconds))
-        self._tell_roots()
+        self._dispatch(events.Applied(self._applied, applied.roots, applied.seconds))
+        self._report_roots()
 
     async def _snapshot_if_due(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -532,7 +547,7 @@ class TrainerScheduler:
                 self._checkpoints.on_published(folder, decision.param_round)
 
     async def _take_snapshot(self, tier: Tier) -> float:
-        """How many seconds of the trainer's it took."""
+        """Take a snapshot if one is needed, and return the seconds that it took."""
         if self._snapshots.has(self._applied, tier) or not self._may_replace_last(tier):
             return 0.0
         made = await self._ask(messages.Snapshot(self._applied, tier), messages.Snapshotted)
@@ -548,43 +563,21 @@ class TrainerScheduler:
         return made.seconds
 
     def _may_replace_last(self, tier: Tier) -> bool:
-        """Whether the log says what our last snapshot is, or what a new one will be.
+        """Return whether the log has agreed on the root of the last snapshot or of a new one.
 
-        Until then the one before is needed: if holders do not agree, others begin with it.
+        Until then the previous snapshot is needed: a recount starts from it if holders disagree.
         """
         last, history = self._snapshots.find_last(tier), self._history
         if last is None or history.agreement(last.param_round) or history.agreement(self._applied):
             return True
         if last.param_round > history.agreed_through:
             return False
-        self._snapshots.forget(last)  # the log went past it, so that nobody can check it
+        self._snapshots.forget(last)  # the log went past it, so it can never be verified
         return True
 
     async def _ask(self, command: messages.Command, expected: type[EventT]) -> EventT:
-        if self._restarts != self._trainer.restarts:  # only another job was told
-            raise TrainerLost("there is another trainer, without the parameters")
-        answer = await self._trainer.ask(command)
-        assert isinstance(answer, expected), f"{answer} to {type(command).__name__}"
-        return answer
-
-
-class WitnessedRounds:
-    """What `TrainerScheduler` is to a trainer, for a peer without a model: it only keeps updates."""
-
-    def __init__(self, history: RoundHistory, contributions: Contributions) -> None:
-        self._history = history
-        self._contributions = contributions
-
-    def perform(self, effect: ParameterWork) -> None:
-        """There is nothing to apply, to store or to evaluate."""
-        if isinstance(effect, ApplyRounds):
-            first = RoundIndex(max(0, self._history.closed_count - _WITNESSED_ROUNDS))
-            self._history.forget_before(first)
-            self._contributions.forget_before(first)
-
-    async def drain(self) -> None:
-        """Nothing is ever waiting."""
-
-    async def run(self) -> None:
-        """Nothing to do, for as long as the peer lives."""
-        await asyncio.Event().wait()
+        if self._restarts != self._trainer.restarts:  # another job got the TrainerLost
+            raise TrainerLost("the trainer was restarted and has lost its weights")
+        response = await self._trainer.ask(command)
+        assert isinstance(response, expected), f"{response} to {type(command).__name__}"
+        return response

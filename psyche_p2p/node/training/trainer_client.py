@@ -1,4 +1,4 @@
-"""The peer's trainer: a process with the model, which is replaced if it dies."""
+"""The node's client of the trainer process, which it restarts after a crash."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from psyche_p2p.errors import (
 )
 from psyche_p2p.log import get_logger
 from psyche_p2p.train.ipc.messages import (
-    ANSWERS,
+    COMMAND_OF_RESPONSE,
     Apply,
     Command,
     Event,
@@ -37,18 +37,18 @@ from psyche_p2p.train.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_mes
 from psyche_p2p.wire.records import ClosedRound
 
 TRAINER = (sys.executable, "-m", "psyche_p2p.train")
-"""The trainer's command; two file descriptors are added, where it reads and where it writes."""
-_GRACE_S = 1.5  # what a trainer may take to notice that its pipe is closed
+"""The trainer's command line; its input and output file descriptors are appended."""
+_GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
 _MAX_DEATHS = 5
 _WAIT_S = 60.0
-_STEADY_S = 300.0  # a trainer that lived so long was not killed by its own doing
+_STEADY_S = 300.0  # a death after this much uptime resets the crash count
 _SLOW_START_S = 20.0
 _SLOW_START = "the model is being checked and loaded, which takes minutes if it is large"
 _log = get_logger(__name__)
 
 
 class TrainerFailed(PsycheError):
-    """The trainer could not carry out a command; cause, cure and exit code are the trainer's."""
+    """A command failed in the trainer, which supplies the message, hint and exit code."""
 
     def __init__(self, failed: Failed) -> None:
         super().__init__(failed.cause, failed.cure)
@@ -56,15 +56,15 @@ class TrainerFailed(PsycheError):
         self.exit_code = ExitCode(failed.exit_code)
 
     def as_local_error(self) -> LocalError:
-        """The same as this peer's own error, for a trainer that cannot even begin."""
+        """Convert to this peer's own error, for a trainer that fails to start."""
         return local_error(self.exit_code, self.cause, self.cure)
 
 
 class TrainerProcess:
-    """A running trainer; an async context manager. After its death every call is Unavailable.
+    """One trainer process, as an async context manager. Calls raise Unavailable once it has died.
 
-    One task reads events with `receive`; any task may `send`. Commands are begun in the order sent.
-    The setup has to be the first, and may be given to the constructor.
+    One task reads events with `receive`; any task may `send`. Commands start in the order sent.
+    `Setup` must be the first, and may be given to the constructor.
     """
 
     def __init__(self, setup: Setup | None, command: Sequence[str] = TRAINER) -> None:
@@ -90,7 +90,7 @@ class TrainerProcess:
                 str(event_write),
                 pass_fds=(command_read, event_write),
                 stdin=asyncio.subprocess.DEVNULL,
-                start_new_session=True,  # a signal to the terminal's group is for us to act on
+                start_new_session=True,  # only the node handles the terminal's signals
             )
         finally:
             os.close(command_read)
@@ -101,7 +101,7 @@ class TrainerProcess:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Close the pipe, give a trainer that was ready a moment to end by itself, then end it."""
+        """Close the pipe, give a ready trainer a grace period to exit, then kill it."""
         if self._commands is not None:
             self._commands.close()
         process = self._started()
@@ -115,15 +115,15 @@ class TrainerProcess:
             self._read_transport.close()
 
     async def ready(self) -> Ready:
-        """Wait until the model and the data are loaded; TrainerFailed if they cannot be."""
+        """Wait until the model and data are loaded, or raise TrainerFailed."""
         event = await self.receive()
         if not isinstance(event, Ready):
-            raise Unavailable(f"the trainer said {type(event).__name__} before it was ready")
+            raise Unavailable(f"the trainer sent {type(event).__name__} before it was ready")
         self._was_ready = True
         return event
 
     async def send(self, command: Command) -> None:
-        """Hand over a command; Unavailable if the trainer is gone."""
+        """Send a command, or raise Unavailable if the trainer has died."""
         assert self._commands is not None, "used outside its context"
         try:
             self._commands.write(encode_message(command))
@@ -132,7 +132,7 @@ class TrainerProcess:
             raise self._gone() from error
 
     async def receive(self) -> Event:
-        """The next event; TrainerFailed for a failed command, Unavailable after its death."""
+        """Read the next event; raise TrainerFailed for a failed command, Unavailable at EOF."""
         assert self._events is not None, "used outside its context"
         line = await self._events.readline()
         if not line.endswith(b"\n"):
@@ -166,13 +166,13 @@ class TrainerProcess:
 
 
 class TrainerLost(Unavailable):
-    """The trainer process died; a new one is ready, with the run's initial parameters."""
+    """The trainer process died; its replacement is ready, with the run's initial weights."""
 
 
 class TrainerClient:
-    """Runs a trainer while entered, and another one whenever it dies.
+    """Supervisor of the trainer process, as an async context manager.
 
-    Without a setup it waits for `set_up`, and meanwhile loads what every run needs.
+    Without a `setup`, the process does its imports and then waits for `set_up`.
     """
 
     def __init__(self, setup: Setup | None = None, command: Sequence[str] = TRAINER) -> None:
@@ -182,31 +182,31 @@ class TrainerClient:
         self._process: TrainerProcess | None = None
         self._starting: asyncio.Task[None] | None = None
         self._listening: asyncio.Task[None] | None = None
-        self._asked: dict[str, deque[asyncio.Future[Event]]] = defaultdict(deque)
-        """By kind of command, those that wait for an answer."""
+        self._pending: dict[str, deque[asyncio.Future[Event]]] = defaultdict(deque)
+        """Calls that await a response, by command type."""
         self._loss: BaseException | None = None
-        """A death that nobody has been told of, or after which there is no other trainer."""
+        """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._deaths = 0
-        self._born_at = 0.0
+        self._started_at = 0.0
         self.ready: Ready | None = None
-        """What the trainer said when its model and data were there."""
+        """The trainer's report after loading the model and data."""
         self.restarts = 0
 
     async def __aenter__(self) -> Self:
         """Start the trainer; it loads while the peer enters the network."""
         if self._setup is not None:
             self.set_up(self._setup)
-        self._starting = asyncio.create_task(self._begin(), name="trainer-start")
+        self._starting = asyncio.create_task(self._spawn(), name="trainer-start")
         return self
 
     def set_up(self, setup: Setup) -> None:
-        """Say what to train."""
+        """Send the trainer its setup."""
         _log.info("starting the trainer", tier=setup.tier, device=setup.device)
         self._setup = setup
         self._has_setup.set()
 
     async def __aexit__(self, *_: object) -> None:
-        tasks = [one for one in (self._starting, self._listening) if one is not None]
+        tasks = [task for task in (self._starting, self._listening) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -215,9 +215,9 @@ class TrainerClient:
             await process.__aexit__(None, None, None)
 
     async def started(self) -> Ready:
-        """Wait until the model and the data are loaded; a LocalError if they cannot be."""
+        """Wait until the model and data are loaded, or raise LocalError."""
         assert self._starting is not None, "used outside its context"
-        told = asyncio.get_running_loop().call_later(_SLOW_START_S, _log.info, _SLOW_START)
+        slow_notice = asyncio.get_running_loop().call_later(_SLOW_START_S, _log.info, _SLOW_START)
         try:
             await self._starting
         except Unavailable as error:
@@ -225,7 +225,7 @@ class TrainerClient:
                 f"the trainer does not start: {error.cause}", "see the log above, and free memory"
             ) from error
         finally:
-            told.cancel()
+            slow_notice.cancel()
         ready = self.ready
         assert ready is not None, "started"
         _log.info(
@@ -238,72 +238,73 @@ class TrainerClient:
 
     @property
     def pid(self) -> int | None:
-        """The trainer's process id, for whoever watches its memory."""
+        """The trainer's process id, for memory monitoring."""
         return None if self._process is None else self._process.pid
 
     async def ask(self, command: Command) -> Event:
-        """Have a command carried out.
+        """Send a command and wait for its response.
 
-        TrainerFailed if it could not be; TrainerLost if the trainer died over it, in which case the
-        parameters have to be brought back before anything else is asked.
+        Raises:
+            TrainerFailed: The command failed.
+            TrainerLost: The trainer died. Restore the weights before the next command.
         """
         if (loss := self._loss) is not None:
             if isinstance(loss, TrainerLost):
                 self._loss = None
             raise loss
-        answer: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
-        self._asked[type(command).__name__].append(answer)
-        if self._process is not None:  # else another one is being started, and then we are told
-            with suppress(Unavailable):  # whoever listens will find that it died
+        response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
+        self._pending[type(command).__name__].append(response)
+        if self._process is not None:  # else a restart is under way, which fails this call
+            with suppress(Unavailable):  # `_listen` will detect the crash
                 await self._process.send(command)
-        return await answer
+        return await response
 
     async def _listen(self) -> None:
-        """Give everybody their answers, and start another trainer whenever one dies."""
+        """Route responses to their callers, and restart the trainer whenever it dies."""
         while True:
             assert self._process is not None, "begun"
             try:
-                self._hear(await self._process.receive())
+                self._on_event(await self._process.receive())
             except TrainerFailed as failed:
-                self._settle(failed.command, failed)
+                self._resolve(failed.command, failed)
             except Unavailable as death:
                 await self._replace(str(death))
-                self._tell_all(TrainerLost(str(death)))
+                self._fail_pending(TrainerLost(str(death)))
 
     def _on_no_trainer(self, listening: asyncio.Task[None]) -> None:
         if not listening.cancelled() and (error := listening.exception()) is not None:
-            self._tell_all(error)
+            self._fail_pending(error)
 
-    def _hear(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         if isinstance(event, Progress):
             _log.debug("training", round=event.round, done=event.done, total=event.total)
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:
-            self._settle(ANSWERS[type(event)], event)
+            self._resolve(COMMAND_OF_RESPONSE[type(event)], event)
 
-    def _settle(self, command: str, answer: Event | BaseException) -> None:
-        """Answer the first who asked for this; whoever no longer waits is answered in vain."""
-        waiting = self._asked[command].popleft()
+    def _resolve(self, command: str, response: Event | BaseException) -> None:
+        """Resolve the oldest pending call of this command type, unless it was cancelled."""
+        waiting = self._pending[command].popleft()
         if waiting.done():
             return
-        if isinstance(answer, BaseException):
-            waiting.set_exception(answer)
+        if isinstance(response, BaseException):
+            waiting.set_exception(response)
         else:
-            waiting.set_result(answer)
+            waiting.set_result(response)
 
-    def _tell_all(self, loss: BaseException) -> None:
-        """The parameters are gone: whoever waits is told so, or whoever asks next."""
-        is_told = False
-        for command, waiting in self._asked.items():
+    def _fail_pending(self, loss: BaseException) -> None:
+        """Fail all pending calls with `loss`, or the next call if none is pending."""
+        is_delivered = False
+        for command, waiting in self._pending.items():
             while waiting:
-                is_told |= not waiting[0].done()
-                self._settle(command, loss)
-        if not is_told or not isinstance(loss, TrainerLost):
+                is_delivered |= not waiting[0].done()
+                self._resolve(command, loss)
+        if not is_delivered or not isinstance(loss, TrainerLost):
             self._loss = loss
 
-    async def _begin(self) -> None:
-        """Start a trainer; what it cannot do without, in the words of its own error."""
+    async def _spawn(self) -> None:
+        """Start a trainer process; a failed setup is raised as a LocalError."""
         async with AsyncExitStack() as undo:
             process = await undo.enter_async_context(TrainerProcess(None, self._command))
             await self._has_setup.wait()
@@ -315,31 +316,31 @@ class TrainerClient:
                 raise error.as_local_error() from error
             undo.pop_all()
         self._process = process
-        self._born_at = asyncio.get_running_loop().time()
+        self._started_at = asyncio.get_running_loop().time()
         if self._listening is None:
             self._listening = asyncio.create_task(self._listen(), name="trainer-answers")
             self._listening.add_done_callback(self._on_no_trainer)
 
     async def _replace(self, cause: str) -> None:
-        """Start another trainer; ResourceError when it keeps dying."""
+        """Restart the trainer, or raise ResourceError if it keeps dying."""
         process, self._process = self._process, None
         if process is not None:
             await process.__aexit__(None, None, None)
         self.restarts += 1
         while True:
             self._count_death(cause)
-            _log.warning("the trainer is started again", cause=cause, deaths=self._deaths)
+            _log.warning("restarting the trainer", cause=cause, deaths=self._deaths)
             try:
-                while not await self._begin_or_wait():
-                    _log.info("the trainer is tried again")
+                while not await self._spawn_or_wait():
+                    _log.info("retrying to start the trainer")
                 return
             except Unavailable as error:  # it died again before it was ready
                 cause = str(error)
 
-    async def _begin_or_wait(self) -> bool:
-        """False without room: there was some once, and will be when somebody's game ends, say."""
+    async def _spawn_or_wait(self) -> bool:
+        """Start a trainer, or wait and return False if memory is short: it sufficed before."""
         try:
-            await self._begin()
+            await self._spawn()
         except ResourceError as error:
             _log.warning("the trainer has to wait", cause=str(error), seconds=_WAIT_S)
             await asyncio.sleep(_WAIT_S)
@@ -348,8 +349,8 @@ class TrainerClient:
 
     def _count_death(self, cause: str) -> None:
         now_s = asyncio.get_running_loop().time()
-        self._deaths = 1 if now_s - self._born_at > _STEADY_S else self._deaths + 1
-        self._born_at = now_s  # of the next, which may die before it is ready
+        self._deaths = 1 if now_s - self._started_at > _STEADY_S else self._deaths + 1
+        self._started_at = now_s  # of the next process, which may die before it is ready
         if self._deaths >= _MAX_DEATHS:
             raise ResourceError(
                 f"the trainer died {self._deaths} times: {cause}",
@@ -358,10 +359,10 @@ class TrainerClient:
 
 
 def make_apply(closed: ClosedRound) -> Apply:
-    """The command for a settled round, whose updates are in the store."""
+    """Build the `Apply` command for a closed round, whose updates must be in the store."""
     return Apply(
         closed.round,
-        tuple(one.blob_hash.hex() for one in closed.accepted),
+        tuple(update.blob_hash.hex() for update in closed.accepted),
         closed.learning_rate_bits,
         closed.stretch,
         closed.fault_bound,

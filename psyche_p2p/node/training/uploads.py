@@ -1,4 +1,4 @@
-"""Checkpoints to a hub, one at a time and the newest first, never in the way of the run."""
+"""Background upload of the newest checkpoint to the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p import launch
 
 FIRST_BACKOFF_S, LAST_BACKOFF_S = 5.0, 600.0
-LAST_PATIENCE_S = 600.0
-"""How long a peer whose run is over stays for the last checkpoint to be uploaded."""
-LONGEST_UPLOAD_S = 24 * 3600.0
-"""On a dead connection the hub's library waits for ever. What has arrived is not sent again."""
+DRAIN_TIMEOUT_S = 600.0
+"""Time that a peer waits for the last upload after its run has finished."""
+UPLOAD_TIMEOUT_S = 24 * 3600.0
+"""huggingface_hub hangs on a dead connection. A retry skips the files already uploaded."""
 _QUIET = {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 _log = get_logger(__name__)
 
@@ -35,7 +35,7 @@ class _Work:
 
 
 class Uploader:
-    """Uploads what it was offered last to a repository like `me/model`; `run` is its task."""
+    """Uploader of the latest offered checkpoint to a repository such as `me/model`."""
 
     def __init__(
         self,
@@ -52,9 +52,9 @@ class Uploader:
         self._idle.set()
 
     def offer(self, folder: Path, param_round: RoundIndex) -> None:
-        """A new checkpoint; one that still waits is passed over for it."""
+        """Queue a checkpoint, replacing one that is still waiting."""
         held = folder.with_name(f".upload-{folder.name}")
-        try:  # under another name, because only the newest few keep their own
+        try:  # hard-link it, because old checkpoints are pruned
             shutil.rmtree(held, ignore_errors=True)
             shutil.copytree(folder, held, copy_function=os.link)
         except OSError as error:
@@ -67,31 +67,31 @@ class Uploader:
         self._offered.set()
 
     async def drain(self, stop: asyncio.Event) -> None:
-        """Wait until the newest checkpoint is there, patience ends, or we are told to stop."""
+        """Wait until the newest checkpoint is uploaded, the timeout passes, or `stop` is set."""
         if self._idle.is_set():
             return
-        _log.info("uploading the last checkpoint", repo=self._repo, patience_s=LAST_PATIENCE_S)
-        either = [asyncio.create_task(one.wait()) for one in (self._idle, stop)]
-        await asyncio.wait(either, timeout=LAST_PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
+        _log.info("uploading the last checkpoint", repo=self._repo, timeout_s=DRAIN_TIMEOUT_S)
+        either = [asyncio.create_task(event.wait()) for event in (self._idle, stop)]
+        await asyncio.wait(either, timeout=DRAIN_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         for task in either:
             task.cancel()
 
     async def run(self) -> None:
-        """Upload one after the other, again and again where it fails, until cancelled."""
+        """Upload queued checkpoints one at a time, until cancelled."""
         while True:
             await self._offered.wait()
             self._offered.clear()
             work, self._next = self._next, None
             if work is not None:
                 try:
-                    await self._insist(work)
+                    await self._upload_with_retries(work)
                 finally:
                     shutil.rmtree(work.folder, ignore_errors=True)
             if self._next is None:
                 self._idle.set()
 
-    async def _insist(self, work: _Work) -> None:
-        """Try until it is there or a newer one is."""
+    async def _upload_with_retries(self, work: _Work) -> None:
+        """Retry with exponential backoff until the upload succeeds or a newer checkpoint waits."""
         backoff_s = self._first_backoff_s
         while self._next is None:
             try:
@@ -107,21 +107,21 @@ class Uploader:
             backoff_s = min(2 * backoff_s, LAST_BACKOFF_S)
 
     async def _upload(self, work: _Work) -> str:
-        """The commit that holds it; Unavailable, with the hub's reason, if it is not there."""
+        """Upload and return the commit id, or raise Unavailable with the hub's reason."""
         process = await self._start(work)
         try:
-            out, trouble = await asyncio.wait_for(process.communicate(), LONGEST_UPLOAD_S)
+            out, stderr = await asyncio.wait_for(process.communicate(), UPLOAD_TIMEOUT_S)
         except asyncio.TimeoutError as error:
-            raise Unavailable("the hub does not answer", "it is tried again") from error
+            raise Unavailable("the hub does not answer", "it will be retried") from error
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
         if process.returncode != 0:
-            lines = trouble.decode(errors="replace").split("\n")
-            said = [line.strip() for line in lines if line.strip()]
-            reason = said[-1][:300] if said else f"exit code {process.returncode}"
-            raise Unavailable(f"the hub did not take it: {reason}", "it is tried again")
+            lines = stderr.decode(errors="replace").split("\n")
+            messages = [line.strip() for line in lines if line.strip()]
+            reason = messages[-1][:300] if messages else f"exit code {process.returncode}"
+            raise Unavailable(f"the hub refused the upload: {reason}", "it will be retried")
         return out.decode().strip()
 
     async def _start(self, work: _Work) -> Process:

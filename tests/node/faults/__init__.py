@@ -1,1 +1,1 @@
-"""Real peers that are killed, stopped and lied to: the run goes on."""
+"""Fault injection on real networks: crashes, pauses and Byzantine peers."""

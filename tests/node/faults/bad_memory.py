@@ -1,8 +1,8 @@
-"""A trainer whose memory fails once: `python -m tests.node.faults.bad_memory ORDER IN OUT`.
+"""A trainer with a memory fault: `python -m tests.node.faults.bad_memory ORDER IN OUT`.
 
-When the file ORDER stands there, one bit of one agreed parameter changes after the next round has
-been applied, and nothing else: the round after that is the first whose root differs. If the file
-is not empty, that happens after every round.
+While the file ORDER exists, one bit of a master weight flips after the next round is applied, so
+the round after that is the first whose root differs. If the file is not empty, that happens after
+every round.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from psyche_p2p.train.trainer import Trainer
 
 
 class FailingTrainer(Trainer):
-    """Flips a bit when it is told to."""
+    """A trainer that flips a bit when the order file exists."""
 
     order: Path
 

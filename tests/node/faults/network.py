@@ -1,4 +1,4 @@
-"""A network of real peers that a test may disturb: started, watched through their events, ended."""
+"""A network of real peer processes, with fault injection and waits on their events."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ ROOT = Path(__file__).parents[3]
 NANO = ROOT / "configs" / "nano.toml"
 OPEN_NANO = NANO.read_text().replace("[members]", "[members]\nopen = true")
 PEER = (str(Path(sys.executable).with_name("psyche-peer")),)
-LIAR = (sys.executable, "-m", "tests.node.faults.liar")
-PATIENCE_S = 180.0
+_FAULTY_PEER = (sys.executable, "-m", "tests.node.faults.faulty_peer")
+TIMEOUT_S = 180.0
 _POLL_S = 0.02
 _TAIL_LINES = 12
 EventT = TypeVar("EventT", bound=Event)
@@ -44,7 +44,7 @@ def write_open_nano(folder: Path) -> Path:
 
 
 class Network:
-    """Peers of one run, inside `with`; when it is entered, the honest ones have all trained."""
+    """The peers of one run, as a context manager that enters once all honest peers have trained."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Network:
             seed=0,
             exit_after_s=None,
             kill_every_s=None,
-            give_up_after_s=PATIENCE_S,
+            give_up_after_s=TIMEOUT_S,
             data_dir=data_dir,
             program=PEER,
         )
@@ -75,12 +75,12 @@ class Network:
         # more rounds than there will be time for
         endless = ["run.total_rounds=100000", "schedule.warmup_rounds=4", *changes]
         config = make_run_config(load_run_config(NANO), plan, None, endless)
-        self._cast = LocalNetwork(plan, config, folder, wan, programs, words)
+        self._local = LocalNetwork(plan, config, folder, wan, programs, words)
         self.peers: list[Peer] = []
         self._expected_ends = set(expected_ends)
 
     def __enter__(self) -> Self:
-        self.peers = self._cast.assemble()
+        self.peers = self._local.assemble()
         try:
             self.start_all()
             self.until("everyone trains", self._have_trained)
@@ -97,17 +97,17 @@ class Network:
     # Watching
 
     def update(self) -> None:
-        """Read what the peers did; a peer that ended by itself fails the test."""
+        """Read new events; fail if a peer has exited unexpectedly."""
         for peer in self.peers:
             if peer.update() and peer.number not in self._expected_ends:
-                words = peer.last_words()
+                words = peer.last_log_line()
                 raise AssertionError(f"peer {peer.number} ended with {peer.exit_code}: {words}")
 
-    def until(self, what: str, is_so: Callable[[], bool], within_s: float = PATIENCE_S) -> None:
-        """Follow the events until something has happened."""
+    def until(self, what: str, condition: Callable[[], bool], within_s: float = TIMEOUT_S) -> None:
+        """Follow the events until a condition holds."""
         deadline_s = time.monotonic() + within_s
         self.update()
-        while not is_so():
+        while not condition():
             if time.monotonic() > deadline_s:
                 raise AssertionError(f"not within {within_s:g} s: {what}\n{self.describe()}")
             time.sleep(_POLL_S)
@@ -119,7 +119,7 @@ class Network:
         self.until("the time has passed", lambda: time.monotonic() >= end_s)
 
     def rounds_pass(self, count: int = 3) -> None:
-        """Wait until so many more rounds have been closed."""
+        """Wait until `count` more rounds have closed."""
         goal = self.last_round + count
         self.until(f"round {goal} is closed", lambda: self.last_round >= goal)
 
@@ -134,30 +134,30 @@ class Network:
         first = self.last_round + 2  # what was open when we began to wait proves nothing
         wanted = {peer.tally.peer for peer in peers}
 
-        def is_so() -> bool:
+        def condition() -> bool:
             seen: set[PeerId] = set()
             for peer in peers:
                 accepted = peer.tally.accepted
                 seen.update(*(accepted[index] for index in accepted if index >= first))
             return seen >= wanted
 
-        self.until(f"peers {_numbers(peers)} are back", is_so)
+        self.until(f"peers {_numbers(peers)} are back", condition)
 
     def until_well(self, *, besides: Iterable[Peer] = ()) -> None:
-        """Wait until everyone is back; but for these peers, nobody's parameters were ever wrong."""
+        """Wait until all peers contribute, and assert that none but `besides` ever diverged."""
         self.until_back(*self.peers)
         self.require_equal_roots(besides=besides)
 
     def noted(self, peer: Peer, kind: type[EventT]) -> list[EventT]:
-        """A peer's rare events of one kind."""
+        """Return a peer's infrequent events of one type."""
         return [event for event in peer.tally.noted if isinstance(event, kind)]
 
     def has_restarted(self, peer: Peer, what: str) -> bool:
-        """Whether it says that a part of it began again."""
+        """Return whether a peer reported a restart of this component."""
         return any(event.what == what for event in self.noted(peer, Restarted))
 
     def until_accused(self, by: Iterable[Peer], of: Peer, of_what: str) -> None:
-        """Wait until each of these peers has named another, with a reason that says so."""
+        """Wait until each of these peers has reported `of` with a matching reason."""
         for peer in by:
             self.until(
                 f"peer {peer.number} accuses peer {of.number}: {of_what}",
@@ -165,7 +165,7 @@ class Network:
             )
 
     def until_changed(self, by: Iterable[Peer], of: Peer, what: str) -> None:
-        """Wait until each of these peers' logs has it that a membership changed so."""
+        """Wait until each of these peers has seen this change in the membership of `of`."""
         for peer in by:
             self.until(
                 f"peer {of.number} is {what}, says peer {peer.number}",
@@ -179,7 +179,7 @@ class Network:
         return what in self.changes(by, of)
 
     def accusations(self, by: Peer, of: Peer) -> list[str]:
-        """What one peer accuses another of."""
+        """List the faults that one peer has reported of another."""
         return [
             event.reason
             for event in by.tally.noted
@@ -187,7 +187,7 @@ class Network:
         ]
 
     def changes(self, by: Peer, of: Peer) -> list[str]:
-        """What one peer's log says became of another's membership."""
+        """List the changes to one peer's membership that another has seen."""
         return [
             event.what
             for event in by.tally.noted
@@ -195,7 +195,7 @@ class Network:
         ]
 
     def require_equal_roots(self, *, besides: Iterable[Peer] = ()) -> None:
-        """Everyone had the same parameters after every round, and those that the log names."""
+        """Assert that all peers had the log's parameter roots after every round."""
         self.update()
         left_out = list(besides)
         honest = [peer.tally for peer in self.peers if peer not in left_out]
@@ -207,7 +207,7 @@ class Network:
         assert any(tally.agreed_roots for tally in honest)
 
     def describe(self) -> str:
-        """What a person needs who reads of a failure."""
+        """Return each peer's status and log tail, for a failure message."""
         lines = []
         for peer in self.peers:
             standing = f"{peer.tally.phase}, round {peer.tally.last_round}"
@@ -224,7 +224,7 @@ class Network:
     # Disturbing
 
     def kill(self, *peers: Peer) -> None:
-        """kill -9 of the peers' own processes, and of nothing else."""
+        """Send SIGKILL to the peers' node processes only."""
         for peer in peers:
             os.kill(peer.pid, signal.SIGKILL)
         self.until_ended(*peers)
@@ -237,18 +237,18 @@ class Network:
             peer.kills += 1
 
     def start_again(self, peer: Peer) -> None:
-        """The same command again, in the same home."""
+        """Restart a peer with the same command and home."""
         self._expected_ends.discard(peer.number)
-        self._cast.start(peer)
+        self._local.start(peer)
 
     def join(self, tier: int) -> Peer:
-        """A newcomer, which has never been here."""
-        peer = self._cast.add(tier)
-        self._cast.start(peer)
+        """Start a new peer."""
+        peer = self._local.add(tier)
+        self._local.start(peer)
         return peer
 
     def kill_all(self) -> None:
-        """Every process of every peer, all at once."""
+        """Kill every process of every peer at once."""
         for peer in self.peers:
             if peer.is_up:
                 os.kill(peer.pid, signal.SIGKILL)
@@ -257,28 +257,28 @@ class Network:
             peer.kills += 1
 
     def start_all(self) -> None:
-        """The first peer, then the others with its address; for the first time or again."""
+        """Start the first peer, then the others with its address."""
         first, *others = self.peers
-        self._cast.start(first)
+        self._local.start(first)
         self.until("the first peer listens", lambda: bool(first.tally.addresses))
         for peer in others:
-            self._cast.start(peer)
+            self._local.start(peer)
 
     def start_all_but_first(self) -> None:
-        """The others alone: each again with the address where the first peer was."""
+        """Restart all peers but the first, whose address they still bootstrap from."""
         _, *others = self.peers
         for peer in others:
             self.start_again(peer)
         self.until("they are in the run", lambda: all(peer.tally.phase for peer in others))
 
     def order(self, peer: Peer, what: str) -> None:
-        """Have a liar do what it was started for (liar.py)."""
+        """Trigger a fault that the peer was started with (faulty_peer.py)."""
         (peer.home / what).touch()
 
 
 @contextmanager
-def standing_still(*pids: int) -> Iterator[None]:
-    """These processes do nothing meanwhile."""
+def suspended(*pids: int) -> Iterator[None]:
+    """Suspend these processes with SIGSTOP for the duration of the block."""
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
@@ -289,7 +289,7 @@ def standing_still(*pids: int) -> Iterator[None]:
 
 
 def processes_of(peer: Peer) -> list[int]:
-    """Its own, and those that it has started."""
+    """Return the pids of a peer and its children."""
     return [peer.pid, *children(peer.pid).values()]
 
 
@@ -301,6 +301,6 @@ def _numbers(peers: Iterable[Peer]) -> str:
     return ", ".join(str(peer.number) for peer in peers)
 
 
-def liar(faults: str = "") -> tuple[str, ...]:
-    """The program of a peer that lies when told to, and may have these faults (liar.py)."""
-    return (*LIAR, faults)
+def faulty_peer(faults: str = "") -> tuple[str, ...]:
+    """Return the command of a Byzantine peer with these extra faults (faulty_peer.py)."""
+    return (*_FAULTY_PEER, faults)

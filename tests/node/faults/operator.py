@@ -1,4 +1,4 @@
-"""An operator at the command line: commands that are to end by themselves, and what they say."""
+"""Helpers that run `psyche-peer` commands as an operator would, and check their output."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from psyche_p2p.identity import Identity
 from tests.node.faults.network import PEER
 
 WAIT_S = 120
-NOBODY = Identity.from_seed(b"n" * 32)
+OUTSIDER = Identity.from_seed(b"n" * 32)
 
 
 def begin(
-    home: Path, command: str, *words: str, program: Sequence[str] = PEER
+    home: Path, command: str, *arguments: str, program: Sequence[str] = PEER
 ) -> subprocess.Popen[str]:
-    listen = [] if "--listen" in words else ["--listen", "127.0.0.1:0"]
+    listen = [] if "--listen" in arguments else ["--listen", "127.0.0.1:0"]
     return subprocess.Popen(
-        [*program, command, "--home", str(home), "--yes", *listen, *words],
+        [*program, command, "--home", str(home), "--yes", *listen, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -27,42 +27,42 @@ def begin(
 
 
 def end(process: subprocess.Popen[str]) -> tuple[int, str]:
-    """Its exit code, and the one line that it says about it."""
+    """Wait for a process, and return its exit code and its single error line."""
     try:
-        _, said = process.communicate(timeout=WAIT_S)
+        _, stderr = process.communicate(timeout=WAIT_S)
     finally:
         process.kill()
-    assert "Traceback" not in said, said
-    lines = [line for line in said.splitlines() if line.startswith("error: ")]
-    assert len(lines) == 1, said
-    assert said.splitlines()[-1] == lines[0], said
+    assert "Traceback" not in stderr, stderr
+    lines = [line for line in stderr.splitlines() if line.startswith("error: ")]
+    assert len(lines) == 1, stderr
+    assert stderr.splitlines()[-1] == lines[0], stderr
     assert "; " in lines[0], f"no cure: {lines[0]}"
     return process.returncode, lines[0]
 
 
-def refuse(home: Path, command: str, *words: str) -> tuple[int, str]:
-    return end(begin(home, command, *words))
+def refuse(home: Path, command: str, *arguments: str) -> tuple[int, str]:
+    return end(begin(home, command, *arguments))
 
 
 def read_until(process: subprocess.Popen[str], what: str) -> str:
-    """What a process says next with these words in it."""
+    """Return the next line of a process's stderr that contains `what`."""
     assert process.stderr is not None
-    said, watchdog = [], threading.Timer(2 * WAIT_S, process.kill)
+    lines, watchdog = [], threading.Timer(2 * WAIT_S, process.kill)
     watchdog.start()
     try:
         for line in process.stderr:
-            said.append(line)
+            lines.append(line)
             if what in line:
                 return line
     finally:
         watchdog.cancel()
-    raise AssertionError(f"never said {what}: {''.join(said)}")
+    raise AssertionError(f"never logged {what}: {''.join(lines)}")
 
 
-def ask(command: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """What `psyche-peer run COMMAND` says, which takes part in nothing."""
+def ask(command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `psyche-peer run COMMAND` to completion."""
     return subprocess.run(
-        [*PEER, "run", command, *words],
+        [*PEER, "run", command, *arguments],
         capture_output=True,
         text=True,
         timeout=WAIT_S,

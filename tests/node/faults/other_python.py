@@ -14,7 +14,7 @@ from psyche_p2p.train.__main__ import main
 
 
 class OtherPaths:
-    """Of `sysconfig`, what tells where the standard library is."""
+    """A fake `sysconfig` with another path for the standard library."""
 
     stdlib: Path
 
@@ -23,7 +23,7 @@ class OtherPaths:
 
 
 def make_stdlib(folder: Path, changed: str) -> Path:
-    """This Python's standard library, but for one file, as another version would have it."""
+    """Mirror this Python's standard library, with one file changed."""
     folder.mkdir()
     for path in Path(sysconfig.get_paths()["stdlib"]).iterdir():
         if path.name == changed:

@@ -1,4 +1,4 @@
-"""A teacher's trainer that, while a file is there, draws answers by numbers of its own choice.
+"""A teacher's trainer that samples rollouts with the wrong seed while FILE exists.
 
 python -m tests.node.faults.redrawing_teacher FILE IN OUT
 """
@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.distill.on_policy import draw_numbers
+from psyche_p2p.distill.on_policy import derive_uniforms
 from psyche_p2p.ids import RoundIndex, RunId
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train import teacher as teaching
@@ -17,10 +17,10 @@ from psyche_p2p.train import teacher as teaching
 ORDER = Path(sys.argv.pop(1))
 
 
-def _draw_again(run_id: RunId, round_index: RoundIndex, *words: Any) -> Any:
-    return draw_numbers(run_id, RoundIndex(round_index + ORDER.exists()), *words)
+def _draw_again(run_id: RunId, round_index: RoundIndex, *arguments: Any) -> Any:
+    return derive_uniforms(run_id, RoundIndex(round_index + ORDER.exists()), *arguments)
 
 
 if __name__ == "__main__":
-    setattr(teaching, "draw_numbers", _draw_again)  # noqa: B010 - it is not exported
+    setattr(teaching, "derive_uniforms", _draw_again)  # noqa: B010 - it is not exported
     sys.exit(train.main())

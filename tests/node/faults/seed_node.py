@@ -42,11 +42,11 @@ class SeedNode:
         self.kill()
 
     def start(self) -> None:
-        """Start it, the second time where it was before."""
+        """Start the process; a restart uses the same ports."""
         port, relay_port = self._ports
         listen = f"/ip4/{self._host}/tcp/{port}"
-        words = ["--key", str(self._key), "--listen", listen, "--relay-port", relay_port]
-        command: Sequence[str] = [*COMMAND, *words, "--relay", "--json"]
+        arguments = ["--key", str(self._key), "--listen", listen, "--relay-port", relay_port]
+        command: Sequence[str] = [*COMMAND, *arguments, "--relay", "--json"]
         if self._wan is not None:
             command = self._wan.command(self._place, command)
         with self._log.open("a") as log:
@@ -54,9 +54,9 @@ class SeedNode:
                 command, stdout=subprocess.PIPE, stderr=log, text=True, env=os.environ
             )
         assert self._process.stdout is not None
-        said = json.loads(self._process.stdout.readline())
-        (self.address,) = said["addresses"]
-        relay = parse_relay_address(said["relay"])
+        report = json.loads(self._process.stdout.readline())
+        (self.address,) = report["addresses"]
+        relay = parse_relay_address(report["relay"])
         self._ports = (str(require_peer_address(self.address).port), str(relay.port))
 
     def kill(self) -> None:

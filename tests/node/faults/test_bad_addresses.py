@@ -1,6 +1,6 @@
-"""Bad addresses, an order that nobody may give, a strange checkpoint: refused in one line.
+"""Bad addresses, an unauthorized order and a foreign checkpoint are refused in one line.
 
-The network is one witness that waits for its run to begin: all of this ends before there is one.
+The network is one witness that waits for genesis; every case fails before there is one.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import pytest
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import save_key
 from tests.node.faults.network import NANO, OPEN_NANO, write_open_nano
-from tests.node.faults.operator import NOBODY, ask, begin, read_until, refuse
+from tests.node.faults.operator import OUTSIDER, ask, begin, read_until, refuse
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """The address of the witness, which is still there at the end, and its invitation."""
+def witness_info(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+    """Yield the witness's address and invite code, and check that it survives."""
     home = tmp_path_factory.mktemp("witness")
     witness = begin(home, "witness", "--run-file", str(write_open_nano(home)))
     try:
@@ -35,14 +35,14 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
 
 
 @pytest.fixture(scope="module")
-def bootstrap(told: tuple[str, str]) -> str:
-    return told[0]
+def bootstrap(witness_info: tuple[str, str]) -> str:
+    return witness_info[0]
 
 
-def test_the_line_that_a_peer_prints_leads_to_its_run(
-    told: tuple[str, str], tmp_path: Path
+def test_printed_invite_code_leads_to_the_run(
+    witness_info: tuple[str, str], tmp_path: Path
 ) -> None:
-    peer = begin(tmp_path, "join", told[1], "--tier", "2", "--threads", "1")
+    peer = begin(tmp_path, "join", witness_info[1], "--tier", "2", "--threads", "1")
     try:
         assert "name=nano" in read_until(peer, "run found")
     finally:
@@ -50,36 +50,36 @@ def test_the_line_that_a_peer_prints_leads_to_its_run(
         peer.communicate()
 
 
-def test_a_line_that_was_not_copied_whole_begins_nothing(
-    told: tuple[str, str], tmp_path: Path
+def test_truncated_invite_code_writes_nothing(
+    witness_info: tuple[str, str], tmp_path: Path
 ) -> None:
-    code, line = refuse(tmp_path / "home", "join", told[1][:-1])
+    code, line = refuse(tmp_path / "home", "join", witness_info[1][:-1])
     assert code == ExitCode.CONFIG, line
     assert "this invitation is damaged" in line
     assert not (tmp_path / "home").exists()
 
 
-def test_an_address_that_is_none(tmp_path: Path) -> None:
+def test_malformed_bootstrap_address_is_refused(tmp_path: Path) -> None:
     code, line = refuse(tmp_path, "witness", "--bootstrap", "127.0.0.1:4001")
     assert code == ExitCode.CONFIG, line
     assert "'127.0.0.1:4001' is not an address: it does not begin with a slash; write it" in line
 
 
-def test_another_peer_behind_the_address(bootstrap: str, tmp_path: Path) -> None:
-    nobody = bootstrap.rpartition("/")[0] + f"/{NOBODY.peer_id}"
-    code, line = refuse(tmp_path, "witness", "--bootstrap", nobody)
+def test_wrong_peer_id_at_the_bootstrap_address_is_refused(bootstrap: str, tmp_path: Path) -> None:
+    wrong_id = bootstrap.rpartition("/")[0] + f"/{OUTSIDER.peer_id}"
+    code, line = refuse(tmp_path, "witness", "--bootstrap", wrong_id)
     assert code == ExitCode.CONFIG, line
-    assert f"another peer than {NOBODY.peer_id}" in line
+    assert f"another peer than {OUTSIDER.peer_id}" in line
 
 
 def test_one_address_that_works_among_dead_ones_is_enough(bootstrap: str, tmp_path: Path) -> None:
-    """The network is reached: only it can say that the run file is not its run's."""
-    dead = [f"/ip4/127.0.0.1/tcp/{port}/p2p/{NOBODY.peer_id}" for port in (1, 2, 3)]
+    """Only a reached network can report that the run file differs from its run."""
+    dead = [f"/ip4/127.0.0.1/tcp/{port}/p2p/{OUTSIDER.peer_id}" for port in (1, 2, 3)]
     run_file = tmp_path / "run.toml"
     run_file.write_text(OPEN_NANO.replace("hidden_size = 128", "hidden_size = 256"))
-    words = [word for address in dead for word in ("--bootstrap", address)]
-    words += ["--bootstrap", bootstrap, "--run-file", str(run_file)]
-    code, line = refuse(tmp_path / "home", "witness", *words)
+    arguments = [word for address in dead for word in ("--bootstrap", address)]
+    arguments += ["--bootstrap", bootstrap, "--run-file", str(run_file)]
+    code, line = refuse(tmp_path / "home", "witness", *arguments)
     assert code == ExitCode.MODEL, line
     assert "config.hidden_size is 128 there, 256 here" in line
 
@@ -90,14 +90,14 @@ def test_a_peer_with_ipv6_alone_is_found_and_asked(tmp_path: Path) -> None:
             pass
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
-    words = ["--run-file", str(write_open_nano(tmp_path)), "--listen", "[::1]:0"]
-    peer = begin(tmp_path / "six", "witness", *words)
+    arguments = ["--run-file", str(write_open_nano(tmp_path)), "--listen", "[::1]:0"]
+    peer = begin(tmp_path / "six", "witness", *arguments)
     try:
         address = read_until(peer, "bootstrap=").split("bootstrap=")[1].strip()
         assert address.startswith("/ip6/::1/tcp/")
-        asked = ask("status", "--json", "--bootstrap", address, "--home", str(tmp_path))
-        assert asked.returncode == ExitCode.OK, asked.stderr
-        report = json.loads(asked.stdout)
+        result = ask("status", "--json", "--bootstrap", address, "--home", str(tmp_path))
+        assert result.returncode == ExitCode.OK, result.stderr
+        report = json.loads(result.stdout)
         assert (report["name"], report["phase"]) == ("nano", "NOT_BEGUN")
         assert list(report["answered"]) == [address.rpartition("/")[2]]
     finally:
@@ -105,28 +105,28 @@ def test_a_peer_with_ipv6_alone_is_found_and_asked(tmp_path: Path) -> None:
         peer.communicate()
 
 
-def test_an_order_of_nobody_who_may_give_one(bootstrap: str, tmp_path: Path) -> None:
-    save_key(NOBODY, tmp_path / "key")
-    words = ["--key", str(tmp_path / "key"), "--home", str(tmp_path)]
-    asked = ask("pause", "--bootstrap", bootstrap, *words)
-    assert asked.returncode == ExitCode.REJECTED, asked.stderr
-    said = "error: run nano has no owner; only run.owner in its configuration gives it one"
-    assert asked.stderr.splitlines()[-1] == said
+def test_order_to_a_run_without_an_owner_is_refused(bootstrap: str, tmp_path: Path) -> None:
+    save_key(OUTSIDER, tmp_path / "key")
+    arguments = ["--key", str(tmp_path / "key"), "--home", str(tmp_path)]
+    result = ask("pause", "--bootstrap", bootstrap, *arguments)
+    assert result.returncode == ExitCode.REJECTED, result.stderr
+    expected = "error: run nano has no owner; only run.owner in its configuration gives it one"
+    assert result.stderr.splitlines()[-1] == expected
 
 
-def test_a_checkpoint_that_is_not_the_runs(bootstrap: str, tmp_path: Path) -> None:
+def test_foreign_checkpoint_is_refused(bootstrap: str, tmp_path: Path) -> None:
     made = ask("create", str(NANO), "--out", str(tmp_path / "other"))
     assert made.returncode == ExitCode.OK, made.stderr
-    words = ["--bootstrap", bootstrap, "--run", "nano", "--tier", "2", "--threads", "1"]
-    words += ["--checkpoint", str(tmp_path / "other" / "checkpoint")]
-    code, line = refuse(tmp_path / "home", "start", *words)
+    arguments = ["--bootstrap", bootstrap, "--run", "nano", "--tier", "2", "--threads", "1"]
+    arguments += ["--checkpoint", str(tmp_path / "other" / "checkpoint")]
+    code, line = refuse(tmp_path / "home", "start", *arguments)
     assert code == ExitCode.CONFIG, line
-    assert "begins with the parameters that its seed draws, not with a checkpoint" in line
+    assert "initializes its weights from its seed, not from a checkpoint" in line
 
 
 @pytest.mark.long
-def test_nobody_at_the_bootstrap_address(tmp_path: Path) -> None:
-    words = ["--bootstrap", f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY.peer_id}"]
-    code, line = refuse(tmp_path, "witness", *words)
+def test_dead_bootstrap_address_is_a_network_error(tmp_path: Path) -> None:
+    arguments = ["--bootstrap", f"/ip4/127.0.0.1/tcp/1/p2p/{OUTSIDER.peer_id}"]
+    code, line = refuse(tmp_path, "witness", *arguments)
     assert code == ExitCode.NETWORK, line
     assert "127.0.0.1/tcp/1" in line

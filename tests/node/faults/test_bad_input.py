@@ -1,7 +1,7 @@
-"""What a peer is told whose operator made a mistake: one line, a cause and a cure, an exit code.
+"""Operator mistakes end in one error line with a remedy, and the right exit code.
 
-One peer has trained alone on a file of tokens. Newcomers come to it with everything wrong in turn;
-it must not even notice.
+One peer has trained alone on a token file. Misconfigured peers then try to join it, and must not
+affect it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import pytest
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
-from psyche_p2p.node.sync.genesis import NOT_TOLD
-from tests.node.faults.network import OPEN_NANO, PEER, Network, liar
+from psyche_p2p.node.sync.genesis_inputs import NO_MANIFEST
+from tests.node.faults.network import OPEN_NANO, PEER, Network, faulty_peer
 from tests.node.faults.operator import begin, end, read_until, refuse
 from tests.node.faults.other_python import make_stdlib
 from tests.small_disk import small_disk
@@ -37,7 +37,7 @@ ON_TOKENS = (
     f'data.files=["{TOKENS}"]',
     "data.token_bytes=2",
 )
-# after one short epoch it rests, and leaves the processors to the newcomers
+# after one short epoch it idles, which leaves the CPUs to the joining peers
 RESTING = (
     "rounds.epoch_s=30",
     "rounds.warmup_s=25",
@@ -48,7 +48,7 @@ RESTING = (
 
 @dataclass(frozen=True)
 class Host:
-    """The peer that is in the run, and what others need to come to it."""
+    """The running peer, and the arguments for joining it."""
 
     network: Network
     folder: Path
@@ -59,8 +59,8 @@ class Host:
     def run_file(self) -> str:
         return (self.folder / "network" / "run.toml").read_text()
 
-    def coming(self, *words: str) -> list[str]:
-        return ["--bootstrap", self.bootstrap, *words]
+    def coming(self, *arguments: str) -> list[str]:
+        return ["--bootstrap", self.bootstrap, *arguments]
 
 
 def write_tokens(folder: Path, seed: int) -> Path:
@@ -89,17 +89,17 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
 
 @pytest.fixture(scope="module")
 def founders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[subprocess.Popen[str]]]:
-    """Two who are to begin a run together, each on its own Python."""
+    """Start two founders of one run, with different Python standard libraries."""
     folder = tmp_path_factory.mktemp("founders")
     run_file = folder / "run.toml"
     run_file.write_text(OPEN_NANO.replace("[members]", "[members]\ninit_min_members = 2"))
     stdlib = make_stdlib(folder / "stdlib", "abc.py")
     trainer = shlex.join([sys.executable, "-m", "tests.node.faults.other_python", str(stdlib)])
-    words = ["--tier", "2", "--threads", "1", "--run-file", str(run_file)]
-    peers = [begin(folder / "one", "start", *words)]
+    arguments = ["--tier", "2", "--threads", "1", "--run-file", str(run_file)]
+    peers = [begin(folder / "one", "start", *arguments)]
     try:
         bootstrap = read_until(peers[0], "bootstrap=").split("bootstrap=")[1].strip()
-        coming = [*words, "--bootstrap", bootstrap, "--trainer-command", trainer]
+        coming = [*arguments, "--bootstrap", bootstrap, "--trainer-command", trainer]
         peers.append(begin(folder / "other", "start", *coming))
         yield peers
     finally:
@@ -108,11 +108,11 @@ def founders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[subproce
             peer.communicate()
 
 
-# What takes the whole patience of a newcomer is waited for together, and beside the other tests.
+# Cases that wait for the discovery timeout start together, and run during the other tests.
 
 
 @pytest.fixture(scope="module", autouse=True)
-def impatient(
+def timing_out(
     host: Host, founders: list[subprocess.Popen[str]]
 ) -> Iterator[dict[str, subprocess.Popen[str]]]:
     forger_home = host.folder / "forger"
@@ -120,7 +120,9 @@ def impatient(
     run_file = host.folder / "forged.toml"
     run_file.write_text(OPEN_NANO)
     helpers = [
-        begin(forger_home, "witness", "--run-file", str(run_file), program=liar("other-config")),
+        begin(
+            forger_home, "witness", "--run-file", str(run_file), program=faulty_peer("other-config")
+        ),
         subprocess.Popen(
             [*PEER, "bootstrap", "--listen", "/ip4/127.0.0.1/tcp/0"],
             stdout=subprocess.PIPE,
@@ -132,17 +134,17 @@ def impatient(
         assert helpers[1].stdout is not None
         forger = read_until(helpers[0], "bootstrap=").split("bootstrap=")[1].strip()
         lonely = helpers[1].stdout.readline().strip()
-        newcomers = {
-            name: begin(host.folder / name, "witness", *words)
-            for name, words in {
+        joiners = {
+            name: begin(host.folder / name, "witness", *arguments)
+            for name, arguments in {
                 "id": host.coming("--run", "ff" * 32),
                 "name": host.coming("--run", "nonesuch"),
                 "lonely": ["--bootstrap", lonely],
                 "forged": ["--bootstrap", forger],
             }.items()
         }
-        helpers += newcomers.values()
-        yield newcomers
+        helpers += joiners.values()
+        yield joiners
     finally:
         for helper in helpers:
             helper.kill()
@@ -178,8 +180,10 @@ def test_a_run_file_that_is_not_the_networks(
 
 
 def test_software_whose_model_is_another(host: Host, tmp_path: Path) -> None:
-    words = host.coming("--run", host.name)
-    code, line = end(begin(tmp_path / "home", "witness", *words, program=liar("other-schema")))
+    arguments = host.coming("--run", host.name)
+    code, line = end(
+        begin(tmp_path / "home", "witness", *arguments, program=faulty_peer("other-schema"))
+    )
     assert code == ExitCode.MODEL, line
     hashes = "schema mismatch: the run has [0-9a-f]{64}, this software has [0-9a-f]{64}"
     assert re.search(f"{hashes}: config.qk_norm is \\(none\\) there, True here; use the", line), (
@@ -188,16 +192,16 @@ def test_software_whose_model_is_another(host: Host, tmp_path: Path) -> None:
 
 
 def test_a_run_and_a_run_file_that_differ(host: Host, tmp_path: Path) -> None:
-    words = host.coming("--run", "another", "--run-file", str(host.folder / "network/run.toml"))
-    code, line = refuse(tmp_path, "witness", *words)
+    arguments = host.coming("--run", "another", "--run-file", str(host.folder / "network/run.toml"))
+    code, line = refuse(tmp_path, "witness", *arguments)
     assert code == ExitCode.CONFIG
     assert "--run another is not the run of --run-file, which is nano-" in line
 
 
 def test_data_that_differs(host: Host, tmp_path: Path) -> None:
     other = write_tokens(tmp_path / "other", 2)
-    words = host.coming("--run", host.name, "--data-dir", str(other), "--threads", "1")
-    code, line = refuse(tmp_path / "home", "start", *words)
+    arguments = host.coming("--run", host.name, "--data-dir", str(other), "--threads", "1")
+    code, line = refuse(tmp_path / "home", "start", *arguments)
     assert code == ExitCode.DATA, line
     pinned = load_run_config(host.folder / "network" / "run.toml").data.manifest
     assert f"the run's is {pinned}; compare" in line
@@ -211,8 +215,8 @@ def test_too_little_memory(tmp_path: Path) -> None:
     run_file.write_text(huge.replace("max_tier = 2", "max_tier = 7"))
     code, line = refuse(tmp_path / "home", "start", "--run-file", str(run_file))
     assert code == ExitCode.RESOURCES, line
-    said = r"tier 0 needs about \d+\.\d GB, this device has \d+\.\d GB; use --tier [1-7]"
-    assert re.search(said, line), line
+    pattern = r"tier 0 needs about \d+\.\d GB, this device has \d+\.\d GB; use --tier [1-7]"
+    assert re.search(pattern, line), line
 
 
 def test_a_second_peer_with_the_same_identity(host: Host, tmp_path: Path) -> None:
@@ -241,8 +245,8 @@ def test_a_taken_port(host: Host, tmp_path: Path, step: int) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        words = host.coming("--run", host.name, "--listen", f"127.0.0.1:{port - step}")
-        code, line = refuse(tmp_path, "witness", *words)
+        arguments = host.coming("--run", host.name, "--listen", f"127.0.0.1:{port - step}")
+        code, line = refuse(tmp_path, "witness", *arguments)
     assert code == ExitCode.RESOURCES, line
     assert str(port) in line
 
@@ -259,21 +263,23 @@ def test_a_disk_that_is_full(host: Host, tmp_path: Path) -> None:
     ("name", "expected"),
     [
         ("id", "no peer of run ffffffffff gives its configuration"),
-        ("name", "nobody in this network is in a run named 'nonesuch', but in nano-"),
-        ("lonely", "nobody in this network is in any run; check the bootstrap address"),
+        ("name", "no peer in this network is in a run named 'nonesuch', but in nano-"),
+        ("lonely", "no peer in this network is in any run; check the bootstrap address"),
         ("forged", "gave a config whose hash differs: "),
     ],
 )
-def test_no_such_run(impatient: dict[str, subprocess.Popen[str]], name: str, expected: str) -> None:
-    code, line = end(impatient[name])
+def test_no_such_run(
+    timing_out: dict[str, subprocess.Popen[str]], name: str, expected: str
+) -> None:
+    code, line = end(timing_out[name])
     assert code == ExitCode.NETWORK, line
     assert expected in line
 
 
 def test_founders_on_two_pythons(founders: list[subprocess.Popen[str]]) -> None:
-    """Neither ends, for the other may be mended; each says which file differs."""
+    """Neither exits, since the other may be fixed; each logs which file differs."""
     for peer in founders:
-        lines = (read_until(peer, "another has signed another beginning") for _ in range(5))
-        line = next(line for line in lines if NOT_TOLD not in line)
-        said = r'cause="abc.py differs: \d+ bytes of hash \w+ here, \d+ bytes of hash \w+ there"'
-        assert re.search(said, line), line
+        lines = (read_until(peer, "a peer signed a different genesis") for _ in range(5))
+        line = next(line for line in lines if NO_MANIFEST not in line)
+        pattern = r'cause="abc.py differs: \d+ bytes of hash \w+ here, \d+ bytes of hash \w+ there"'
+        assert re.search(pattern, line), line

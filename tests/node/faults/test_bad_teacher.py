@@ -1,6 +1,6 @@
-"""A teacher whose targets are no good: every witness says so, the log names it, the run goes on.
+"""A teacher with invalid targets is reported by every witness and dropped; the run continues.
 
-It is one of four and tells the truth in everything else, so that only its targets can give it away.
+It is one of four peers and otherwise honest, so only its targets can expose it.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.faults.liar import BAD_TARGETS
-from tests.node.faults.network import Network, liar
+from tests.node.faults.faulty_peer import BAD_TARGETS
+from tests.node.faults.network import Network, faulty_peer
 
 pytestmark = pytest.mark.slow
 
@@ -24,11 +24,11 @@ CHANGES = (
 )
 
 
-def test_who_teaches_badly_is_named_in_the_log_and_dropped(tmp_path: Path) -> None:
-    with Network(tmp_path, TIERS, CHANGES, {3: liar(BAD_TARGETS)}) as network:
+def test_teacher_with_invalid_targets_is_reported_and_dropped(tmp_path: Path) -> None:
+    with Network(tmp_path, TIERS, CHANGES, {3: faulty_peer(BAD_TARGETS)}) as network:
         *honest, culprit = network.peers
-        network.until_accused(honest, culprit, "of the probability")  # who looked at it says why
-        network.until_accused(honest, culprit, "3 witnesses refuse its targets")  # so does a block
+        network.until_accused(honest, culprit, "of the probability")  # reported by each validator
+        network.until_accused(honest, culprit, "3 witnesses refuse its targets")  # and by a block
         network.until_changed(honest, culprit, "dropped")
         network.until_back(*honest)  # the other teacher's students train again
         for peer in honest:

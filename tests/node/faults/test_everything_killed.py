@@ -71,14 +71,14 @@ def is_anyone_in(network: Network, phase: str) -> bool:
 
 
 def require_one_history(peers: Sequence[Peer]) -> None:
-    """The logs of all peers are valid, hold the same blocks, and settle every round once."""
+    """Assert that all logs are valid, hold the same blocks, and close each round once."""
     histories = []
     for peer in peers:
         (path,) = peer.home.glob("runs/*/log")
         blocks = [decided.block for decided in read_log(path)]
-        told = CliRunner().invoke(log, ["verify", str(path), "--json"]).output
-        values = json.loads(told)
-        assert (values["valid"], values["height"]) == (True, len(blocks)), told
+        output = CliRunner().invoke(log, ["verify", str(path), "--json"]).output
+        values = json.loads(output)
+        assert (values["valid"], values["height"]) == (True, len(blocks)), output
         histories.append(blocks)
     longest = max(histories, key=len)
     for blocks in histories:
@@ -101,7 +101,7 @@ def settled_rounds(blocks: Sequence[Block]) -> list[int]:
 
 
 def require_each_round_applied_once(peer: Peer) -> None:
-    """Within one process a round follows the one before it, unless it took others' parameters."""
+    """Assert that each process applied consecutive rounds, except after a resync."""
     last: int | None = None
     for recorded in read_events(peer.events_path):
         match recorded.event:

@@ -1,8 +1,8 @@
-"""What a run survives: processes that die or stand still, and memory that fails.
+"""A run survives crashed and suspended processes, and a bit flip in memory.
 
-Four peers, epochs of seconds, and members that are dropped after two missed rounds: whoever is hurt
-is dropped, and has to be back in the next epoch. The tests share one network, which has to be well
-before each of them.
+Four peers, epochs of seconds, and members are dropped after two missed rounds: each victim is
+dropped and must be back in the next epoch. The tests share one network, which must be healthy
+before each.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from lab.attacks.behaviour import Lie, order_lie
+from lab.attacks.behaviour import Attack, set_attack
 
 from psyche_p2p.coordinator import decode_command
 from psyche_p2p.events import Diverged, Resynced
@@ -24,7 +24,7 @@ from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.processes import children
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire.commands import Admit
-from tests.node.faults.network import Network, liar, processes_of, standing_still
+from tests.node.faults.network import Network, faulty_peer, processes_of, suspended
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ SHORT_EPOCHS = (
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
     folder = tmp_path_factory.mktemp("network")
-    with Network(folder, TIERS, SHORT_EPOCHS, {2: liar("die-proposing,corrupt")}) as network:
+    with Network(folder, TIERS, SHORT_EPOCHS, {2: faulty_peer("die-proposing,corrupt")}) as network:
         yield network
 
 
@@ -81,9 +81,11 @@ def test_parameters_change_in_memory(network: Network) -> None:
     network.order(victim, "corrupt")
     network.until("it notices", lambda: bool(network.noted(victim, Diverged)))
     network.until("it takes the others'", lambda: bool(network.noted(victim, Resynced)))
-    # the others name it too, unless it noticed before it attested; never anybody else
+    # the others name it too, unless it noticed before it attested; never another peer
     for peer in network.peers:
-        assert not any(network.accusations(peer, one) for one in network.peers if one is not victim)
+        assert not any(
+            network.accusations(peer, other) for other in network.peers if other is not victim
+        )
     network.until_well(besides=[victim])
 
 
@@ -91,7 +93,7 @@ def test_parameters_change_in_memory(network: Network) -> None:
 def test_a_member_is_stopped_until_it_is_dropped(network: Network) -> None:
     victim, first = network.peers[1], network.peers[0]
     drops = network.changes(first, victim).count("dropped")
-    with standing_still(*processes_of(victim)):
+    with suspended(*processes_of(victim)):
         network.until(
             "it is dropped", lambda: network.changes(first, victim).count("dropped") > drops
         )
@@ -102,21 +104,21 @@ def test_a_member_is_stopped_until_it_is_dropped(network: Network) -> None:
 def test_a_killed_node_gets_back_in_though_a_crowd_asks_to_join(
     network: Network, tmp_path: Path
 ) -> None:
-    victim, first, liar_home = network.peers[3], network.peers[0], network.peers[2].home
+    victim, first, attacker_home = network.peers[3], network.peers[0], network.peers[2].home
     drops = network.changes(first, victim).count("dropped")
-    order_lie(liar_home, Lie.JOINS)
+    set_attack(attacker_home, Attack.JOINS)
     network.kill(victim)
     network.until("it is dropped", lambda: network.changes(first, victim).count("dropped") > drops)
     network.until("a crowd is there", lambda: count_joins(first, tmp_path / "log") >= CROWD)
     network.start_again(victim)
     network.until_well(besides=[network.peers[2]])
-    order_lie(liar_home, Lie.NONE)
+    set_attack(attacker_home, Attack.NONE)
 
 
 def count_joins(peer: Peer, copy: Path) -> int:
-    """How many joins are in a peer's log, which it goes on writing."""
+    """Count the joins in a copy of a running peer's log."""
     shutil.copy(next(peer.home.glob("runs/*/log")), copy)
     with closing(BlockLog.open(copy)) as log:
         blocks = log.blocks(Height(1), log.height)
-    commands = [decode_command(one) for decided in blocks for one in decided.block.commands]
+    commands = [decode_command(data) for decided in blocks for data in decided.block.commands]
     return sum(isinstance(command, Admit) for command in commands)

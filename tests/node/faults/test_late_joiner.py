@@ -1,4 +1,4 @@
-"""A trainer that comes long after the beginning: it gets the model, and passes probation."""
+"""A trainer that joins long after genesis syncs the weights and passes probation."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 from psyche_p2p.events import MemberChanged, Resynced
 from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.node.training.scheduler import MOST_REPLAYED
+from psyche_p2p.node.training.scheduler import MAX_REPLAYED_ROUNDS
 from psyche_p2p.node.training.snapshots import read_offers
 from tests.node.faults.network import Network
 
 pytestmark = pytest.mark.slow
 
-LATE = MOST_REPLAYED + 1  # a newcomer that came earlier would begin where the run began
+LATE = MAX_REPLAYED_ROUNDS + 1  # a peer that joined earlier would replay from genesis
 ONE_EPOCH = (
     "rounds.epoch_s=3000",
     "rounds.warmup_s=12",
@@ -26,22 +26,24 @@ ONE_EPOCH = (
 
 
 def has_worked(network: Network, peer: Peer) -> bool:
-    """Whether the run took something from it."""
+    """Return whether any update of the peer was accepted."""
     network.update()
-    return any(peer.tally.peer in who for who in network.peers[0].tally.accepted.values())
+    return any(peer.tally.peer in trainers for trainers in network.peers[0].tally.accepted.values())
 
 
 def find_newest(peer: Peer) -> int:
-    """How many rounds the newest parameters have had that it gives to others."""
-    offers = [one for path in peer.home.glob("runs/*/snapshots.json") for one in read_offers(path)]
-    return max((one.param_round for one in offers), default=0)
+    """Return the round of the peer's newest snapshot."""
+    offers = [
+        offer for path in peer.home.glob("runs/*/snapshots.json") for offer in read_offers(path)
+    ]
+    return max((offer.param_round for offer in offers), default=0)
 
 
 def test_a_late_joiner_reaches_the_same_root_and_contributes(tmp_path: Path) -> None:
     with Network(tmp_path, (0, 1), ONE_EPOCH) as network:
         agreed = LATE + 3  # what is closed is agreed on some rounds later
         network.until(f"round {agreed} is closed", lambda: network.last_round >= agreed)
-        # a busy peer makes parameters for others more rarely: these are what it will be given
+        # a busy peer takes fewer snapshots: wait for the one that the joiner will fetch
         network.until("they are kept", lambda: find_newest(network.peers[0]) >= LATE)
         joiner = network.join(0)
         network.until("its work counts", lambda: has_worked(network, joiner))

@@ -1,6 +1,6 @@
-"""Members that stop and come back within one epoch: they take part again without a new one.
+"""Members that stop and return within one epoch contribute again without a new epoch.
 
-One long epoch, and members that may miss a thousand rounds: whoever comes back is a member still.
+There is one long epoch and members may miss 1,000 rounds, so a returning peer is still a member.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import MemberChanged
 from psyche_p2p.localnet.processes import children
-from tests.node.faults.network import Network, liar, processes_of, standing_still
+from tests.node.faults.network import Network, faulty_peer, processes_of, suspended
 from tests.node.faults.test_faults import TIERS
 
 pytestmark = pytest.mark.long
@@ -30,7 +30,7 @@ ONE_EPOCH = (
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
     folder = tmp_path_factory.mktemp("network")
-    with Network(folder, TIERS, ONE_EPOCH, {2: liar("die-proposing")}) as network:
+    with Network(folder, TIERS, ONE_EPOCH, {2: faulty_peer("die-proposing")}) as network:
         yield network
 
 
@@ -40,12 +40,12 @@ def network(shared: Network) -> Iterator[Network]:
     yield shared
     assert all(peer.tally.phase == "TRAIN" for peer in shared.peers)  # still the first epoch
     for peer in shared.peers:
-        assert {one.what for one in shared.noted(peer, MemberChanged)} <= {"admitted"}
+        assert {change.what for change in shared.noted(peer, MemberChanged)} <= {"admitted"}
 
 
 def test_a_member_is_stopped_for_half_a_minute(network: Network) -> None:
     victim = network.peers[1]
-    with standing_still(*processes_of(victim)):
+    with suspended(*processes_of(victim)):
         before = network.last_round
         network.let_pass(STOPPED_S)
         passed = network.last_round - before
@@ -84,7 +84,7 @@ def test_a_disk_is_full_and_has_room_again(network: Network) -> None:
     network.until_ended(victim)
     assert victim.exit_code == ExitCode.STORAGE
     cures = ("free some space", "raise the file size limit")  # in the log or in the wal
-    assert any(cure in victim.last_words() for cure in cures)
+    assert any(cure in victim.last_log_line() for cure in cures)
     network.start_again(victim)
     network.until_well()
 

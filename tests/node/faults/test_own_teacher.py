@@ -1,4 +1,4 @@
-"""A peer with a model of its own teaches three trainers on what the run's model answers."""
+"""A named teacher distills into three trainers on their on-policy rollouts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import identity_of
 from psyche_p2p.localnet.processes import children
 from psyche_p2p.train.ipc.messages import Save
-from tests.node.faults.network import Network, standing_still
+from tests.node.faults.network import Network, suspended
 from tests.node.faults.test_faults import SHORT_EPOCHS
 from tests.train.test_distillation import config_with, trainer_in
 
@@ -27,28 +27,30 @@ TAUGHT = (
     "distillation.enabled=true",
     "distillation.targets_wait_s=9",
     "distillation.top_k=8",
-    "distillation.answers.enabled=true",
-    "distillation.answers.prompt_tokens=64",
+    "distillation.on_policy.enabled=true",
+    "distillation.on_policy.prompt_tokens=64",
 )
 
 
-def test_trainers_learn_from_answers_and_name_a_teacher_that_draws_again(tmp_path: Path) -> None:
-    wise, order = tmp_path / "wise", tmp_path / "draw-again"
-    trainer_in(tmp_path, 0, config_with()).save(Save(str(wise)))
+def test_students_train_on_rollouts_and_report_a_teacher_that_resamples(tmp_path: Path) -> None:
+    teacher_model, order = tmp_path / "wise", tmp_path / "draw-again"
+    trainer_in(tmp_path, 0, config_with()).save(Save(str(teacher_model)))
     trainer = [sys.executable, "-m", "tests.node.faults.redrawing_teacher", str(order)]
-    words = ("--teacher", str(wise), "--trainer-command", shlex.join(trainer))
-    told: dict[str, Any] = {"is_honest": range(TEACHER), "words": {TEACHER: words}}
-    with Network(tmp_path, (0, 0, 0, 0), TAUGHT, **told) as network:
+    words = ("--teacher", str(teacher_model), "--trainer-command", shlex.join(trainer))
+    settings: dict[str, Any] = {"is_honest": range(TEACHER), "words": {TEACHER: words}}
+    with Network(tmp_path, (0, 0, 0, 0), TAUGHT, **settings) as network:
         *students, teacher = network.peers
-        network.until("everybody is taught", lambda: all(map(is_taught, students)))
+        network.until("all students distill", lambda: all(map(is_taught, students)))
         network.rounds_pass(8)
         assert all(not network.accusations(peer, teacher) for peer in students)
-        assert all(teacher.tally.peer not in who for who in students[0].tally.accepted.values())
+        assert all(
+            teacher.tally.peer not in trainers for trainers in students[0].tally.accepted.values()
+        )
         order.touch()
-        network.until_accused(students, teacher, "the run's model answered is something else")
-        with standing_still(children(teacher.pid)["trainer"]):
+        network.until_accused(students, teacher, "rollouts were not sampled from the run's model")
+        with suspended(children(teacher.pid)["trainer"]):
             network.rounds_pass(6)
-            network.until_back(*students)  # with what the data says
+            network.until_back(*students)  # on the data alone
         network.require_equal_roots(besides=[teacher])
 
 

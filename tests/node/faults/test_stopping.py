@@ -1,4 +1,4 @@
-"""Ctrl-C before the run has been entered: the peer ends in order, whatever it was waiting for."""
+"""Ctrl-C during start-up: the peer exits cleanly, whatever it was waiting for."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from tests.node.faults.operator import WAIT_S, begin, read_until
 pytestmark = pytest.mark.slow
 
 
-def _stop_once_it_says(what: str, home: Path, command: str, *words: str) -> None:
-    peer = begin(home, command, *words)
+def _interrupt_after_log_line(what: str, home: Path, command: str, *arguments: str) -> None:
+    peer = begin(home, command, *arguments)
     try:
         read_until(peer, what)
         peer.send_signal(signal.SIGINT)
-        _, said = peer.communicate(timeout=WAIT_S)
+        _, stderr = peer.communicate(timeout=WAIT_S)
     finally:
         peer.kill()
         peer.communicate()
-    assert "Traceback" not in said, said
-    assert "error: " not in said, said
-    assert peer.returncode == ExitCode.OK, said
+    assert "Traceback" not in stderr, stderr
+    assert "error: " not in stderr, stderr
+    assert peer.returncode == ExitCode.OK, stderr
 
 
-def test_while_it_looks_for_a_run_that_nobody_has_begun(tmp_path: Path) -> None:
+def test_interrupt_while_looking_for_the_run(tmp_path: Path) -> None:
     lonely = begin(
         tmp_path / "lonely",
         "witness",
@@ -39,16 +39,16 @@ def test_while_it_looks_for_a_run_that_nobody_has_begun(tmp_path: Path) -> None:
     )
     try:
         address = read_until(lonely, "bootstrap=").split("bootstrap=")[1].strip()
-        words = ("--bootstrap", address, "--run", "another")
-        _stop_once_it_says("looking for the run", tmp_path / "searcher", "start", *words)
+        arguments = ("--bootstrap", address, "--run", "another")
+        _interrupt_after_log_line("looking for the run", tmp_path / "searcher", "start", *arguments)
     finally:
         lonely.kill()
         lonely.communicate()
 
 
 @pytest.mark.parametrize("moment", ["starting the trainer", "listening", "bootstrap="])
-def test_while_its_trainer_loads(moment: str, tmp_path: Path) -> None:
-    """The trainer ends without a word: nobody is left to hear that it is ready."""
-    _stop_once_it_says(
+def test_interrupt_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
+    """The trainer exits silently, although its pipe is closed when it becomes ready."""
+    _interrupt_after_log_line(
         moment, tmp_path / "home", "start", "--run-file", str(write_open_nano(tmp_path))
     )

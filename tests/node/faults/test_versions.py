@@ -14,8 +14,8 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Diverged
 from psyche_p2p.version import PROTOCOL_VERSION
 from tests.coordinator.world import make_config
-from tests.node.faults.liar import CORRUPT
-from tests.node.faults.network import Network, liar
+from tests.node.faults.faulty_peer import CORRUPT
+from tests.node.faults.network import Network, faulty_peer
 from tests.node.faults.operator import ask, begin, end, read_until
 
 pytestmark = pytest.mark.slow
@@ -82,18 +82,20 @@ def test_older_visitor_is_told_to_update(newer_run: dict[str, str], tmp_path: Pa
 
 
 def test_run_waits_neither_for_a_newer_founder_nor_for_a_diverging_peer(tmp_path: Path) -> None:
-    programs = {2: liar(CORRUPT), 3: NEWER}
+    programs = {2: faulty_peer(CORRUPT), 3: NEWER}
     with Network(tmp_path, (0,) * 4, SMALL_RUN, programs, range(3), expected_ends=[3]) as network:
         first, second, faulty, newer = network.peers
         network.until_ended(newer)
         assert newer.exit_code == ExitCode.CONFIG
-        assert f"version {OURS}, this software speaks {NEXT}; the run's owner" in newer.last_words()
+        assert (
+            f"version {OURS}, this software speaks {NEXT}; the run's owner" in newer.last_log_line()
+        )
         assert network.changes(first, newer) == []
 
         (faulty.home / CORRUPT).write_text("in every round")
         network.until_ended(faulty)
         assert faulty.exit_code == ExitCode.DIVERGED
-        assert "diverged from the run's 3 times in a row" in faulty.last_words()
+        assert "diverged from the run's 3 times in a row" in faulty.last_log_line()
         assert len(network.noted(faulty, Diverged)) >= 3
         network.until_back(first, second)
         network.require_equal_roots(besides=[faulty, newer])

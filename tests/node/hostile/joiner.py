@@ -43,9 +43,9 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import write_card
+from psyche_p2p.node.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.local_model import LocalModel
+from psyche_p2p.node.training.local_model import load_model
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.train.base_files import fetch_base
 from psyche_p2p.train.ipc.messages import Load, Save, Setup, Train
@@ -116,7 +116,7 @@ class Machine:
         )
 
     def join(self, run: HostileRun, options: PeerOptions, permitted: Permissions) -> Iterator[str]:
-        """Set a peer up as `Peer._begin` and the trainer process do; yield each stage reached."""
+        """Set a peer up as `connect` and the trainer process do; yield each stage reached."""
         config = decode_run_config(run.config, "the run's configuration")
         rules = rules_of(config)
         yield "decoded"
@@ -132,7 +132,7 @@ class Machine:
         trainer.ready(0.0)
         yield "built"
         files = {} if config.model.lora.rank else run.tokenizer
-        weights = seal_parameters(replace(state, companions=files), RoundIndex(0), state.tier)
+        weights = seal_parameters(replace(state, tokenizer_files=files), RoundIndex(0), state.tier)
         trainer.load(Load(state.store.add(weights).hex()))
         if not options.is_witness:
             # A batch is read whole. Between the two sizes, training would only take time.
@@ -149,7 +149,7 @@ class Machine:
         directory.checkpoints.mkdir(exist_ok=True)
         checkpoint = directory.checkpoints / "round-0"
         trainer.save(Save(str(checkpoint)))
-        write_card(checkpoint, config, RunHistory(), 0)
+        write_model_card(checkpoint, config, RunHistory(), 0)
         for path in checkpoint.glob("*.json"):
             for key in json.loads(path.read_bytes()).keys() & founder.DANGEROUS_KEYS.keys():
                 permitted.violations.append(f"checkpoint: {path.name} has {key}")
@@ -169,10 +169,9 @@ class Machine:
 
         await obtain_consent(config, options, confirm)
         directory = Home(self.home).run_folder(run_id(config))
-        model = LocalModel(config, options, directory, identity(2).peer_id, None, lambda _: None)
         async with AsyncExitStack() as stack:
-            await model.begin(stack)
-        return model._setup
+            model = await load_model(stack, config, options, directory, identity(2).peer_id, None)
+        return model.setup
 
     def attempt(
         self, run: HostileRun, seed: int = 0, *, is_monitored: bool = True

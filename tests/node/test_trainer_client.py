@@ -1,4 +1,4 @@
-"""Real trainer processes, whose deaths are noticed, and who replaces them when they die."""
+"""Real trainer processes, and their restart after a crash."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def result_of(trainer: TrainerProcess) -> Event:
 
 
 async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> list[Trained]:
-    """Every trainer's contribution for its own two samples of a round."""
+    """Have each trainer train its own two samples of a round."""
     for number, trainer in enumerate(trainers):
         start = (round_index * len(trainers) + number) * 2
         await trainer.send(Train(0, round_index, start, start + 2, BITS))
@@ -67,7 +67,7 @@ async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> li
 
 
 @pytest.mark.slow
-def test_unlike_tiers_reach_the_same_roots(tmp_path: Path) -> None:
+def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with AsyncExitStack() as stack:
             trainers = [
@@ -79,8 +79,8 @@ def test_unlike_tiers_reach_the_same_roots(tmp_path: Path) -> None:
                 assert ready.memory_bytes > 0
             for round_index in range(2):
                 trained = await trained_by(trainers, round_index)
-                assert all(0 < one.loss < 7 for one in trained)
-                blobs = tuple(sorted(one.blob for one in trained))
+                assert all(0 < result.loss < 7 for result in trained)
+                blobs = tuple(sorted(result.blob for result in trained))
                 roots = []
                 for number, trainer in enumerate(trainers):
                     # each peer applies them in an order of its own
@@ -121,7 +121,7 @@ def test_a_killed_trainer_is_noticed_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_command_that_fails_names_its_cause_and_the_trainer_goes_on(tmp_path: Path) -> None:
+def test_failed_command_names_its_cause_and_the_trainer_continues(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with TrainerProcess(setup_in(tmp_path)) as trainer:
             before = (await trainer.ready()).roots
@@ -138,7 +138,7 @@ def test_a_command_that_fails_names_its_cause_and_the_trainer_goes_on(tmp_path: 
 
 
 @pytest.mark.slow
-def test_settled_rounds_are_applied_while_a_batch_trains_and_change_nothing_of_it(
+def test_rounds_applied_during_training_do_not_change_the_update(
     tmp_path: Path,
 ) -> None:
     async def train(trainer: TrainerProcess, *, at_once: bool) -> tuple[list[Event], list[Event]]:
@@ -160,17 +160,17 @@ def test_settled_rounds_are_applied_while_a_batch_trains_and_change_nothing_of_i
                 await trainer.ready()
                 found.append(await train(trainer, at_once=at_once))
         (beside, next_beside), (after, next_after) = found
-        assert [type(one) for one in beside] == [Applied, Applied, Trained], "they did not wait"
+        assert [type(event) for event in beside] == [Applied, Applied, Trained], "they did not wait"
         turned = [beside[-1], *beside[:-1], *next_beside]
         of_the_machine = {"seconds": 0, "free_bytes": 0}
-        for one, other in zip(turned, [*after, *next_after], strict=True):
-            assert asdict(one) | of_the_machine == asdict(other) | of_the_machine
+        for event, other in zip(turned, [*after, *next_after], strict=True):
+            assert asdict(event) | of_the_machine == asdict(other) | of_the_machine
 
     asyncio.run(scenario())
 
 
 @pytest.mark.slow
-def test_what_a_machine_cannot_do_is_said_before_training(tmp_path: Path) -> None:
+def test_unknown_device_fails_at_setup(tmp_path: Path) -> None:
     async def scenario(setup: Setup) -> TrainerFailed:
         async with TrainerProcess(setup) as trainer:
             with pytest.raises(TrainerFailed) as caught:
@@ -212,17 +212,17 @@ def test_a_teachers_targets_reach_a_student_in_another_process(tmp_path: Path) -
     asyncio.run(scenario())
 
 
-# A trainer that dies is replaced, also when the replacement dies, and never for ever
+# Restarts: also if the replacement dies, but only a limited number of times
 
 
 def trainer_with(folder: Path, fates: Sequence[str]) -> TrainerClient:
-    """One whose processes meet these fates, one after the other, and the last for ever."""
+    """Create a client whose processes meet these fates in turn; the last one repeats."""
     (folder / "fates").write_text("\n".join(fates))
     command = (sys.executable, str(STAND_IN), str(folder / "fates"))
     return TrainerClient(setup_in(folder), command)
 
 
-async def test_a_trainer_loads_before_anybody_knows_what_it_will_train(tmp_path: Path) -> None:
+async def test_trainer_process_starts_before_its_setup_is_known(tmp_path: Path) -> None:
     fates = tmp_path / "fates"
     fates.write_text("lives\nhas loaded")
 
@@ -249,7 +249,7 @@ def test_a_trainer_that_dies_while_it_starts_is_replaced_again(tmp_path: Path) -
     asyncio.run(play())
 
 
-def test_a_start_that_takes_long_is_explained(
+def test_slow_start_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(trainer_module, "_SLOW_START_S", 0.0)
@@ -263,9 +263,7 @@ def test_a_start_that_takes_long_is_explained(
     assert caplog.messages.index(trainer_module._SLOW_START) == 1, "after what is started"
 
 
-def test_one_that_finds_no_room_any_more_waits_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_restart_waits_for_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trainer_module, "_WAIT_S", 0.01)
 
     async def play() -> None:
@@ -291,19 +289,19 @@ def test_trainers_that_keep_dying_end_the_peer(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_also_after_one_that_lived_long(tmp_path: Path) -> None:
+def test_crash_limit_also_applies_after_a_long_uptime(tmp_path: Path) -> None:
     async def play() -> None:
         fates = ["dies when asked", "dies before it is ready"]
         async with trainer_with(tmp_path, fates) as trainer:
             await trainer.started()
-            trainer._born_at -= 1000
+            trainer._started_at -= 1000
             with pytest.raises(ResourceError, match="the trainer died 5 times"):
                 await trainer.ask(Evaluate(1))
 
     asyncio.run(play())
 
 
-def test_a_trainer_that_never_starts_is_said_in_one_line(tmp_path: Path) -> None:
+def test_trainer_that_never_starts_is_a_resource_error(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["dies before it is ready"]) as trainer:
             with pytest.raises(ResourceError, match=r"does not start: .*exit code 3"):
@@ -312,7 +310,7 @@ def test_a_trainer_that_never_starts_is_said_in_one_line(tmp_path: Path) -> None
     asyncio.run(play())
 
 
-def test_what_a_trainer_lacks_is_told_with_its_own_exit_code(tmp_path: Path) -> None:
+def test_setup_failure_keeps_the_trainers_message_and_exit_code(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["has too little memory"]) as trainer:
             with pytest.raises(ResourceError, match="tier 0 needs about") as found:
@@ -322,11 +320,9 @@ def test_what_a_trainer_lacks_is_told_with_its_own_exit_code(tmp_path: Path) -> 
     asyncio.run(play())
 
 
-def test_the_last_words_of_one_that_died_meanwhile_are_heard(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    heard: list[str] = []
-    monkeypatch.setattr(trainer_module, "_log", Hearing(heard))
+def test_warning_before_a_crash_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(trainer_module, "_log", RecordingLog(warnings))
 
     async def play() -> None:
         async with trainer_with(tmp_path, ["says why and dies", "lives"]) as trainer:
@@ -336,17 +332,17 @@ def test_the_last_words_of_one_that_died_meanwhile_are_heard(
             assert await trainer.ask(Evaluate(1)) == Evaluated((), ())
 
     asyncio.run(play())
-    assert heard == ["a process of it is gone", "the trainer is started again"]
+    assert warnings == ["a process of it is gone", "restarting the trainer"]
 
 
-class Hearing:
-    """A log whose warnings are kept."""
+class RecordingLog:
+    """A logger that records warnings."""
 
-    def __init__(self, heard: list[str]) -> None:
-        self._heard = heard
+    def __init__(self, warnings: list[str]) -> None:
+        self._warnings = warnings
 
     def info(self, event: str, **fields: object) -> None:
         pass
 
     def warning(self, event: str, **fields: object) -> None:
-        self._heard.append(event)
+        self._warnings.append(event)

@@ -1,8 +1,8 @@
-"""A real peer with faults: `python -m tests.node.faults.liar FAULT,FAULT,... start ...`.
+"""A real peer with faults: `python -m tests.node.faults.faulty_peer FAULT,... start ...`.
 
-It is the liar of the lab (tools/lab/attacks/byzantine_peer.py), which tests can also have do what no network
-should be left with for long. `TWO_BLOBS`, `DIE_PROPOSING`, `CORRUPT` and `FLIP_SERVED` wait for a
-file of their name in the peer's home.
+It extends the lab's Byzantine peer with faults that are too disruptive for a long run. `TWO_BLOBS`,
+`DIE_PROPOSING`, `CORRUPT` and `FLIP_SERVED` are triggered by a file of that name in the peer's
+home.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-from lab.attacks.byzantine_peer import Liar, origin_of
+from lab.attacks.byzantine_peer import ByzantineDriver, origin_of
 
 from psyche_p2p import events
 from psyche_p2p.blobs import read_layout, read_teacher_targets, seal_run_targets
 from psyche_p2p.cli.main import main
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.ids import Tier
 from psyche_p2p.member.effects import Effect, Send
 from psyche_p2p.member.inputs import Input, TargetsMade
 from psyche_p2p.model.spec.schema import Schema, model_schema
 from psyche_p2p.net.bulk.chunks import OpenBlob
 from psyche_p2p.node import peer as node_peer
+from psyche_p2p.node import services
 from psyche_p2p.node.network import bulk_endpoint
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.wire import Commitment, Proposal
@@ -41,32 +43,34 @@ BAD_TARGETS = "bad-targets"
 OTHER_SCHEMA = "other-schema"
 
 
-class FaultyPeer(Liar):
-    """Takes part as it should but for its faults."""
+class FaultyPeer(ByzantineDriver):
+    """A driver that follows the protocol except for its faults."""
 
     home: Path
     teaches_badly: bool
 
-    def _tell(self, news: Input | events.Event) -> None:
-        if isinstance(news, TargetsMade) and self.teaches_badly:
-            news = TargetsMade(self.with_too_much_probability(news.commitment))
-        super()._tell(news)
+    def _dispatch(self, message: Input | events.Event) -> None:
+        if isinstance(message, TargetsMade) and self.teaches_badly:
+            message = TargetsMade(self.with_too_much_probability(message.commitment))
+        super()._dispatch(message)
 
     def _perform(self, effect: Effect) -> None:
-        said = effect.envelope.message if isinstance(effect, Send) else None
-        if isinstance(said, Proposal) and _is_ordered(DIE_PROPOSING):
+        message = effect.envelope.message if isinstance(effect, Send) else None
+        if isinstance(message, Proposal) and _is_ordered(DIE_PROPOSING):
             (self.home / DIE_PROPOSING).unlink()
             os.kill(os.getpid(), signal.SIGKILL)
         super()._perform(effect)
-        if isinstance(said, Commitment) and _is_ordered(TWO_BLOBS):
-            self._outbox.send(self._signer.seal(self.with_no_votes(said)))
+        if isinstance(message, Commitment) and _is_ordered(TWO_BLOBS):
+            run_id, genesis = self.state.rules.run_id, self.state.genesis
+            signer = IdentitySigner(self._services.local.identity, run_id, genesis)
+            self._services.outbox.send(signer.seal(self.with_empty_update(message)))
 
     def with_too_much_probability(self, honest: Commitment) -> Commitment:
-        """Targets that claim more than all of the probability."""
+        """Commit to targets whose probabilities sum to more than 1."""
         made = read_layout(self.store.read(honest.blob_hash))
         top = read_teacher_targets(made)
         sealed = seal_run_targets(
-            self._config,
+            self._services.run.config,
             origin_of(made.header),
             replace(top, logsumexp=top.logsumexp - np.float32(4)),
         )
@@ -81,12 +85,12 @@ class ForgingRun(ServedRun):
     """Serves a configuration that is not the run's."""
 
     def describe(self, wanted: Tier | None) -> RunDescription:
-        told = super().describe(wanted)
-        return replace(told, config=told.config.replace(b"128", b"256"))
+        description = super().describe(wanted)
+        return replace(description, config=description.config.replace(b"128", b"256"))
 
 
 def _other_schema(config: ModelConfig) -> Schema:
-    """Of a version of this software whose model has one thing more."""
+    """Return the schema of a software version whose model has an extra field."""
     return dict(sorted({**model_schema(config), "config.qk_norm": "True"}.items()))
 
 
@@ -107,11 +111,11 @@ def _begin(faults: list[str], arguments: list[str]) -> None:
         trainer = [sys.executable, "-m", "tests.node.faults.bad_memory", str(home / CORRUPT)]
         arguments = [*arguments, "--trainer-command", shlex.join(trainer)]
     replacements: list[tuple[object, str, object]] = [
-        (node_peer, "Peer", FaultyPeer),
+        (node_peer, "Driver", FaultyPeer),
         (OpenBlob, "read", _read),
     ]
     if OTHER_CONFIG in faults:
-        replacements.append((node_peer, "ServedRun", ForgingRun))
+        replacements.append((services, "ServedRun", ForgingRun))
     if OTHER_SCHEMA in faults:
         replacements.append((bulk_endpoint, "model_schema", _other_schema))
     for module, name, part in replacements:

@@ -1,4 +1,4 @@
-"""The line with which others join: short, whole, and refused by name when it is damaged."""
+"""Invite codes: round trip, damage detection, and discovery on the LAN."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import (
     addresses_of,
     choose_run,
+    discover_lan_peers,
     make_invite_code,
-    meet_neighbours,
     parse_invite_code,
     trusted_block_of,
 )
@@ -37,7 +37,7 @@ def invited(
     return write_code(RUN, [*(f"{address}/p2p/{ME}" for address in addresses), *through], known)
 
 
-def test_it_carries_the_run_who_invites_and_a_block() -> None:
+def test_code_carries_run_addresses_and_trusted_block() -> None:
     text = invited(LOCAL, HOME, "/ip4/8.8.8.8/tcp/4001", known=BLOCK)
     assert len(text) < 220
     invitation = parse_invite_code(text)
@@ -53,16 +53,16 @@ def test_a_run_that_has_not_begun_has_no_block() -> None:
     assert trusted_block_of(parse_invite_code(invited(LOCAL, known=None))) is None
 
 
-def test_on_one_machine_the_machines_own_address_is_good_enough() -> None:
+def test_loopback_address_is_used_if_there_is_no_other() -> None:
     assert list(map(str, addresses_of(parse_invite_code(invited(LOCAL))))) == [f"{LOCAL}/p2p/{ME}"]
 
 
-def test_through_whom_a_peer_came_others_come_too() -> None:
-    """Who is behind a router may be known to nobody at its own addresses."""
+def test_code_includes_the_bootstrap_peer() -> None:
+    """A peer behind NAT may be unreachable at its own addresses."""
     through = f"{PUBLIC}/p2p/{OTHER}"
-    assert [str(one) for one in addresses_of(parse_invite_code(invited(through=(through,))))] == [
-        through
-    ]
+    assert [
+        str(address) for address in addresses_of(parse_invite_code(invited(through=(through,))))
+    ] == [through]
     assert make_invite_code(RUN, (), BLOCK) is None
 
 
@@ -71,7 +71,7 @@ def test_one_wrong_or_missing_character_is_noticed() -> None:
     for place in range(len(PREFIX), len(text)):
         other = "2" if text[place] != "2" else "3"
         for damaged in (text[:place] + other + text[place + 1 :], text[:place]):
-            with pytest.raises(ConfigError, match=r"is damaged: .*; copy the whole line"):
+            with pytest.raises(ConfigError, match=r"is damaged: .*; copy the whole invite code"):
                 parse_invite_code(damaged)
 
 
@@ -88,7 +88,7 @@ def test_one_wrong_or_missing_character_is_noticed() -> None:
         (PREFIX + "z" * 1_000_000, "is damaged"),
     ],
 )
-def test_what_is_no_invitation_is_refused_in_one_line(text: str, reason: str) -> None:
+def test_invalid_code_is_refused_in_one_line(text: str, reason: str) -> None:
     with pytest.raises(ConfigError) as refused:
         parse_invite_code(text)
     assert reason in str(refused.value)
@@ -104,35 +104,35 @@ def test_malformed_body_with_valid_checksum_is_refused() -> None:
             parse_invite_code(text)
 
 
-def test_neighbours_lead_to_the_only_run_there_is() -> None:
-    """Whoever tells nonsense is passed over, and a block that anybody may have made up as well."""
+def test_lan_codes_of_one_run_are_merged() -> None:
+    """Invalid codes are skipped, and the unauthenticated trusted block is dropped."""
     two = write_code(RUN, [f"{HOME}/p2p/{OTHER}"], BLOCK)
-    found = choose_run(["", "psyche:nonsense", invited(DOCKER), str(two)])
-    assert found.run_id == RUN
-    assert {one.peer for one in addresses_of(found)} == {ME, OTHER}
-    assert trusted_block_of(found) is None
+    code = choose_run(["", "psyche:nonsense", invited(DOCKER), str(two)])
+    assert code.run_id == RUN
+    assert {address.peer for address in addresses_of(code)} == {ME, OTHER}
+    assert trusted_block_of(code) is None
 
 
-async def test_neighbours_who_begin_the_same_run_are_met(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until that is over; of other runs nothing is heard."""
+async def test_lan_peers_of_the_same_run_are_discovered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Peers of other runs are ignored."""
     from psyche_p2p.node.network import invite_code as invitation
 
     other = str(write_code(RunId(b"o" * 32), [f"{DOCKER}/p2p/{OTHER}"], None))
-    told = [[], ["nonsense", other, invited(HOME)]]
+    responses = [[], ["nonsense", other, invited(HOME)]]
 
     async def ask() -> list[str]:
-        return told.pop(0)
+        return responses.pop(0)
 
-    monkeypatch.setattr(invitation, "ask_neighbours", ask)
-    monkeypatch.setattr(invitation, "_ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr(invitation, "discover_on_lan", ask)
+    monkeypatch.setattr(invitation, "_LAN_QUERY_INTERVAL_S", 0.0)
     met: list[Multiaddr] = []
-    with pytest.raises(IndexError):  # nobody tells more
-        await meet_neighbours(RUN, met.extend)
-    assert {one.peer for one in met} == {ME}
+    with pytest.raises(IndexError):  # the fake has no more responses
+        await discover_lan_peers(RUN, met.extend)
+    assert {address.peer for address in met} == {ME}
 
 
-def test_no_run_and_several_runs_among_neighbours_are_one_line_each() -> None:
-    with pytest.raises(Unavailable, match="nobody on this local network tells of a run; ask"):
+def test_no_run_or_several_runs_on_the_lan_is_an_error() -> None:
+    with pytest.raises(Unavailable, match="no peer on this local network advertises a run; ask"):
         choose_run(["nonsense"])
     other = write_code(RunId(b"o" * 32), [f"{HOME}/p2p/{OTHER}"], None)
     with pytest.raises(ConfigError, match=r"there are 2 runs on this local network: .*; join one"):

@@ -1,4 +1,4 @@
-"""People whose addresses a test knows, so that nobody is looked for, and what they tell."""
+"""Fakes for tests that know their peers' addresses and need no DHT."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 
 
-class Doors(PeerDirectory):
-    """Who answers newcomers, in this order."""
+class FixedDirectory(PeerDirectory):
+    """A directory with fixed join endpoints, in the given order."""
 
     def __init__(self, contacts: Iterable[Contact]) -> None:
         self._contacts = {contact.peer: contact for contact in contacts}
@@ -25,11 +25,11 @@ class Doors(PeerDirectory):
     async def look(self) -> None:
         pass
 
-    async def look_patiently(self) -> None:
+    async def refresh_with_retries(self) -> None:
         pass
 
 
 def served_run(config: RunConfig) -> ServedRun:
-    """A run of which this is told, and nothing is stored."""
+    """Return a `ServedRun` without a store or statements."""
     nothing: Any = None
     return ServedRun(config, nothing, nothing, SystemClock())

@@ -1,0 +1,252 @@
+"""Last stage of a peer: the loop that feeds inputs to `member.Member` and performs its effects."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+from psyche_p2p import events
+from psyche_p2p.config import run_id
+from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
+from psyche_p2p.coordinator import State
+from psyche_p2p.ids import View
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.effects import (
+    AppendBlock,
+    AskForBlocks,
+    Effect,
+    FetchTargets,
+    FetchUpdate,
+    ForgetRounds,
+    PersistCommitments,
+    Report,
+    Send,
+    SetTimer,
+    Stop,
+)
+from psyche_p2p.member.inputs import (
+    BlocksReceived,
+    HeightReported,
+    Input,
+    LeaveRequested,
+    TimerFired,
+)
+from psyche_p2p.member.member import Member, MemberConfig, PersistedState
+from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.node.log_sync import SyncedLog
+from psyche_p2p.node.options import TrustedBlock
+from psyche_p2p.node.reporting import members_event, phase_event, report_step
+from psyche_p2p.node.services import RunServices
+from psyche_p2p.node.sync.catch_up import BlockPuller, compare_later
+from psyche_p2p.node.tasks import TaskTree, forward
+from psyche_p2p.node.training.local_model import ModelWorker
+from psyche_p2p.wire import Phase
+
+LINGER_S = 3.0
+"""Time that a peer stays after the run's end, so that others can fetch the last block."""
+_LEAVE_TIMEOUT_S = 2.0
+_WAL_PRUNE_INTERVAL = 32  # heights
+_log = get_logger(__name__)
+
+
+def restore_member(services: RunServices, synced: SyncedLog) -> Member:
+    """Build the member's state machine from the synced log, the WAL and stored commitments."""
+    state, wal, config, clock = synced.state, synced.wal, services.run.config, services.local.clock
+    if wal.has_founded(state.genesis) or not synced.is_returning:
+        wal.note_whole()
+    may_be_lost = synced.is_returning and bool(state.open_rounds)
+    commitments = synced.commitments.load(may_be_lost=may_be_lost)
+    member_config = MemberConfig(
+        IdentitySigner(services.local.identity, run_id(config), state.genesis),
+        services.make_join(synced.ready),
+        config.distillation,
+        SignatureChecker(state.genesis),
+        clock.time_ms() - int(clock.monotonic_s() * 1000),
+    )
+    persisted = PersistedState(wal.load(), commitments, wal.is_whole)
+    return Member(member_config, state, synced.history, persisted)
+
+
+class Driver:
+    """IO driver of the sans-IO member: sockets, disk, timers and the trainer process."""
+
+    def __init__(
+        self, services: RunServices, synced: SyncedLog, member: Member, tree: TaskTree
+    ) -> None:
+        self._services = services
+        self._synced = synced
+        self._member = member
+        self._tree = tree
+        self._me = services.local.peer_id
+        self._clock = services.local.clock
+        self._dispatcher = services.local.dispatcher
+        endpoint, directory = services.endpoint, services.directory
+        self._model = ModelWorker(
+            services.run.model,
+            member,
+            services.served,
+            endpoint,
+            directory,
+            services.contributions,
+            self._dispatch,
+        )
+        self._puller = BlockPuller(
+            member, endpoint, directory, tree, self._dispatch, self._dispatcher.inputs.join
+        )
+        self._timer: asyncio.TimerHandle | None = None
+        self._released = asyncio.Event()
+        """Set by each block after which this peer is not an active member."""
+
+    def start(self) -> None:
+        """Start the tasks that produce the member's inputs, and deliver the early envelopes."""
+        services, tree, state = self._services, self._tree, self._member.state
+        services.contributions.genesis = state.genesis
+        self._model.start(tree)
+        services.served.follow(state, View(0))
+        if state.height:
+            services.advertiser.publish_invite_code(TrustedBlock(state.height, state.block_hash))
+        self._dispatcher.emit(phase_event(state))
+        self._dispatcher.emit(members_event(state))
+        tree.start("anti-entropy", self._run_anti_entropy())
+        tree.start("log-watch", self._puller.watch())
+        if not services.directory.join_endpoints():
+            client = services.endpoint.joiner_client
+            tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
+        services.inbox.attach(self._member)
+
+    async def run(self, finished: asyncio.Event) -> None:
+        """Handle inputs until cancelled, and set `finished` once the run is."""
+        member, inputs = self._member, self._dispatcher.inputs
+        await self._perform_all(member.start(self._now_ms()))
+        while True:
+            if member.is_finished:
+                finished.set()
+            event = await inputs.get()
+            await self._perform_all(member.handle(event, self._now_ms()))
+            inputs.task_done()
+
+    async def _perform_all(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            self._perform(effect)
+        await asyncio.sleep(0)  # yield to other tasks, however long the input queue is
+
+    def _perform(self, effect: Effect) -> None:
+        match effect:
+            case Persist(record):
+                self._synced.wal.append(record)
+                self._synced.wal.note_whole()  # a member with an incomplete WAL signs nothing
+            case PersistCommitments(commitments):
+                self._synced.commitments.write(commitments)
+            case Send(envelope):
+                self._services.outbox.send(envelope)
+            case AppendBlock():
+                self._append(effect)
+            case FetchUpdate() | FetchTargets():
+                self._services.contributions.start_check(effect)
+            case ForgetRounds():
+                self._services.contributions.forget_rounds(effect)
+            case AskForBlocks(peer):
+                self._puller.pull_from(peer)
+            case SetTimer(time_ms):
+                self._set_timer(time_ms)
+            case Report(event):
+                self._dispatch(event)
+            case Stop(error):
+                raise error
+            case _:
+                self._model.perform(effect)
+
+    def _dispatch(self, message: Input | events.Event) -> None:
+        self._dispatcher.dispatch(message)
+
+    def _append(self, step: AppendBlock) -> None:
+        """Store a decided block and pass the new state to the services."""
+        services, height, state = self._services, step.decided.block.height, step.after
+        self._synced.log.append(step.decided)
+        if height % _WAL_PRUNE_INTERVAL == 0:
+            self._synced.wal.forget_through(height)
+        for event in report_step(step.before, state, step.decided.block):
+            self._dispatch(event)
+        services.follow(state)
+        block, inviter = TrustedBlock(height, state.block_hash), services.admission.inviter
+        if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
+            _log.info("joining peers can verify the run with this block", trusted_block=str(block))
+            services.advertiser.publish_invite_code(block)
+        elif inviter is not None and inviter.take_spent_voucher(state.roster):
+            services.advertiser.publish_invite_code(block)
+        services.served.follow(state, self._member.view)
+        if not self._is_active(state):
+            self._released.set()
+
+    def _set_timer(self, time_ms: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        # fire slightly late: consensus compares whole milliseconds
+        delay_s = max(0, time_ms - self._now_ms()) / 1000 + 0.001
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(delay_s, self._dispatch, TimerFired())
+
+    async def _run_anti_entropy(self) -> None:
+        """Reconcile statements with one member after another, until cancelled."""
+        services, statements = self._services, self._services.served.statements
+        interval_s = services.run.config.network.anti_entropy_s
+        core = AntiEntropy(statements, interval_s, random.SystemRandom().choice)
+        services.directory.on_moved.append(core.forgive)
+        reconciler = Reconciler(
+            statements,
+            core,
+            services.endpoint.client,
+            self._clock,
+            services.directory.members,
+            lambda _, blocks: self._dispatch(BlocksReceived(blocks)),
+            lambda peer, height: self._dispatch(HeightReported(peer, height)),
+        )
+        await reconciler.run()
+
+    async def shut_down(self, stop: asyncio.Event) -> None:
+        """Leave an unfinished run, or complete the last work and linger for slower peers."""
+        if not self._member.is_finished:
+            _log.info("leaving")
+            await self.leave("told to stop")
+            return
+        clock = asyncio.get_running_loop().time
+        until_s = clock() + LINGER_S
+        await self._finish_work(stop)
+        rounds = self._member.history.closed_count
+        self._dispatcher.emit(events.Finished(rounds))
+        _log.info("the run is finished", rounds=rounds)
+        await self._model.deliver(stop)
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(stop.wait(), max(0.0, until_s - clock()))
+
+    async def _finish_work(self, stop: asyncio.Event) -> None:
+        """Wait until the final weights are evaluated and saved, or until `stop` is set.
+
+        The work may depend on peers that have left, in which case it never ends.
+        """
+        done = asyncio.Event()
+
+        async def finish() -> None:
+            await self._model.drain()
+            done.set()
+
+        self._tree.start("last-work", finish())
+        self._tree.start("stop-last-work", forward(stop, done))
+        await self._tree.wait(done)
+
+    async def leave(self, reason: str) -> None:
+        """Announce that this peer leaves, and wait briefly for a block that records it."""
+        self._dispatch(LeaveRequested(reason))
+        if self._is_active(self._member.state):
+            self._released.clear()
+            try:
+                await asyncio.wait_for(self._released.wait(), _LEAVE_TIMEOUT_S)
+            except asyncio.TimeoutError:
+                _log.info("left before a block recorded it; the run will drop this peer")
+
+    def _is_active(self, state: State) -> bool:
+        return any(member.peer == self._me for member in state.active_members)
+
+    def _now_ms(self) -> int:
+        return int(self._clock.monotonic_s() * 1000)

@@ -1,0 +1,173 @@
+"""Second stage of a peer: open the run's blob store and servers, and announce them in the DHT."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+
+from psyche_p2p import events
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.config import run_id
+from psyche_p2p.coordinator import State
+from psyche_p2p.ids import SchemaHash
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.spec.schema import schema_hash
+from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
+from psyche_p2p.net.mdns import advertising_on_lan
+from psyche_p2p.net.relay.client import RelayUser
+from psyche_p2p.node.connect import Admission, Connection, LocalPeer, LocalRun
+from psyche_p2p.node.inbox import Inbox
+from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.network.invite_code import (
+    describe_voucher,
+    format_invite_code,
+    make_invite_code,
+)
+from psyche_p2p.node.network.join import Network, announce, locate, make_join
+from psyche_p2p.node.network.outbox import Outbox
+from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.options import Reached, TrustedBlock
+from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.wire import Join, PeerRecord
+
+_log = get_logger(__name__)
+
+
+class Advertiser:
+    """Holder of this peer's current DHT record, and publisher of the run's invite code."""
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        connection: Connection,
+        endpoint: BulkEndpoint,
+        record: PeerRecord,
+        advertise_on_lan: Callable[[str], None] | None,
+    ) -> None:
+        self._local = local
+        self._network = connection.network
+        self._inviter = connection.admission.inviter
+        self._config = connection.run.config
+        self._options = connection.run.options
+        self._endpoint = endpoint
+        self.record = record
+        self._advertise_on_lan = advertise_on_lan
+
+    async def locate(self, record: PeerRecord) -> PeerRecord:
+        """Return `record` with this peer's current addresses, which later invite codes name."""
+        self.record = await locate(self._network, self._options, self._endpoint, record)
+        return self.record
+
+    def publish_invite_code(self, block: TrustedBlock | None) -> None:
+        """Publish the run's invite code. Only the terminal gets one that holds an invitation."""
+        is_direct, me = self._options.reach.how is not Reached.RELAY, self._local.peer_id
+        own = (f"{address}/p2p/{me}" for address in self.record.addresses if is_direct)
+        addresses = (*map(parse_multiaddr, own), *self._options.bootstrap[:1])
+        code = make_invite_code(run_id(self._config), addresses, block)
+        if code is None:
+            return
+        members, inviter, text = self._config.members, self._inviter, format_invite_code(code)
+        self._local.dispatcher.emit(events.Invited(text, "open" if members.open else "invitation"))
+        founders = 0 if block else members.init_min_members - 1
+        if inviter is not None and (founders or not members.open):
+            voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, founders))
+            secret = format_invite_code(replace(code, voucher=voucher))
+            _log.info(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
+        elif members.open:
+            _log.info(f"others join with: psyche-peer join {text}")
+        if self._advertise_on_lan is not None:
+            token = b"" if inviter is None else inviter.lan_token
+            self._advertise_on_lan(format_invite_code(replace(code, lan_token=token)))
+
+
+@dataclass(frozen=True, slots=True)
+class RunServices:
+    """Everything that serves a run before its block log is synced."""
+
+    local: LocalPeer
+    network: Network
+    admission: Admission
+    run: LocalRun
+    schema: SchemaHash
+    served: ServedRun
+    inbox: Inbox
+    outbox: Outbox
+    relay_user: RelayUser
+    endpoint: BulkEndpoint
+    directory: PeerDirectory
+    contributions: Contributions
+    advertiser: Advertiser
+
+    def follow(self, state: State) -> None:
+        """Update which peers are trusted and served."""
+        self.directory.follow(state)
+        gatekeeper, me = self.endpoint.gatekeeper, self.local.peer_id
+        if state.is_delegate(me) and gatekeeper.roster.accounts.find(me) is None:
+            _log.info(
+                "joined as a delegate: one machine of a member trains at a time, the rest stand by",
+                member=state.principal_of(me),
+            )
+        gatekeeper.roster = state.roster
+
+    def make_join(self, ready: Ready | None) -> Join:
+        """Build this peer's join request, with its ticket."""
+        join = make_join(self.run.options, ready, self.local.certificate.fingerprint, self.schema)
+        return replace(join, ticket=self.admission.ticket)
+
+
+async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connection) -> RunServices:
+    """Start serving the run. The servers live on `stack`."""
+    network, admission, run = connection.network, connection.admission, connection.run
+    config, options, dispatcher = run.config, run.options, local.dispatcher
+    ours, inbox = run_id(config), Inbox(config, dispatcher)
+    store = BlobStore.open(run.folder.store, options.store_bytes)
+    statements = StatementPool(ours, inbox.is_member, NO_FRONTIER, inbox.on_envelope)
+    served = ServedRun(config, store, statements, local.clock)
+    served.history = dispatcher.history.run_history
+    schema, user = schema_hash(served.model_schema), RelayUser(local.identity, ours)
+    endpoint = await stack.enter_async_context(
+        BulkEndpoint(
+            options.listen,
+            Credentials(user, local.certificate, connection.trust, admission.ticket),
+            served,
+            local.clock,
+            options.parameters_bytes_per_s,
+            admission.inviter,
+        )
+    )
+    book = endpoint.swarm.book
+    book.on_ban = lambda peer, what: dispatcher.emit(events.PeerFaulted(peer, what))
+    directory = PeerDirectory(
+        ours, local.peer_id, network.discovery, connection.trust, endpoint.members.renew
+    )
+    directory.on_moved.append(book.forgive)
+    contributions = Contributions(
+        config, schema, store, endpoint.swarm, directory, dispatcher.dispatch
+    )
+    stack.push_async_callback(contributions.close)
+    run.model.open_mirror(endpoint, directory)
+    record = await announce(network, options, config, endpoint, local.certificate, dispatcher.emit)
+    advertise_on_lan = None
+    if options.advertises_on_lan:
+        advertise_on_lan = await stack.enter_async_context(advertising_on_lan(local.peer_id))
+    advertiser = Advertiser(local, connection, endpoint, record, advertise_on_lan)
+    if options.run_file is not None and not run.folder.log.exists():
+        advertiser.publish_invite_code(None)  # genesis may need more founders
+    return RunServices(
+        local=local,
+        network=network,
+        admission=admission,
+        run=run,
+        schema=schema,
+        served=served,
+        inbox=inbox,
+        outbox=Outbox(statements),
+        relay_user=user,
+        endpoint=endpoint,
+        directory=directory,
+        contributions=contributions,
+        advertiser=advertiser,
+    )
