@@ -1,1 +1,1 @@
-"""A network of peers on one machine: started, watched, disturbed, judged and ended."""
+"""Local test networks: launch, supervise, disrupt and evaluate peers on one machine."""

@@ -1,4 +1,4 @@
-"""Shows a network while it runs: a table that stays in place, or a line now and then."""
+"""Progress display for a local network: a live table, or periodic log lines."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ _COLUMNS = ("peer", "tier", "phase", "round", "loss", "tok/s", "MB out", "MB in"
 
 
 class Display(Protocol):
-    """What the supervisor shows progress on."""
+    """The supervisor's progress output."""
 
     def show(self, peers: Sequence[Peer], seconds: float) -> None:
-        """Take a look at the peers; whether it is time to say something is not the caller's."""
+        """Refresh the display; implementations limit their own rate."""
 
-    def say(self, line: str) -> None:
-        """Something that happened."""
+    def print_line(self, line: str) -> None:
+        """Print a one-off message."""
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
+        """Restore the terminal."""
 
 
 class Lines:
@@ -44,9 +44,9 @@ class Lines:
     def show(self, peers: Sequence[Peer], seconds: float) -> None:
         if seconds >= self._next_s:
             self._next_s = seconds + _LINE_EVERY_S
-            self.say(f"{seconds:5.0f} s  {progress(peers, self._rounds)}")
+            self.print_line(f"{seconds:5.0f} s  {progress(peers, self._rounds)}")
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         self._stream.write(f"{line}\n")
         self._stream.flush()
 
@@ -55,7 +55,7 @@ class Lines:
 
 
 class LiveTable:
-    """A table of all peers that is drawn again in place."""
+    """A table of all peers, redrawn in place."""
 
     def __init__(self, stream: TextIO, rounds: int) -> None:
         self._rounds = rounds
@@ -75,7 +75,7 @@ class LiveTable:
             table.add_row(*_row(peer))
         self._live.update(table, refresh=True)
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         self._live.console.print(line, markup=False, highlight=False)
 
     def close(self) -> None:
@@ -83,14 +83,14 @@ class LiveTable:
 
 
 def make_display(headless: bool, rounds: int) -> Display:
-    """A table where somebody looks, lines elsewhere."""
+    """Return a live table on a terminal, and log lines otherwise."""
     if headless or not sys.stdout.isatty():
         return Lines(sys.stdout, rounds)
     return LiveTable(sys.stdout, rounds)
 
 
 def progress(peers: Sequence[Peer], rounds: int) -> str:
-    """Where the network is, in one line."""
+    """Describe the network's progress in one line."""
     tallies = [peer.tally for peer in peers]
     closed = set[int]().union(*(tally.accepted for tally in tallies))
     up = sum(peer.is_up for peer in peers)
@@ -106,13 +106,13 @@ def progress(peers: Sequence[Peer], rounds: int) -> str:
 
 
 def laggards(peers: Sequence[Peer]) -> str:
-    """Who is how far, for the one line that says why we give up."""
+    """Describe each unfinished peer's progress, for the timeout message."""
     return ", ".join(
-        f"peer {peer.number} {_standing(peer)}" for peer in peers if peer.exit_code is None
+        f"peer {peer.number} {_describe_progress(peer)}" for peer in peers if peer.exit_code is None
     )
 
 
-def _standing(peer: Peer) -> str:
+def _describe_progress(peer: Peer) -> str:
     tally = peer.tally
     if not peer.is_up:
         return "waits for the first"
@@ -133,7 +133,7 @@ def _row(peer: Peer) -> tuple[str, ...]:
         f"{tally.tokens_per_s:.0f}",
         f"{tally.sent_bytes / 1e6:.1f}",
         f"{tally.received_bytes / 1e6:.1f}",
-        roots[0][:8] if roots else "-",  # of the smallest model: what all of them share
+        roots[0][:8] if roots else "-",  # the smallest tier's, which all peers hold
         str(peer.kills or "-"),
     )
 

@@ -1,4 +1,4 @@
-"""A local network: the peers' homes and commands, and who lets them run and ends them all."""
+"""A local network's home directories and command lines, and the supervisor that runs it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psyche_p2p.errors import LocalError
 from psyche_p2p.identity import save_key
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.localnet.display import Display, Lines, laggards
-from psyche_p2p.localnet.outcome import Outcome, judge
+from psyche_p2p.localnet.outcome import Outcome, evaluate_run
 from psyche_p2p.localnet.peer import Peer, Tally, end_all
 from psyche_p2p.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
 from psyche_p2p.localnet.wan.network import Wan
@@ -25,10 +25,10 @@ _TICK_S = 0.1
 
 
 class LocalNetwork:
-    """The peers of one network.
+    """The peers of one local network.
 
-    The first peer is given the run's file and no address; every other one the first peer's address
-    and the run's id, and nothing else, as a newcomer on another machine would be.
+    The first peer gets the run file. The others get only a bootstrap address and the run id, as a
+    peer on another machine would.
     """
 
     def __init__(
@@ -38,31 +38,31 @@ class LocalNetwork:
         folder: Path,
         wan: Wan | None,
         programs: Mapping[int, Sequence[str]] | None = None,
-        words: Mapping[int, Sequence[str]] | None = None,
+        arguments: Mapping[int, Sequence[str]] | None = None,
     ) -> None:
-        """`programs` and `words`: what starts a peer instead, and what it is told besides."""
+        """By peer number, `programs` replaces the executable and `arguments` adds options."""
         self.plan = plan
         self.config = config
         self.folder = folder
         self._wan = wan
         self._programs = programs or {}
-        self._words = words or {}
+        self._arguments = arguments or {}
         self.peers: list[Peer] = []
 
     def assemble(self) -> list[Peer]:
-        """Everyone, with a home and a key, and not started yet."""
+        """Create every peer's home directory and key, without starting any."""
         write_run_file(self.config, self.folder / RUN_FILE)
         self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
         return self.peers
 
     def add(self, tier: int) -> Peer:
-        """Another trainer, which has never been here."""
+        """Create an additional trainer with a new identity."""
         peer = self._make_trainer(len(self.peers), tier)
         self.peers.append(peer)
         return peer
 
     def start(self, peer: Peer) -> None:
-        """Start a peer, for the first time or again."""
+        """Start or restart a peer."""
         command = self._command(peer)
         if self._wan is not None:
             command = self._wan.command(peer.number, command)
@@ -88,36 +88,36 @@ class LocalNetwork:
 
     def _command(self, peer: Peer) -> list[str]:
         host = self._wan.addresses[peer.number] if self._wan is not None else _LOOPBACK
-        words = ["--home", str(peer.home), "--listen", f"{host}:0"]
-        words += ["--events", str(peer.events_path), "--dashboard-port", "off", "--yes"]
+        argv = ["--home", str(peer.home), "--listen", f"{host}:0"]
+        argv += ["--events", str(peer.events_path), "--dashboard-port", "off", "--yes"]
         others = [other for other in self.peers if other is not peer and other.is_up]
         known = [address for other in others for address in other.tally.addresses]
         if peer.number > 0:
-            known += self.peers[0].tally.addresses  # where it was, if nobody is up
-            words += ["--run", run_id(self.config).hex()]
+            known += self.peers[0].tally.addresses  # its last address, if no peer is up
+            argv += ["--run", run_id(self.config).hex()]
         else:
-            words += ["--run-file", str(self.folder / RUN_FILE)]
-        words += ["--bootstrap", known[0]] if known else []
+            argv += ["--run-file", str(self.folder / RUN_FILE)]
+        argv += ["--bootstrap", known[0]] if known else []
         program = self._programs.get(peer.number, self.plan.program)
-        own = self._words.get(peer.number, ())
+        own = self._arguments.get(peer.number, ())
         if peer.tally.role == "witness":
-            return [*program, "witness", *words, *own]
-        words += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
+            return [*program, "witness", *argv, *own]
+        argv += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
         if self.plan.data_dir is not None:
-            words += ["--data-dir", str(self.plan.data_dir)]
+            argv += ["--data-dir", str(self.plan.data_dir)]
         for host in list_mirror_hosts(self.config):
-            words += ["--allow-host", host]
+            argv += ["--allow-host", host]
         if self.plan.checkpoint is not None:
-            words += ["--checkpoint", str(self.plan.checkpoint)]
+            argv += ["--checkpoint", str(self.plan.checkpoint)]
         if self.plan.base:
             precisions = self.plan.base_precision
-            words += ["--base", self.plan.base]
-            words += ["--base-precision", precisions[peer.number % len(precisions)]]
-        return [*program, "start", *words, *own]
+            argv += ["--base", self.plan.base]
+            argv += ["--base-precision", precisions[peer.number % len(precisions)]]
+        return [*program, "start", *argv, *own]
 
 
 class Supervisor:
-    """One network that is assembled, from its first peer's start to its last peer's end."""
+    """The supervisor of an assembled network, from the first start to the last exit."""
 
     def __init__(self, network: LocalNetwork, display: Display) -> None:
         self._network = network
@@ -129,14 +129,14 @@ class Supervisor:
         self._progress: tuple[int, ...] = ()
 
     def run(self, rounds_wanted: int) -> Outcome:
-        """Run the network to its end, or until it is interrupted, and judge it."""
+        """Run the network until it finishes or is interrupted, and evaluate it."""
         self._began_s = self._progressed_s = time.monotonic()
         is_interrupted = False
         peers = self._network.peers
         try:
             self._network.start(peers[0])
             while not self._is_over():
-                self._turn()
+                self._poll()
                 time.sleep(_TICK_S)
         except KeyboardInterrupt:
             is_interrupted, rounds_wanted = True, 0
@@ -146,7 +146,7 @@ class Supervisor:
             for peer in peers:
                 peer.close()
         seconds = time.monotonic() - self._began_s
-        return judge(peers, self._problems, rounds_wanted, seconds, is_interrupted)
+        return evaluate_run(peers, self._problems, rounds_wanted, seconds, is_interrupted)
 
     def _is_over(self) -> bool:
         if self._problems:
@@ -156,7 +156,7 @@ class Supervisor:
             return True
         return all(peer.exit_code == 0 for peer in self._network.peers)
 
-    def _turn(self) -> None:
+    def _poll(self) -> None:
         for peer in self._network.peers:
             if peer.update():
                 self._on_end(peer)
@@ -164,21 +164,21 @@ class Supervisor:
             for peer in self._network.peers:
                 if not peer.is_up and peer.exit_code is None:
                     self._network.start(peer)
-        self._look_for_progress()
+        self._check_progress()
         self._kill_one_if_due()
         self._display.show(self._network.peers, time.monotonic() - self._began_s)
 
     def _on_end(self, peer: Peer) -> None:
         if peer.exit_code != 0:
-            words = peer.last_words()
+            last_line = peer.last_log_line()
             self._problems.append(
-                f"peer {peer.number} ended with exit code {peer.exit_code}: {words}"
+                f"peer {peer.number} ended with exit code {peer.exit_code}: {last_line}"
             )
         elif peer.tally.finished_at is None:
             self._problems.append(f"peer {peer.number} ended before the run was finished")
 
-    def _look_for_progress(self) -> None:
-        """Give up if nothing that leads to the end has happened for long."""
+    def _check_progress(self) -> None:
+        """Record a problem if the run has stalled for `give_up_after_s`."""
         tallies = [peer.tally for peer in self._network.peers]
         progress = (
             sum(tally.has_started for tally in tallies),
@@ -197,7 +197,7 @@ class Supervisor:
             )
 
     def _kill_one_if_due(self) -> None:
-        """Kill a random peer and start it again, once all have come back from the last time."""
+        """Kill and restart a random peer, once all have recovered from the previous kill."""
         every_s, now_s = self._plan.kill_every_s, time.monotonic()
         if every_s is None or not all(p.is_up and p.tally.is_in_step for p in self._network.peers):
             return
@@ -209,14 +209,14 @@ class Supervisor:
             return
         self._next_kill_s = now_s + every_s
         peer = self._random.choice(self._network.peers)
-        self._display.say(f"killing peer {peer.number} ({short_id(peer.tally.peer)})")
+        self._display.print_line(f"killing peer {peer.number} ({short_id(peer.tally.peer)})")
         peer.kill()
         peer.kills += 1
         self._network.start(peer)
 
 
 def train_to_end(network: LocalNetwork) -> list[Peer]:
-    """Train all rounds, with a line now and then; LocalError if anything was wrong."""
+    """Train all rounds with periodic progress lines; raise LocalError on any problem."""
     peers, rounds = network.assemble(), network.config.run.total_rounds
     outcome = Supervisor(network, Lines(sys.stderr, rounds)).run(rounds)
     if outcome.interrupted:

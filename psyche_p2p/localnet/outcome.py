@@ -1,4 +1,4 @@
-"""What came of a run: the figures that `--json` writes, and everything that is wrong with it."""
+"""The outcome of a local run: the figures that `--json` writes, and the problems found."""
 
 from __future__ import annotations
 
@@ -49,28 +49,28 @@ class Outcome:
     events: dict[str, list[dict[str, Any]]]
 
 
-def judge(
+def evaluate_run(
     peers: Sequence[Peer],
     problems: Sequence[str],
     rounds_wanted: int,
     seconds: float,
     is_interrupted: bool,
 ) -> Outcome:
-    """Add what only the end shows to the problems found on the way."""
+    """Build the outcome, adding the end-of-run checks to `problems`."""
     tallies = [peer.tally for peer in peers]
     differences = find_differences(tallies)
     root = last_root(tallies)
-    found = [*problems, *differences[:_MOST_SHOWN], *_shortcomings(peers)]
+    all_problems = [*problems, *differences[:_MOST_SHOWN], *_final_checks(peers)]
     rounds = len(_closed_rounds(tallies))
-    if not found and rounds < rounds_wanted:
-        found.append(f"{rounds} rounds were closed, {rounds_wanted} were wanted")
+    if not all_problems and rounds < rounds_wanted:
+        all_problems.append(f"{rounds} rounds were closed, {rounds_wanted} were wanted")
     first, last = _losses(tallies)
     sent_bytes = fmean(tally.sent_bytes for tally in tallies)
     shares = [share for tally in tallies if (share := tally.training_share) is not None]
     return Outcome(
-        ok=not found and not is_interrupted,
+        ok=not all_problems and not is_interrupted,
         interrupted=is_interrupted,
-        problems=tuple(found),
+        problems=tuple(all_problems),
         rounds=rounds,
         roots_equal=bool(root) and not differences,
         param_root=root,
@@ -85,7 +85,7 @@ def judge(
     )
 
 
-def _shortcomings(peers: Sequence[Peer]) -> Iterator[str]:
+def _final_checks(peers: Sequence[Peer]) -> Iterator[str]:
     rounds = _closed_rounds([peer.tally for peer in peers])
     ends = {peer.tally.finished_at for peer in peers} - {None}
     if len(ends) > 1:
@@ -106,15 +106,17 @@ class Wait:
     """The time from the end of one round to that of the next."""
 
     round: int
-    """The later one."""
+    """The later round."""
     began_ms: int
     seconds: float
 
 
 def list_waits(tallies: Iterable[Tally]) -> list[Wait]:
-    """How long each round took, by whoever first said that it was closed."""
-    said = sorted(((n, ms) for tally in tallies for n, ms in tally.closed_ms.items()), reverse=True)
-    closed_ms = dict(said)  # of several times of one round the first stays
+    """Return each round's duration, using the earliest report of each closing."""
+    closings = sorted(
+        ((n, ms) for tally in tallies for n, ms in tally.closed_ms.items()), reverse=True
+    )
+    closed_ms = dict(closings)  # keeps each round's earliest time
     return [
         Wait(later, closed_ms[earlier], (closed_ms[later] - closed_ms[earlier]) / 1000)
         for earlier, later in pairwise(sorted(closed_ms))
@@ -122,30 +124,30 @@ def list_waits(tallies: Iterable[Tally]) -> list[Wait]:
 
 
 def find_differences(tallies: Sequence[Tally]) -> list[str]:
-    """One line for every difference of `locate_differences`."""
+    """Return the descriptions of `locate_differences`, sorted."""
     differences = locate_differences(tallies)
     return [differences[place] for place in sorted(differences)]
 
 
 def locate_differences(tallies: Sequence[Tally]) -> dict[tuple[int, int], str]:
-    """The rounds and tier levels at which two peers, or a peer and the log, differ, and how.
+    """Describe parameter root mismatches among peers and block logs, by round and tier level.
 
-    Roots are listed from the smallest model up, so two lists agree where both have an entry.
+    Roots are listed from the smallest model up, so two lists must agree where both have an entry.
     """
     first: dict[tuple[int, int], tuple[str, str]] = {}
     differences = {}
-    for place, who, root in _all_roots(tallies):
-        other, expected = first.setdefault(place, (who, root))
+    for place, source, root in _all_roots(tallies):
+        other, expected = first.setdefault(place, (source, root))
         if root != expected and place not in differences:
             differences[place] = (
                 f"after round {place[0]}, level {place[1]}: {other} has root "
-                f"{expected[:_ROOT_DIGITS]} and {who} has {root[:_ROOT_DIGITS]}"
+                f"{expected[:_ROOT_DIGITS]} and {source} has {root[:_ROOT_DIGITS]}"
             )
     return differences
 
 
 def last_root(tallies: Iterable[Tally]) -> str:
-    """The root of the largest model anybody holds after the last round; empty without any."""
+    """Return the root of the largest tier held after the last round; empty if there is none."""
     held = [(number, len(roots), roots) for t in tallies for number, roots in t.roots.items()]
     _, _, roots = max(held, default=(0, 0, ()))
     return roots[-1] if roots else ""
@@ -154,11 +156,11 @@ def last_root(tallies: Iterable[Tally]) -> str:
 def _all_roots(tallies: Sequence[Tally]) -> Iterator[tuple[tuple[int, int], str, str]]:
     for tally in tallies:
         name = f"peer {short_id(tally.peer)}"
-        for who, by_round in ((name, tally.roots), (f"the log of {name}", tally.agreed_roots)):
+        for source, by_round in ((name, tally.roots), (f"the log of {name}", tally.agreed_roots)):
             for number, roots in by_round.items():
                 for level, root in enumerate(roots):
-                    if root.strip("0"):  # zeros stand where nobody holds a tier
-                        yield (number, level), who, root
+                    if root.strip("0"):  # zeros mark a tier that no peer holds
+                        yield (number, level), source, root
 
 
 def _closed_rounds(tallies: Sequence[Tally]) -> set[int]:
@@ -166,7 +168,7 @@ def _closed_rounds(tallies: Sequence[Tally]) -> set[int]:
 
 
 def _losses(tallies: Sequence[Tally]) -> tuple[float | None, float | None]:
-    """The mean training loss of the first and of the last rounds: a quarter each, at most eight."""
+    """Return the mean training loss of the first and last quarter, at most eight rounds each."""
     rounds = sorted(set[int]().union(*(tally.losses for tally in tallies)))
     window = max(1, min(_LOSS_WINDOW, len(rounds) // 4))
     ends = [
@@ -178,7 +180,7 @@ def _losses(tallies: Sequence[Tally]) -> tuple[float | None, float | None]:
 
 
 def _heldout(tallies: Sequence[Tally]) -> dict[str, float]:
-    """By tier, after the last round at which it was measured."""
+    """Return the latest held-out loss of each tier."""
     newest: dict[int, tuple[int, float]] = {}
     for tally in tallies:
         for event in tally.noted:
@@ -209,25 +211,25 @@ def _events(peers: Sequence[Peer]) -> dict[str, list[dict[str, Any]]]:
         "drops": [asdict(event) for event in changes if event.what == "dropped"],
         "ejections": [asdict(event) for event in changes if event.what == "ejected"],
         "withdrawals": [asdict(event) for event in changes if event.what == "withdrew"],
-        "restarts": _told_by(tallies, Restarted),
-        "accusations": _told_by(tallies, PeerFaulted),
-        "audits": _told_by(tallies, Audited),
-        "left_out": _told_by(tallies, UpdateExcluded),
-        "resyncs": _told_by(tallies, Resynced),
-        "divergences": _told_by(tallies, Diverged),
+        "restarts": _collect_events(tallies, Restarted),
+        "accusations": _collect_events(tallies, PeerFaulted),
+        "audits": _collect_events(tallies, Audited),
+        "left_out": _collect_events(tallies, UpdateExcluded),
+        "resyncs": _collect_events(tallies, Resynced),
+        "divergences": _collect_events(tallies, Diverged),
         "kills": [{"by": peer.tally.peer, "count": peer.kills} for peer in peers if peer.kills],
     }
 
 
 def _member_changes(tallies: Sequence[Tally]) -> list[MemberChanged]:
-    """Everyone reports what is in the log: an event counts as often as its best reporter has it."""
+    """Deduplicate membership changes, which all peers report, by their maximum count per peer."""
     changes: Counter[MemberChanged] = Counter()
     for tally in tallies:
         changes |= Counter(event for event in tally.noted if isinstance(event, MemberChanged))
     return list(changes.elements())
 
 
-def _told_by(tallies: Sequence[Tally], kind: type[Event]) -> list[dict[str, Any]]:
+def _collect_events(tallies: Sequence[Tally], kind: type[Event]) -> list[dict[str, Any]]:
     return [
         {"by": tally.peer, **asdict(event)}
         for tally in tallies
@@ -237,12 +239,12 @@ def _told_by(tallies: Sequence[Tally], kind: type[Event]) -> list[dict[str, Any]
 
 
 def _rounded(value: float | None, digits: int) -> float | None:
-    """None for what JSON has no number for."""
+    """Round a value; return None if JSON cannot represent it."""
     return None if value is None or not isfinite(value) else round(value, digits)
 
 
 def summary_lines(outcome: Outcome) -> Iterator[str]:
-    """The outcome for people."""
+    """Yield a human-readable summary."""
     yield f"rounds          {outcome.rounds} in {outcome.seconds:.1f} s"
     if outcome.loss_first is not None and outcome.loss_last is not None:
         yield f"training loss   {outcome.loss_first:.4f} -> {outcome.loss_last:.4f}"

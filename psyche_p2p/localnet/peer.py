@@ -1,6 +1,6 @@
-"""One peer of a local network: its process, and what its events add up to.
+"""One peer of a local network: its process, and the totals of its events.
 
-The process is in a group of its own, and dead when we are.
+The process runs in its own process group and dies with the supervisor.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from psyche_p2p.events import (
     Trained,
 )
 from psyche_p2p.ids import PeerId
-from psyche_p2p.net.libp2p.launch import dying_with_us
+from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.observe.event_log import EventTail
 
 _GRACE_S = 5.0
@@ -45,24 +45,24 @@ _TRAIN = "TRAIN"
 
 @dataclass(slots=True)
 class Tally:
-    """A peer as its own events describe it, over all the processes it was."""
+    """A peer's state, accumulated from its events across restarts."""
 
     peer: PeerId
     tier: int
     role: Literal["trainer", "witness"]
     addresses: tuple[str, ...] = ()
-    """Of the process that runs now; empty until it listens."""
+    """The current process's addresses; empty until it listens."""
     has_started: bool = False
     run_id: str = ""
     phase: str = ""
     has_trained: bool = False
-    """Whether it has ever seen the run train."""
+    """True once it has seen the TRAIN phase."""
     is_in_step: bool = False
-    """Whether the process that runs now has seen a round close that no earlier one had."""
+    """True once the current process has seen a new round close."""
     accepted: dict[int, tuple[PeerId, ...]] = field(default_factory=dict)
-    """By closed round: whose contributions it has."""
+    """The accepted trainers of each closed round."""
     closed_ms: dict[int, int] = field(default_factory=dict)
-    """By closed round: when it first said so."""
+    """The time at which it first reported each round closed."""
     last_round: int | None = None
     param_round: int | None = None
     losses: dict[int, float] = field(default_factory=dict)
@@ -71,15 +71,15 @@ class Tally:
     train_phase_ms: int = 0
     roots: dict[int, tuple[str, ...]] = field(default_factory=dict)
     contradicted: set[int] = field(default_factory=set)
-    """After which rounds it had other parameters than it had said before it was restarted."""
+    """Rounds whose parameter roots differed before and after a restart."""
     agreed_roots: dict[int, tuple[str, ...]] = field(default_factory=dict)
     finished_at: int | None = None
     noted: list[Event] = field(default_factory=list)
-    """The rare events, for the summary: members, accusations, restarts, and the like."""
+    """Rare events for the summary: membership changes, faults, restarts and so on."""
     _earlier_bytes: tuple[int, int] = (0, 0)
     _current_bytes: tuple[int, int] = (0, 0)
     _counted_until_ms: int | None = None
-    """While the run trains: up to where `train_phase_ms` has counted."""
+    """During TRAIN, the time up to which `train_phase_ms` is accumulated."""
 
     @property
     def sent_bytes(self) -> int:
@@ -91,11 +91,11 @@ class Tally:
 
     @property
     def training_share(self) -> float | None:
-        """How much of the _TRAIN phase its trainer trained; None without such a phase."""
+        """The fraction of the TRAIN phase spent training; None before that phase."""
         return self.training_s * 1000 / self.train_phase_ms if self.train_phase_ms else None
 
     def on_launch(self) -> None:
-        """A new process begins: what is true only of a process is forgotten."""
+        """Reset per-process state for a new process."""
         self.addresses, self.is_in_step, self.phase = (), False, ""
         self._counted_until_ms = None
         sent, received = self._current_bytes
@@ -103,7 +103,7 @@ class Tally:
         self._current_bytes = (0, 0)
 
     def on_event(self, recorded: Recorded) -> None:
-        """Add what a line says."""
+        """Add an event."""
         self._count_train_phase(recorded.time_ms)
         match recorded.event:
             case Started(addresses=addresses):
@@ -135,7 +135,7 @@ class Tally:
 
     def _on_round_closed(self, number: int, trainers: tuple[PeerId, ...]) -> None:
         self.accepted[number] = trainers
-        if self.last_round is None or number > self.last_round:  # not a log that is read again
+        if self.last_round is None or number > self.last_round:  # not a replay of the block log
             self.last_round, self.is_in_step = number, True
 
     def _on_applied(self, number: int, roots: tuple[str, ...]) -> None:
@@ -155,7 +155,7 @@ class Tally:
 
 
 class Peer:
-    """A peer with its home folder, its log, its events, and its process once there is one."""
+    """A peer's home directory, log, events and process."""
 
     def __init__(self, number: int, tally: Tally, home: Path) -> None:
         self.number = number
@@ -164,7 +164,7 @@ class Peer:
         self.log_path = home.with_name(f"{home.name}.log")
         self.events_path = home / "events.jsonl"
         self.exit_code: int | None = None
-        """Of the last process that ended and was not ended by us."""
+        """The exit code of the last process that was not killed by the supervisor."""
         self.is_up = False
         self.kills = 0
         self._tail = EventTail(self.events_path)
@@ -172,7 +172,7 @@ class Peer:
 
     @property
     def pid(self) -> int:
-        """Of its newest process."""
+        """The pid of its newest process."""
         assert self._process is not None, "never started"
         return self._process.pid
 
@@ -183,7 +183,7 @@ class Peer:
             raise ResourceError(f"there is no program {command[0]!r}", "remove .venv, try again")
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                dying_with_us([program, *command[1:]]),
+                with_parent_death_signal([program, *command[1:]]),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -193,45 +193,45 @@ class Peer:
         self.tally.on_launch()
 
     def update(self) -> bool:
-        """Learn what the peer did; True once, when its process has ended."""
+        """Read new events and poll the process; return True once, when it has exited."""
         has_ended = self.is_up and self._process is not None and self._process.poll() is not None
-        self._read_events()  # after the poll, so that last words are heard
+        self._read_events()  # after the poll, so that the final events are read
         if has_ended and self._process is not None:
             self.exit_code = self._process.returncode
-            self._bury()
+            self._kill_group()
         return has_ended
 
     def interrupt(self) -> None:
-        """Ask it to leave, as Ctrl-C would."""
+        """Send SIGINT, as Ctrl-C would."""
         if self.is_up and self._process is not None:
             self._process.send_signal(signal.SIGINT)
 
     def kill(self) -> None:
-        """End the process and all of its group, at once."""
+        """Kill the process and its whole group."""
         if self.is_up and self._process is not None:
             self._process.kill()
             self._process.wait()
-            self._bury()
-            self._read_events()  # before the next process is anybody
+            self._kill_group()
+            self._read_events()  # before a new process appends its own
 
     def close(self) -> None:
         self._tail.close()
 
     def error_lines(self) -> list[str]:
-        """The lines of its log that tell of an error."""
+        """Return the error lines of its log."""
         return find_error_lines(self.log_path)
 
-    def last_words(self) -> str:
-        """The last line of its log that says something."""
+    def last_log_line(self) -> str:
+        """Return the last non-empty line of its log."""
         kept = deque((line for line in _read_lines(self.log_path) if line), maxlen=1)
-        return kept[0] if kept else "it said nothing"
+        return kept[0] if kept else "its log is empty"
 
     def _read_events(self) -> None:
         for recorded in self._tail.read():
             self.tally.on_event(recorded)
 
-    def _bury(self) -> None:
-        """End what the process started and left behind."""
+    def _kill_group(self) -> None:
+        """Kill any children that the process left behind."""
         assert self._process is not None
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
@@ -239,7 +239,7 @@ class Peer:
 
 
 def find_error_lines(log: Path) -> list[str]:
-    """The lines of a peer's log that tell of an error, not those that only contain the word."""
+    """Return a log's error lines, ignoring lines that merely contain the word."""
     return [line for line in _read_lines(log) if _ERROR_LINE.match(line)]
 
 
@@ -252,7 +252,7 @@ def _read_lines(path: Path) -> list[str]:
 
 
 def end_all(peers: Sequence[Peer], grace_s: float = _GRACE_S) -> list[str]:
-    """Ask all to leave, wait, kill who is left; what went wrong. An interrupt ends the wait."""
+    """Interrupt all peers, kill those left after `grace_s` or a Ctrl-C, and return the problems."""
     leaving = [peer for peer in peers if peer.is_up]
     for peer in leaving:
         peer.interrupt()
@@ -263,8 +263,8 @@ def end_all(peers: Sequence[Peer], grace_s: float = _GRACE_S) -> list[str]:
             time.sleep(_POLL_S)
             for peer in leaving:
                 if peer.update() and peer.exit_code not in (0, _INTERRUPTED):
-                    code, words = peer.exit_code, peer.last_words()
-                    problems.append(f"peer {peer.number} left with exit code {code}: {words}")
+                    code, last_line = peer.exit_code, peer.last_log_line()
+                    problems.append(f"peer {peer.number} left with exit code {code}: {last_line}")
     finally:
         for peer in leaving:
             if peer.is_up:

@@ -1,4 +1,4 @@
-"""What a local network is made of, and the run configuration that its peers are given."""
+"""The plan of a local network, and the run configuration derived from it."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _MAX_NAME = 64
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Who takes part, for how long, and what is done to them."""
+    """A local network's peers, time limits and injected faults."""
 
     tiers: tuple[int, ...]
     witnesses: int = 0
     has_authority: bool = False
-    """Whether the first peer alone decides."""
+    """If True, the first peer decides blocks alone."""
     latecomers: int = 0
-    """How many peers may be added later without probation: their keys are on the allowlist."""
+    """Extra allowlisted keys, for peers that join later without probation."""
     seed: int = 0
     exit_after_s: float | None = None
     kill_every_s: float | None = None
@@ -43,9 +43,9 @@ class Plan:
     checkpoint: Path | None = None
     base: str = ""
     base_precision: tuple[str, ...] = ("auto",)
-    """Of the peers in turn."""
+    """Assigned to the peers round-robin."""
     program: tuple[str, ...] = PSYCHE_PEER
-    """What starts a peer."""
+    """The command that starts a peer."""
 
     @property
     def peers(self) -> int:
@@ -53,41 +53,40 @@ class Plan:
 
     @property
     def threads(self) -> int:
-        """Of each trainer, so that together they fill the machine and no more."""
+        """Threads per trainer, so that together they use each core once."""
         is_known = hasattr(os, "sched_getaffinity")
         cores = len(os.sched_getaffinity(0)) if is_known else os.cpu_count() or 1
         return max(1, cores // len(self.tiers))
 
 
 def identity_of(seed: int, number: int) -> Identity:
-    """The same peers for the same seed, so that committees and batches come out the same."""
+    """Derive a peer's identity from the seed, so that committees and batches are reproducible."""
     return Identity.from_seed(hashlib.sha256(f"localnet {seed} {number}".encode()).digest())
 
 
 def make_run_config(
     base: RunConfig, plan: Plan, rounds: int | None, changes: Sequence[str]
 ) -> RunConfig:
-    """The base configuration, fitted to this network; `changes` like `section.key=value` win."""
+    """Adapt `base` to this network; `changes` (`section.key=value`) take precedence."""
     values = base.model_dump()
     suffix = f"{time.time_ns() // 1_000_000:x}-{os.getpid():x}"  # no other network has this name
     values["run"]["name"] = f"{base.run.name[: _MAX_NAME - len(suffix) - 1]}-{suffix}"
     values["run"]["seed"] += plan.seed
-    values["run"]["owner"] = ""  # who has the key is not asked for a trial
+    values["run"]["owner"] = ""  # a local trial needs no owner key
     if rounds is not None:
         values["run"]["total_rounds"] = rounds
-        schedule = values["schedule"]  # a short run has no time for a long one's
+        schedule = values["schedule"]  # scale warmup and decay down for a short run
         schedule["warmup_rounds"] = min(schedule["warmup_rounds"], rounds // 4)
         schedule["decay_rounds"] = min(schedule["decay_rounds"], rounds // 2)
-    # witnesses found nothing: only where an authority begins the run alone can it wait for them
+    # witnesses take no part in genesis: only a sole authority can wait for them
     values["members"]["init_min_members"] = plan.peers if plan.has_authority else len(plan.tiers)
     if plan.has_authority:
         values["committee"]["authorities"] = (identity_of(plan.seed, 0).peer_id,)
     if plan.has_authority or plan.witnesses or plan.latecomers:  # not every peer is a founder
         numbers = range(plan.peers + plan.latecomers)
         values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
-    values["members"]["open"] = not values["members"][
-        "allowlist"
-    ]  # it listens on this machine only
+    # open admission is safe: the network listens on this machine only
+    values["members"]["open"] = not values["members"]["allowlist"]
     for change in changes:
         apply_change(values, change)
     config = check_run_config(values, "this network's configuration")
@@ -105,7 +104,7 @@ def list_mirror_hosts(config: RunConfig) -> tuple[str, ...]:
 
 
 def require_tiers(tiers: Sequence[int], config: RunConfig) -> None:
-    """Say which tier this run does not allow."""
+    """Raise ConfigError for a tier that the run does not allow."""
     for tier in tiers:
         if not 0 <= tier <= config.model.max_tier:
             raise ConfigError(
@@ -115,12 +114,12 @@ def require_tiers(tiers: Sequence[int], config: RunConfig) -> None:
 
 
 def write_run_file(config: RunConfig, path: Path) -> None:
-    """The configuration as the TOML file that a person would have written."""
+    """Write the configuration as TOML."""
     write_atomically(path, "\n".join([*toml_lines(config), ""]).encode())
 
 
 def apply_change(values: dict[str, Any], change: str) -> None:
-    """Change what SECTION.KEY=VALUE says; ConfigError if there is no such section."""
+    """Apply a SECTION.KEY=VALUE override; raise ConfigError for an unknown section."""
     key, separator, text = change.partition("=")
     *sections, name = key.strip().split(".")
     if not separator or not sections:
@@ -134,7 +133,7 @@ def apply_change(values: dict[str, Any], change: str) -> None:
 
 
 def _value(text: str) -> Any:
-    """A number, true, false or a list as JSON and TOML both spell it; anything else is text."""
+    """Parse a number, boolean or list as JSON; anything else is a string."""
     try:
         return json.loads(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""A peer's processes as /proc shows them: which there are, and what they cost."""
+"""Resource usage of a peer's processes, read from /proc."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ _KIB = 1024
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One peer's processes at a moment; processor seconds since they started."""
+    """A snapshot of one peer's processes; times are cumulative CPU seconds."""
 
     time_ms: int
     node_s: float
     daemon_s: float
     trainer_s: float
     rss_bytes: int
-    """Of the node alone, as are the files and threads."""
+    """RSS, open files and threads are those of the node process only."""
     files: int
     threads: int
 
 
 def children(pid: int) -> dict[str, int]:
-    """The processes that a peer started, by what they are: its trainer, its daemon."""
-    found = {}
+    """Return the pids of a peer's child processes, keyed "trainer" and "daemon"."""
+    by_role = {}
     for child in map(int, (_PROC / f"{pid}/task/{pid}/children").read_text().split()):
-        words = (_PROC / f"{child}/cmdline").read_bytes().split(b"\0")
-        name = Path(words[0].decode()).name
-        found["daemon" if name == "p2pd" else "trainer"] = child
-    return found
+        argv = (_PROC / f"{child}/cmdline").read_bytes().split(b"\0")
+        name = Path(argv[0].decode()).name
+        by_role["daemon" if name == "p2pd" else "trainer"] = child
+    return by_role
 
 
 def sample(pid: int) -> Sample | None:
-    """The processes of the peer whose node has this id; None once it is gone."""
+    """Sample the peer whose node has this pid; return None if it has exited."""
     try:
-        seconds = {name: _processor_s(child) for name, child in children(pid).items()}
-        node_s = _processor_s(pid)
+        seconds = {name: _cpu_s(child) for name, child in children(pid).items()}
+        node_s = _cpu_s(pid)
         status = (_PROC / f"{pid}/status").read_text()
         files = len(list((_PROC / f"{pid}/fd").iterdir()))
     except (OSError, ProcessLookupError):
@@ -56,12 +56,12 @@ def sample(pid: int) -> Sample | None:
     )
 
 
-def _processor_s(pid: int) -> float:
+def _cpu_s(pid: int) -> float:
     fields = (_PROC / f"{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
 
 
 def _field(status: str, name: str) -> int:
-    """A number of `/proc/PID/status`; 0 where a process that has just ended has none."""
-    found = [line for line in status.splitlines() if line.startswith(f"{name}:")]
-    return int(found[0].split()[1]) if found else 0
+    """Parse a number from `/proc/PID/status`; 0 if a process that just exited lacks it."""
+    lines = [line for line in status.splitlines() if line.startswith(f"{name}:")]
+    return int(lines[0].split()[1]) if lines else 0

@@ -1,1 +1,1 @@
-"""What others see of a peer: the file of its events, and its gossip through a second libp2p."""
+"""Observability: event log, dashboard, metrics, experiment trackers and a gossip listener."""

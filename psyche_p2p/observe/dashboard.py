@@ -1,12 +1,11 @@
-"""The page of a peer, or of several on one machine: what their events come to, in a browser.
+"""A read-only web dashboard for one peer, or for several on one machine.
 
-It reads the peers' event files, and only when somebody looks: so it shows what was there before a
-restart, and costs next to nothing otherwise. It changes nothing, and answers nobody but programs on
-this machine. A browser is such a program, and may show other people's pages as well:
+It reads the peers' event logs on demand, so it survives restarts and costs almost nothing when
+idle. It listens on loopback only. Since a local browser also runs other sites' pages:
 
-- A name of theirs that leads to this machine is not ours (DNS rebinding): only loopback names are.
-- A page from elsewhere gets no answer, not even one that it could not read.
-- Whatever peers say is text: the page's script never makes markup of it, and no other may run.
+- Only loopback names are accepted as Host, against DNS rebinding.
+- Cross-site requests are refused, even those whose response would be opaque.
+- Peer-supplied strings are rendered as text only, and the CSP allows no other script.
 """
 
 from __future__ import annotations
@@ -41,10 +40,10 @@ from psyche_p2p.observe.summary import Summary, summarize
 
 _HOST = "127.0.0.1"
 _OUR_NAMES = (_HOST, "localhost", "::1")
-_PATIENCE_S = 10.0
+_TIMEOUT_S = 10.0
 _READ_S = 1.0
 _POLL_S = 0.2
-"""How long the end waits for the thread at the most."""
+"""Maximum time that shutdown waits for the server thread."""
 _FOLDER = Path(__file__).with_name("web")
 _FILES = {
     "/": ("page.html", "text/html"),
@@ -68,10 +67,10 @@ _log = get_logger(__name__)
 
 
 class Watcher:
-    """The events of some peers, read on whenever somebody looks.
+    """An on-demand, incremental reader of several peers' event logs.
 
-    A look reads for a second at most: what weeks have written appears bit by bit, and the peer,
-    whose process this is, has its turn.
+    Each call reads for at most a second, so that a log of weeks appears gradually and does not
+    starve the peer that shares this process.
     """
 
     def __init__(self, paths: Sequence[Path], clock: Clock) -> None:
@@ -81,55 +80,55 @@ class Watcher:
             chain(read_rotated(path), tail.follow())
             for path, tail in zip(paths, self._tails, strict=True)
         ]
-        self._chronicles = [PeerHistory() for _ in paths]
+        self._histories = [PeerHistory() for _ in paths]
         self._lock = threading.Lock()
 
-    def look(self) -> Summary:
-        """What all that has been read comes to."""
+    def summarize_now(self) -> Summary:
+        """Read new events and summarize all that have been read."""
         with self._lock:
             until_s = self._clock.monotonic_s() + _READ_S
-            for place, chronicle in enumerate(self._chronicles):
-                self._read_on(place, chronicle, until_s)
-            return summarize(self._chronicles, self._clock.time_ms())
+            for place, history in enumerate(self._histories):
+                self._catch_up(place, history, until_s)
+            return summarize(self._histories, self._clock.time_ms())
 
-    def _read_on(self, place: int, chronicle: PeerHistory, until_s: float) -> None:
+    def _catch_up(self, place: int, history: PeerHistory, until_s: float) -> None:
         for recorded in self._unread[place]:
-            chronicle.on_event(recorded)
+            history.on_event(recorded)
             if self._clock.monotonic_s() > until_s:
                 return
         self._unread[place] = self._tails[place].follow()
 
     def close(self) -> None:
-        """Let the files go."""
+        """Close the event logs."""
         with self._lock:
             for tail in self._tails:
                 tail.close()
 
 
 class Dashboard:
-    """Serves the page while it is entered, from a thread of its own."""
+    """A context manager that serves the dashboard from a background thread."""
 
-    def __init__(self, paths: Sequence[Path], port: int = 0, note: Path | None = None) -> None:
-        """`paths`: the peers' event files, there or still to come.
+    def __init__(self, paths: Sequence[Path], port: int = 0, port_file: Path | None = None) -> None:
+        """Watch the event logs in `paths`, which need not exist yet.
 
-        Port 0 is the one that is written in `note`, so that an address stays good after a restart,
-        or any that is free.
+        Port 0 reuses the port saved in `port_file`, so that the URL survives a restart, or takes
+        any free one.
         """
         self._watcher = Watcher(paths, SystemClock())
         self._port = port
-        self._note = note
+        self._port_file = port_file
         self._server: _Server | None = None
 
     @property
     def address(self) -> str:
-        """What to open in a browser."""
+        """The dashboard's URL."""
         assert self._server is not None, "not entered"
         return f"http://{_HOST}:{self._server.server_address[1]}/"
 
     def __enter__(self) -> Self:
         self._server = self._bind()
         serve = partial(self._server.serve_forever, poll_interval=_POLL_S)
-        threading.Thread(target=serve, name="page", daemon=True).start()
+        threading.Thread(target=serve, name="dashboard", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -139,33 +138,35 @@ class Dashboard:
         self._watcher.close()
 
     def _bind(self) -> _Server:
-        noted = _read_port(self._note) if self._note is not None and not self._port else 0
-        if noted:
-            with suppress(OSError):  # somebody else has it now
-                return _Server(noted, self._watcher)
+        saved_port = (
+            _read_port(self._port_file) if self._port_file is not None and not self._port else 0
+        )
+        if saved_port:
+            with suppress(OSError):  # another process has the port now
+                return _Server(saved_port, self._watcher)
         try:
             server = _Server(self._port, self._watcher)
         except OSError as error:
             raise ResourceError(
-                f"cannot serve the page on port {self._port}: {error.strerror}",
+                f"cannot serve the dashboard on port {self._port}: {error.strerror}",
                 "give another one with --dashboard-port, or --dashboard-port off",
             ) from error
-        if self._note is not None:
-            write_atomically(self._note, f"{server.server_address[1]}\n".encode())
+        if self._port_file is not None:
+            write_atomically(self._port_file, f"{server.server_address[1]}\n".encode())
         return server
 
 
-def _read_port(note: Path) -> int:
-    """0 if nothing sensible is written there."""
+def _read_port(port_file: Path) -> int:
+    """Return the saved port, or 0 if there is no valid one."""
     try:
-        port = int(note.read_text())
+        port = int(port_file.read_text())
     except (OSError, ValueError):
         return 0
     return port if 0 < port < 1 << 16 else 0
 
 
 class _Server(ThreadingTCPServer):
-    """A thread a request; who is silent for too long loses it."""
+    """An HTTP server with one thread per request."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -177,36 +178,36 @@ class _Server(ThreadingTCPServer):
     def handle_error(self, _request: Any, _client_address: Any) -> None:
         error = sys.exc_info()[1]
         if isinstance(error, OSError):
-            _log.debug("a browser went away", cause=str(error))
+            _log.debug("dashboard client disconnected", cause=str(error))
         else:
-            _log.exception("the page failed")
+            _log.exception("dashboard request failed")
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Answers one request."""
+    """The handler of one request."""
 
     server: _Server
-    timeout = _PATIENCE_S
+    timeout = _TIMEOUT_S
 
     def do_GET(self) -> None:
         refusal = find_refusal(self.headers)
         if refusal:
-            self._answer(HTTPStatus.FORBIDDEN, "text/plain", f"{refusal}\n".encode())
+            self._respond(HTTPStatus.FORBIDDEN, "text/plain", f"{refusal}\n".encode())
             return
         path = urlsplit(self.path).path
         if path == "/status.json":
-            body = json.dumps(asdict(self.server.watcher.look()), allow_nan=False)
-            self._answer(HTTPStatus.OK, "application/json", body.encode())
+            body = json.dumps(asdict(self.server.watcher.summarize_now()), allow_nan=False)
+            self._respond(HTTPStatus.OK, "application/json", body.encode())
         elif path == "/metrics":
-            body = render_metrics(self.server.watcher.look())
-            self._answer(HTTPStatus.OK, "text/plain; version=0.0.4", body.encode())
+            body = render_metrics(self.server.watcher.summarize_now())
+            self._respond(HTTPStatus.OK, "text/plain; version=0.0.4", body.encode())
         elif path in _FILES:
             name, kind = _FILES[path]
-            self._answer(HTTPStatus.OK, kind, (_FOLDER / name).read_bytes())
+            self._respond(HTTPStatus.OK, kind, (_FOLDER / name).read_bytes())
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"there is nothing here\n")
+            self._respond(HTTPStatus.NOT_FOUND, "text/plain", b"not found\n")
 
-    def _answer(self, status: HTTPStatus, kind: str, body: bytes) -> None:
+    def _respond(self, status: HTTPStatus, kind: str, body: bytes) -> None:
         self.send_response(status)
         is_text = kind.startswith("text/")
         self.send_header("Content-Type", f"{kind}; charset=utf-8" if is_text else kind)
@@ -217,19 +218,19 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, template: str, *args: Any) -> None:
-        _log.debug("the page was asked", said=template % args)
+        _log.debug("dashboard request", request=template % args)
 
 
 def find_refusal(headers: Message) -> str:
-    """Why a request is not answered; empty if it may be."""
+    """Return the reason to refuse a request, or an empty string to serve it."""
     host = headers.get("Host", "")
     try:
         name = urlsplit(f"//{host}").hostname
     except ValueError:
         name = None
     if name not in _OUR_NAMES:
-        return f"this page is at http://{_HOST}, not at another name"
+        return f"invalid Host header; open http://{_HOST}"
     is_opened = headers.get("Sec-Fetch-Mode") == "navigate"
     if headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin") and not is_opened:
-        return "this page is not for other pages"
+        return "cross-site requests are not allowed"
     return ""

@@ -1,4 +1,4 @@
-"""The file of a peer's events: written a line at a time, followed by whoever watches."""
+"""A peer's event log: a JSON Lines file with rotation, and readers that tail it."""
 
 from __future__ import annotations
 
@@ -29,29 +29,29 @@ _log = get_logger(__name__)
 
 
 class EventLog:
-    """Appends events to a file, each flushed at once; at `max_bytes` it becomes `<name>.1`.
+    """An unbuffered event writer that rotates its file to `<name>.1` at `max_bytes`.
 
-    Only opening raises. A disk that is full later costs events, which are counted, and one warning;
-    writing is tried again with every event. One thread only.
+    Only opening raises. Later write failures are counted and logged once, and each event is a new
+    attempt. Not thread-safe.
     """
 
     def __init__(self, path: Path, descriptor: int, clock: Clock, max_bytes: int) -> None:
         self.path = path
         self.lost = 0
-        """How many events could not be written."""
+        """The number of events that could not be written."""
         self._descriptor = descriptor
         self._clock = clock
         self._max_bytes = max_bytes
         self._size_bytes = os.fstat(descriptor).st_size
         self._is_torn = self._size_bytes > 0  # perhaps by a process that was killed
-        self._lasting: dict[type[Event], bytes] = {}
-        """The newest of those without which the others say little: every file begins with them."""
+        self._preamble: dict[type[Event], bytes] = {}
+        """The latest events that identify peer and run; every rotated file starts with them."""
 
     @classmethod
     def open(
         cls, path: Path, clock: Clock | None = None, *, max_bytes: int = MAX_FILE_BYTES
     ) -> Self:
-        """Open for appending, made if need be; a StorageError if that cannot be."""
+        """Open or create the log for appending, or raise StorageError."""
         try:
             descriptor = _open_to_append(path)
         except (OSError, ValueError) as error:
@@ -62,7 +62,7 @@ class EventLog:
         """Append an event; a failure is counted and never raised."""
         line = encode_event(self._clock.time_ms(), event)
         if isinstance(event, Started | RunFound | Invited):
-            self._lasting[type(event)] = line
+            self._preamble[type(event)] = line
         try:
             self._append(line)
         except OSError as error:
@@ -72,7 +72,7 @@ class EventLog:
                 _log.warning("events are being lost", reason=reason)
 
     def close(self) -> None:
-        """Close the file; what is written later is lost."""
+        """Close the file; later events are lost."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -86,12 +86,12 @@ class EventLog:
     def _append(self, line: bytes) -> None:
         if self._size_bytes and self._size_bytes + len(line) > self._max_bytes:
             self._rotate()
-        data = b"\n" + line if self._is_torn else line  # readers skip the half line and the empty
+        data = b"\n" + line if self._is_torn else line  # readers skip torn and empty lines
         written = os.write(self._descriptor, data)
         self._size_bytes += written
         self._is_torn = written < len(data)
         if self._is_torn:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # what half a line means
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # the cause of a short write
 
     def _rotate(self) -> None:
         with suppress(FileNotFoundError):  # an earlier try came this far
@@ -99,15 +99,14 @@ class EventLog:
         descriptor = _open_to_append(self.path)
         os.close(self._descriptor)
         self._descriptor, self._size_bytes, self._is_torn = descriptor, 0, False
-        for line in self._lasting.values():
+        for line in self._preamble.values():
             self._append(line)
 
 
 class EventTail:
-    """Reads what was appended since the last time, through a rotation and past broken lines.
+    """A reader of newly appended events that follows rotation and skips malformed lines.
 
-    A line whose end has not been written yet waits for the next time. Two rotations between two
-    reads lose what was in the file between them.
+    An unterminated line waits for the next read. Two rotations between reads lose a file's events.
     """
 
     def __init__(self, path: Path) -> None:
@@ -116,11 +115,11 @@ class EventTail:
         self._rest = b""
 
     def read(self) -> list[Recorded]:
-        """All new events, oldest first; nothing while there is no file."""
+        """Return all new events, oldest first; none while the file does not exist."""
         return list(self.follow())
 
     def follow(self) -> Iterator[Recorded]:
-        """The same one by one, for a file that is too long to hold; go to the end of it."""
+        """Yield new events lazily; the caller must exhaust the iterator."""
         yield from self._read_open_file()
         if self._is_another_file():
             yield from self._read_open_file()  # what came between the read and the rotation
@@ -130,7 +129,7 @@ class EventTail:
             yield from self._read_open_file()
 
     def close(self) -> None:
-        """Forget the place; the next read starts at the file's beginning."""
+        """Close the file; the next read starts at its beginning."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
         self._descriptor, self._rest = -1, b""
@@ -152,12 +151,12 @@ class EventTail:
 
 
 def read_events(path: Path) -> list[Recorded]:
-    """Everything that a peer's file still holds, oldest first."""
+    """Return all events of a log and its rotated file, oldest first."""
     return list(follow_events(path))
 
 
 def follow_events(path: Path) -> Iterator[Recorded]:
-    """The same one by one, for files that are too long to hold."""
+    """Yield the events of `read_events` lazily."""
     yield from read_rotated(path)
     tail = EventTail(path)
     try:
@@ -167,7 +166,7 @@ def follow_events(path: Path) -> Iterator[Recorded]:
 
 
 def read_rotated(path: Path) -> Iterator[Recorded]:
-    """What the file held before it was begun anew the last time."""
+    """Yield the events of the rotated file."""
     tail = EventTail(_older(path))
     try:
         yield from tail.follow()

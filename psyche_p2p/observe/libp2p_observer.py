@@ -1,10 +1,11 @@
-"""A peer in pure Python that only listens: py-libp2p's gossipsub with the safeguards it needs.
+"""A listen-only peer in pure Python: py-libp2p's gossipsub, with the safeguards that it needs.
 
-It is the second, independent implementation of the gossip plane. Nothing else imports this module:
-py-libp2p and hivemind cannot live in one process (both register `crypto.pb.KeyType`). What 0.8.1
-does not withstand by itself: a frame that is not protobuf, or any exception in a stream handler,
-ends the whole host; its defaults drop everything above ten messages a second and look after the
-mesh every two minutes; it never dials again.
+It is a second, independent implementation of the gossip plane. Nothing else imports this module:
+py-libp2p and hivemind cannot share a process (both register `crypto.pb.KeyType`).
+
+Workarounds for py-libp2p 0.8.1: a non-protobuf frame, or any exception in a stream handler, ends
+the whole host; its defaults drop everything above ten messages a second and maintain the mesh only
+every two minutes; and it never redials.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 
 REDIAL_S = 2.0
 RESTART_S = 1.0
-SUBSCRIPTION_MESSAGES = 4096  # of the library's 32, the rest is lost
+SUBSCRIPTION_MESSAGES = 4096  # py-libp2p queues 32 and drops the rest
 _PROTOCOLS = [TProtocol(str(PROTOCOL_ID_V11))]  # what the go daemon speaks as well
 _LISTEN = "/ip4/127.0.0.1/tcp/0"
 _log = get_logger(__name__)
@@ -40,7 +41,7 @@ StreamHandler = Callable[[Any], Awaitable[None]]
 
 
 class GossipListener:
-    """Listens to one topic through the peers it is given."""
+    """A subscriber to one gossip topic, connected to the given peers."""
 
     def __init__(
         self, identity: Identity, topic: str, peers: Sequence[Multiaddr], on_message: OnMessage
@@ -52,7 +53,7 @@ class GossipListener:
         self._bug: Exception | None = None
 
     async def run(self) -> None:
-        """Listen until cancelled. What our callback raises comes out; what the library does not."""
+        """Listen until cancelled. Callback errors propagate; libp2p errors restart the host."""
         logging.getLogger("libp2p").setLevel(logging.CRITICAL)
         libp2p_pubsub.SUBSCRIPTION_CHANNEL_SIZE = SUBSCRIPTION_MESSAGES
         while True:
@@ -98,7 +99,7 @@ class GossipListener:
                 raise
 
     async def _keep_connected(self, host: Any) -> None:
-        """Dial whoever is not connected, again and again."""
+        """Periodically redial disconnected peers."""
         while True:
             connected = {str(peer) for peer in host.get_connected_peers()}
             for address in self._peers:
@@ -116,7 +117,7 @@ async def _dial(host: Any, address: Multiaddr) -> None:
 
 
 def _guarded(pubsub: Any) -> StreamHandler:
-    """The pubsub's stream handler, unable to take the host with it."""
+    """Wrap the pubsub stream handler so that its exceptions cannot end the host."""
 
     async def handle(stream: Any) -> None:
         try:

@@ -1,110 +1,113 @@
-"""What a peer knows of its run, in Prometheus' text format (pure)."""
+"""Render a peer's summary of its run in the Prometheus text format (pure)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from psyche_p2p.observe.summary import Summary
 
 
-class Sample(NamedTuple):
-    """One value of a metric."""
+class MetricSpec(NamedTuple):
+    """The Prometheus type and help text of a metric."""
 
+    kind: Literal["counter", "gauge"]
+    help: str
+
+
+METRICS: Mapping[str, MetricSpec] = {
+    "psyche_rounds_total": MetricSpec("counter", "Settled rounds."),
+    "psyche_run_rounds": MetricSpec("gauge", "Total rounds that the run is configured for."),
+    "psyche_tokens_total": MetricSpec("counter", "Tokens that the run has trained on."),
+    "psyche_remaining_seconds": MetricSpec("gauge", "Estimated time until the run ends."),
+    "psyche_loss": MetricSpec("gauge", "Training loss of the last round, median over trainers."),
+    "psyche_heldout_loss": MetricSpec("gauge", "Latest held-out loss, by tier."),
+    "psyche_expert_load": MetricSpec("gauge", "Tokens per MoE expert over the mean, by quantile."),
+    "psyche_members": MetricSpec("gauge", "Members of the run."),
+    "psyche_member_tokens_per_second": MetricSpec("gauge", "Training throughput of a member."),
+    "psyche_member_points": MetricSpec("gauge", "Points credited to a member for its work."),
+    "psyche_sent_bytes_total": MetricSpec("counter", "Bytes sent by this peer."),
+    "psyche_received_bytes_total": MetricSpec("counter", "Bytes received by this peer."),
+    "psyche_free_memory_bytes": MetricSpec("gauge", "Free memory on a trainer's device."),
+    "psyche_teacher_divergence": MetricSpec("gauge", "Distillation loss, in nats per token."),
+    "psyche_rollouts_finished_ratio": MetricSpec("gauge", "Fraction of rollouts not truncated."),
+    "psyche_rollouts": MetricSpec("gauge", "Rollouts in a teacher's last batch, by mode."),
+    "psyche_rollout_tokens": MetricSpec("gauge", "Mean rollout length in tokens, by mode."),
+}
+"""All exported metrics by name, in the order of rendering."""
+
+
+class Sample(NamedTuple):
+    """One labelled value of a metric in `METRICS`."""
+
+    name: str
     labels: Mapping[str, str]
     value: float
 
 
-class Metric(NamedTuple):
-    """A metric with what it means and all its values."""
-
-    name: str
-    kind: str
-    meaning: str
-    samples: tuple[Sample, ...]
-
-
 def render_metrics(summary: Summary) -> str:
-    """The answer to a scrape."""
+    """Render the response to a scrape. Metrics without a sample are omitted."""
+    series: dict[str, list[str]] = {name: [] for name in METRICS}
+    samplers = (_sample_run, _sample_members, _sample_peers, _sample_distillation)
+    for name, labels, value in chain.from_iterable(sampler(summary) for sampler in samplers):
+        series[name].append(f"{name}{_render_labels(labels)} {value}")
     lines = []
-    parts = (_of_run, _of_members, _of_peers, _of_teaching)
-    for metric in chain.from_iterable(part(summary) for part in parts):
-        if metric.samples:
-            lines.append(f"# HELP {metric.name} {metric.meaning}")
-            lines.append(f"# TYPE {metric.name} {metric.kind}")
-            lines += [f"{metric.name}{_render_labels(s.labels)} {s.value}" for s in metric.samples]
+    for name, spec in METRICS.items():
+        if series[name]:
+            lines += [f"# HELP {name} {spec.help}", f"# TYPE {name} {spec.kind}", *series[name]]
     return "\n".join([*lines, ""])
 
 
-def _of_run(summary: Summary) -> Iterator[Metric]:
+def _sample_run(summary: Summary) -> Iterator[Sample]:
     run = summary.run
     if run is None:
         return
-    yield _single("psyche_rounds_total", "counter", "Rounds that are settled.", run.rounds)
-    yield _single("psyche_run_rounds", "gauge", "Rounds that the run has in all.", run.total_rounds)
-    yield _single("psyche_tokens_total", "counter", "Tokens that the run trained on.", run.tokens)
+    yield Sample("psyche_rounds_total", {}, run.rounds)
+    yield Sample("psyche_run_rounds", {}, run.total_rounds)
+    yield Sample("psyche_tokens_total", {}, run.tokens)
     if run.seconds_left is not None:
-        meaning = "Until the run's end, at its present pace."
-        yield _single("psyche_remaining_seconds", "gauge", meaning, run.seconds_left)
+        yield Sample("psyche_remaining_seconds", {}, run.seconds_left)
     if summary.last_loss is not None:
-        meaning = "Training loss of the last round, the median of its trainers'."
-        yield _single("psyche_loss", "gauge", meaning, summary.last_loss)
-    heldout = tuple(
-        Sample({"tier": str(tier)}, points[-1].loss)
-        for tier, points in summary.heldout.items()
-        if points
-    )
-    yield Metric("psyche_heldout_loss", "gauge", "Loss on text that is not trained on.", heldout)
-    loads = tuple(
-        Sample({"quantile": str(tenth / 10)}, load)
-        for tenth, load in enumerate(summary.expert_loads)
-    )
-    yield Metric("psyche_expert_load", "gauge", "Tokens of an expert, of the mean.", loads)
+        yield Sample("psyche_loss", {}, summary.last_loss)
+    for tier, points in summary.heldout.items():
+        if points:
+            yield Sample("psyche_heldout_loss", {"tier": str(tier)}, points[-1].loss)
+    for decile, load in enumerate(summary.expert_loads):
+        yield Sample("psyche_expert_load", {"quantile": str(decile / 10)}, load)
 
 
-def _of_members(summary: Summary) -> Iterator[Metric]:
-    members = [({"peer": one.peer, "tier": str(one.tier)}, one) for one in summary.members]
-    speeds = tuple(Sample(labels, one.tokens_per_s) for labels, one in members)
-    points = tuple(Sample(labels, one.points) for labels, one in members)
-    yield _single("psyche_members", "gauge", "Peers that are in the run.", len(members))
-    yield Metric("psyche_member_tokens_per_second", "gauge", "How fast a member trains.", speeds)
-    yield Metric("psyche_member_points", "gauge", "What a member has earned by its work.", points)
+def _sample_members(summary: Summary) -> Iterator[Sample]:
+    yield Sample("psyche_members", {}, len(summary.members))
+    for member in summary.members:
+        labels = {"peer": member.peer, "tier": str(member.tier)}
+        yield Sample("psyche_member_tokens_per_second", labels, member.tokens_per_s)
+        yield Sample("psyche_member_points", labels, member.points)
 
 
-def _of_peers(summary: Summary) -> Iterator[Metric]:
-    peers = [({"peer": one.peer}, one) for one in summary.peers if one.peer]
-    sent = tuple(Sample(labels, one.sent_bytes) for labels, one in peers)
-    received = tuple(Sample(labels, one.received_bytes) for labels, one in peers)
-    yield Metric("psyche_sent_bytes_total", "counter", "Sent by this peer.", sent)
-    yield Metric("psyche_received_bytes_total", "counter", "Received by this peer.", received)
-    free = tuple(Sample(by, one.free_bytes) for by, one in peers if one.free_bytes is not None)
-    yield Metric(
-        "psyche_free_memory_bytes", "gauge", "Memory that a trainer's device has left.", free
-    )
+def _sample_peers(summary: Summary) -> Iterator[Sample]:
+    for peer in summary.peers:
+        if not peer.peer:
+            continue
+        labels = {"peer": peer.peer}
+        yield Sample("psyche_sent_bytes_total", labels, peer.sent_bytes)
+        yield Sample("psyche_received_bytes_total", labels, peer.received_bytes)
+        if peer.free_bytes is not None:
+            yield Sample("psyche_free_memory_bytes", labels, peer.free_bytes)
 
 
-def _of_teaching(summary: Summary) -> Iterator[Metric]:
-    """What is left to learn from a teacher, and what that has the run's model answer."""
-    peers = [({"peer": one.peer}, one) for one in summary.peers if one.peer]
-    gaps = tuple(Sample(by, one.taught.kd_raw) for by, one in peers if one.taught)
-    yield Metric("psyche_teacher_divergence", "gauge", "From a teacher, in nats a token.", gaps)
-    answers = [(by, one.answered) for by, one in peers if one.answered]
-    whole = tuple(Sample(by, one.whole) for by, one in answers)
-    yield Metric("psyche_answers_whole", "gauge", "The share that came to their end.", whole)
-    by_mode = [
-        ({**by, "mode": mode}, replies, length)
-        for by, one in answers
-        for mode, replies, length in zip(one.modes, one.replies, one.lengths, strict=False)
-    ]
-    counts = tuple(Sample(by, replies) for by, replies, _ in by_mode)
-    lengths = tuple(Sample(by, length) for by, _, length in by_mode)
-    yield Metric("psyche_answers", "gauge", "How many a teacher's last batch had.", counts)
-    yield Metric("psyche_answer_tokens", "gauge", "Their mean length.", lengths)
-
-
-def _single(name: str, kind: str, meaning: str, value: float) -> Metric:
-    return Metric(name, kind, meaning, (Sample({}, value),))
+def _sample_distillation(summary: Summary) -> Iterator[Sample]:
+    for peer in summary.peers:
+        if not peer.peer:
+            continue
+        labels = {"peer": peer.peer}
+        if peer.distill_stats:
+            yield Sample("psyche_teacher_divergence", labels, peer.distill_stats.kd_raw)
+        if stats := peer.rollout_stats:
+            yield Sample("psyche_rollouts_finished_ratio", labels, stats.whole)
+            for mode, count, length in zip(stats.modes, stats.replies, stats.lengths, strict=False):
+                yield Sample("psyche_rollouts", {**labels, "mode": mode}, count)
+                yield Sample("psyche_rollout_tokens", {**labels, "mode": mode}, length)
 
 
 def _render_labels(labels: Mapping[str, str]) -> str:

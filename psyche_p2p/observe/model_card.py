@@ -1,4 +1,4 @@
-"""What a checkpoint says of itself to people: the README.md that model hubs show (pure)."""
+"""Render a checkpoint's model card, the README.md that model hubs show (pure)."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import short_id
 from psyche_p2p.observe.run_history import Curve, RunHistory
 
-CARD_FILE = "README.md"
+MODEL_CARD_FILE = "README.md"
 _ROWS, _CONTRIBUTORS = 10, 100
 _MARKS = re.compile(r"([\\`*_{}\[\]()<>#|~!&$:])")
 
 
-def describe_model(config: RunConfig, course: RunHistory, param_round: int) -> str:
-    """The card of a run's parameters after so many rounds, as one of its peers saw them learn."""
+def describe_model(config: RunConfig, run_history: RunHistory, param_round: int) -> str:
+    """Render the model card for the weights after `param_round` rounds, from one peer's history."""
     run = config.run
     lines = [*_metadata(config), f"# {run.name}", ""]
     if run.description:
-        lines += [_plain(run.description), ""]
+        lines += [_escape_markdown(run.description), ""]
     lines += [
         f"The parameters after {param_round:,} of {run.total_rounds:,} rounds, trained by the "
         "machines below together, with psyche-p2p. `psyche.json` names the block of the run's log "
@@ -30,11 +30,11 @@ def describe_model(config: RunConfig, course: RunHistory, param_round: int) -> s
         f"Data: {_name_data(config)} (manifest `{config.data.manifest}`).",
         "",
     ]
-    return "\n".join([*lines, *_learning(course, param_round), *_contributors(course)])
+    return "\n".join([*lines, *_loss_table(run_history, param_round), *_contributors(run_history)])
 
 
 def _metadata(config: RunConfig) -> Iterator[str]:
-    """What a hub sorts models by."""
+    """Yield the YAML front matter that hubs index."""
     yield "---"
     model = config.model
     if model.architecture != "custom":
@@ -48,15 +48,17 @@ def _metadata(config: RunConfig) -> Iterator[str]:
 def _name_data(config: RunConfig) -> str:
     if config.data.provider == "builtin":
         return "the source of Python's standard library"
-    parts = [_plain(part.name) for part in config.data.parts]
+    parts = [_escape_markdown(part.name) for part in config.data.parts]
     return ", ".join(parts) or "what the run's first peer prepared"
 
 
-def _learning(course: RunHistory, param_round: int) -> Iterator[str]:
-    """Some points of the curves, evenly spread."""
-    curves = {"training loss": course.loss}
-    curves |= {f"held-out loss, tier {tier}": one for tier, one in sorted(course.heldout.items())}
-    leading = next(iter(course.heldout.values()), course.loss)
+def _loss_table(run_history: RunHistory, param_round: int) -> Iterator[str]:
+    """Yield a table of evenly spaced points of the loss curves."""
+    curves = {"training loss": run_history.loss}
+    curves |= {
+        f"held-out loss, tier {tier}": curve for tier, curve in sorted(run_history.heldout.items())
+    }
+    leading = next(iter(run_history.heldout.values()), run_history.loss)
     points = [point for point in leading.points() if point.round <= param_round]
     if not points:
         return
@@ -75,17 +77,19 @@ def _find_loss(curve: Curve, round_index: int) -> str:
     return f"{until[-1].loss:.3f}" if until else ""
 
 
-def _contributors(course: RunHistory) -> Iterator[str]:
-    """Who did the work, those who left included."""
-    credited = sorted(course.credits.items(), key=lambda item: -item[1].points)
-    total = sum(one.points for _, one in credited)
+def _contributors(run_history: RunHistory) -> Iterator[str]:
+    """Yield the table of contributors, former members included."""
+    credited = sorted(run_history.credits.items(), key=lambda item: -item[1].points)
+    total = sum(credit.points for _, credit in credited)
     if not total:
         return
     yield from _row("trained by", "key", "share of the work")
     yield from _row("---", "---", "---:")
-    for peer, one in credited[:_CONTRIBUTORS]:
+    for peer, credit in credited[:_CONTRIBUTORS]:
         yield from _row(
-            _plain(one.name) or "(no name)", f"`{short_id(peer)}`", f"{one.points / total:.1%}"
+            _escape_markdown(credit.name) or "(no name)",
+            f"`{short_id(peer)}`",
+            f"{credit.points / total:.1%}",
         )
     if len(credited) > _CONTRIBUTORS:
         yield from _row(f"{len(credited) - _CONTRIBUTORS:,} others", "", "")
@@ -96,6 +100,6 @@ def _row(*cells: str) -> Iterator[str]:
     yield f"| {' | '.join(cells)} |"
 
 
-def _plain(text: str) -> str:
-    """What others chose, as text that is no markup."""
+def _escape_markdown(text: str) -> str:
+    """Escape peer-supplied text for Markdown."""
     return _MARKS.sub(r"\\\1", text)

@@ -1,6 +1,6 @@
-"""What a peer's events come to, for whoever looks at it: curves, rounds, members (pure).
+"""Fold a peer's events into loss curves, rounds and members (pure).
 
-Memory does not grow with the run: old points of a curve are merged, old rounds are forgotten.
+Memory is bounded: old points of a curve are merged, and old rounds are dropped.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ from psyche_p2p.ids import PeerId
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
 _OPEN_ROUNDS = 8
-"""More than are ever open at once; what is told of others belongs to none."""
-_HAPPENINGS = 50
+"""Upper bound on simultaneously open rounds; updates of older ones are dropped."""
+_MAX_NOTICES = 50
 _MOST_CREDITS = 1000
 _RATE_S = 60.0
 
 
 class Point(NamedTuple):
-    """A loss, and when it was measured: by the clock, in tokens trained on, in rounds."""
+    """A loss, with the time, token count and round of its measurement."""
 
     time_ms: int
     tokens: int
@@ -62,18 +62,18 @@ class Point(NamedTuple):
 
 
 class Curve:
-    """At most so many points, equally fine from the beginning to the end."""
+    """A loss curve, uniformly downsampled to a bounded number of points."""
 
     def __init__(self) -> None:
         self.last: Point | None = None
-        """The newest as it was; those in the curve may be means of several."""
+        """The newest raw point; those in the curve may be means of several."""
         self._points: list[Point] = []
         self._newest: list[Point] = []
         self._merged = 1
-        """How many points one of `_points` stands for."""
+        """Raw points per element of `_points`."""
 
     def add(self, point: Point) -> None:
-        """Append a point; one that is no number leaves a hole."""
+        """Append a point, unless its loss is not finite."""
         if not math.isfinite(point.loss):
             return
         self.last = point
@@ -89,15 +89,15 @@ class Curve:
 
     @property
     def count(self) -> int:
-        """How many points it was made of, about."""
+        """The approximate number of raw points."""
         return len(self._points) * self._merged
 
     def points(self) -> list[Point]:
-        """All of it, the newest included."""
+        """Return the downsampled points, including the newest."""
         return [*self._points, _merge(self._newest)] if self._newest else list(self._points)
 
     def until(self, last_round: int) -> Curve:
-        """The part of it up to a round."""
+        """Return the curve up to and including `last_round`."""
         part = Curve()
         for point in self.points():
             if point.round <= last_round:
@@ -110,7 +110,7 @@ def _merge(points: Sequence[Point]) -> Point:
 
 
 class Outcome(str, Enum):
-    """What became of a trainer's work in a round."""
+    """The fate of a trainer's update in a round."""
 
     ACCEPTED = "accepted"
     MISSED = "missed"
@@ -124,7 +124,7 @@ class Work:
     peer: PeerId
     outcome: Outcome
     late_s: float | None
-    """How long after the first update of the round its own was here; None if it never was."""
+    """Delay of its update after the round's first; None if it never arrived."""
 
 
 @dataclass(slots=True)
@@ -134,42 +134,42 @@ class ClosedRound:
     round: int
     time_ms: int
     seconds: float | None
-    """Since the round before it was closed."""
+    """Time since the previous round closed."""
     work: list[Work]
 
 
 @dataclass(slots=True)
 class Notice:
-    """Something rare that people want to know."""
+    """A rare event that is shown to the operator."""
 
     time_ms: int
     what: str
     peer: PeerId
     reason: str
     is_own: bool
-    """Whether only this peer can tell of it; the others tell of what is in the run's log, too."""
+    """True if only this peer reports it; False if all peers read it in the block log."""
 
 
 class Credit(NamedTuple):
-    """What somebody did for the run."""
+    """A contributor's name and points."""
 
     name: str
-    """What it called itself last."""
+    """Its most recent self-chosen name."""
     points: int
 
 
 @dataclass(slots=True)
 class Bytes:
-    """What went over the network, over all processes that the peer was."""
+    """A traffic counter and rate that survive restarts of the peer."""
 
     total: int = 0
     per_s: float = 0.0
     _counted: int = 0
-    """By the process that runs now."""
+    """The current process's count."""
     _seen: deque[tuple[int, int]] = field(default_factory=deque)
 
     def on_count(self, time_ms: int, count: int) -> None:
-        """A process counts from 0, so a count that fell is another's."""
+        """Record a process's cumulative count; a decrease means a restart."""
         self.total += count - self._counted if count >= self._counted else count
         self._counted = count
         self._seen.append((time_ms, self.total))
@@ -185,51 +185,53 @@ class RunHistory:
     def __init__(self) -> None:
         self.run: RunFound | None = None
         self.phase: PhaseEntered | None = None
-        self.standing: MembersListed | None = None
+        self.members: MembersListed | None = None
         self.credits: dict[PeerId, Credit] = {}
-        """Of all who earned points, those who left included, but for the ejected."""
+        """All peers with points, including former members but not ejected ones."""
         self.invitation = ""
         self.rounds_closed = 0
-        """How many rounds are settled, as far as the peer knows."""
+        """Settled rounds, as far as the peer knows."""
         self.tokens = 0
-        """How many the run has been trained on."""
+        """Tokens that the run has trained on."""
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
         """By tier."""
         self.expert_loads: tuple[float, ...] = ()
-        """Of a mixture of experts, as `ExpertLoadMeasured` has them."""
-        self.taught: DistillStatsMeasured | None = None
-        self.answered: RolloutStatsMeasured | None = None
+        """MoE expert loads, as in `ExpertLoadMeasured`."""
+        self.distill_stats: DistillStatsMeasured | None = None
+        self.rollout_stats: RolloutStatsMeasured | None = None
         self.free_bytes: int | None = None
-        """Of the trainer's device."""
+        """Free memory on the trainer's device."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
-        self.happenings: deque[Notice] = deque(maxlen=_HAPPENINGS)
-        self._said: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
-        """By open round and trainer: when its update was here, and what it says of it."""
+        self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
+        self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
+        """Arrival time and event of each update, by open round and trainer."""
         self._accused: set[PeerId] = set()
-        """Since the last round was closed."""
+        """Peers at fault since the last round closed."""
         self._earned: dict[PeerId, int] = {}
-        """In the runs that this one goes on from."""
+        """Points from the runs that this one resumes."""
 
-    def go_on(self, param_round: int) -> RunHistory:
-        """What a run begins with that goes on from this one after so many rounds."""
-        course = RunHistory()
-        course.loss = self.loss.until(param_round - 1)
-        course.heldout = {tier: curve.until(param_round) for tier, curve in self.heldout.items()}
-        course.credits = dict(self.credits)
-        course._earned = {peer: one.points for peer, one in self.credits.items()}
-        return course
+    def resume_from(self, param_round: int) -> RunHistory:
+        """Return the initial history of a run that resumes this one at `param_round`."""
+        run_history = RunHistory()
+        run_history.loss = self.loss.until(param_round - 1)
+        run_history.heldout = {
+            tier: curve.until(param_round) for tier, curve in self.heldout.items()
+        }
+        run_history.credits = dict(self.credits)
+        run_history._earned = {peer: credit.points for peer, credit in self.credits.items()}
+        return run_history
 
     @property
     def seconds_left(self) -> float | None:
-        """Until the run's end, if rounds go on taking what the last ones took."""
-        took = [one.seconds for one in self.rounds if one.seconds is not None]
-        if self.run is None or not took:
+        """The estimated time to the run's end, from the median of recent rounds."""
+        durations = [closed.seconds for closed in self.rounds if closed.seconds is not None]
+        if self.run is None or not durations:
             return None
-        return max(0, self.run.total_rounds - self.rounds_closed) * median(took)
+        return max(0, self.run.total_rounds - self.rounds_closed) * median(durations)
 
     def on_event(self, time_ms: int, event: Event, peer: PeerId) -> None:
-        """Take in what `peer`, whose events these are, says of the run."""
+        """Add an event from the event log of `peer`."""
         match event:
             case RunFound():
                 self.run = event
@@ -238,7 +240,7 @@ class RunHistory:
             case Invited():
                 self.invitation = event.invitation if event.admission == "open" else ""
             case MembersListed():
-                self._on_standing(event)
+                self._on_members(event)
             case Trained():
                 self._on_update(time_ms, peer, event)
             case Received():
@@ -252,8 +254,8 @@ class RunHistory:
                 self.expert_loads = event.loads
             case PeerFaulted() | MemberChanged(what="ejected"):
                 self._on_fault(event)
-        if happening := _as_happening(time_ms, event, peer):
-            self.happenings.append(happening)
+        if notice := _as_notice(time_ms, event, peer):
+            self.notices.append(notice)
 
     def _on_fault(self, event: PeerFaulted | MemberChanged) -> None:
         if isinstance(event, PeerFaulted):
@@ -261,9 +263,9 @@ class RunHistory:
         else:
             self.credits.pop(event.peer, None)
 
-    def _on_standing(self, standing: MembersListed) -> None:
-        self.standing = standing
-        earned = zip(standing.peers, standing.names, standing.points, strict=False)
+    def _on_members(self, members: MembersListed) -> None:
+        self.members = members
+        earned = zip(members.peers, members.names, members.points, strict=False)
         self.credits |= {
             peer: Credit(name, self._earned.get(peer, 0) + points)
             for peer, name, points in earned
@@ -274,31 +276,33 @@ class RunHistory:
 
     def _on_update(self, time_ms: int, trainer: PeerId, update: Trained | Received) -> None:
         if update.round >= self.rounds_closed:
-            said = self._said.setdefault(update.round, {})
-            said.setdefault(trainer, (time_ms, update))
-        while len(self._said) > _OPEN_ROUNDS:
-            del self._said[min(self._said)]
+            arrivals = self._updates.setdefault(update.round, {})
+            arrivals.setdefault(trainer, (time_ms, update))
+        while len(self._updates) > _OPEN_ROUNDS:
+            del self._updates[min(self._updates)]
 
     def _on_round_closed(self, time_ms: int, closed: RoundClosed) -> None:
         if closed.round < self.rounds_closed:
-            return  # a log that is read again
-        said = self._said.pop(closed.round, {})
+            return  # the block log is being replayed
+        arrivals = self._updates.pop(closed.round, {})
         is_next = bool(self.rounds) and self.rounds[-1].round == closed.round - 1
         seconds = (time_ms - self.rounds[-1].time_ms) / 1000 if is_next else None
-        self.rounds.append(ClosedRound(closed.round, time_ms, seconds, self._work(closed, said)))
+        self.rounds.append(
+            ClosedRound(closed.round, time_ms, seconds, self._work(closed, arrivals))
+        )
         self.rounds_closed = closed.round + 1
         self._accused.clear()
-        updates = [said[peer][1] for peer in closed.trainers if peer in said]
+        updates = [arrivals[peer][1] for peer in closed.trainers if peer in arrivals]
         self.tokens = max([self.tokens, *map(_count_tokens, updates)])
-        losses = [one.loss for one in updates if math.isfinite(one.loss)]
-        if losses:  # the median, so that one trainer that lies of its own cannot bend the curve
+        losses = [update.loss for update in updates if math.isfinite(update.loss)]
+        if losses:  # the median, so that one false report cannot distort the curve
             self.loss.add(Point(time_ms, self.tokens, closed.round, median(losses)))
 
     def _work(
-        self, closed: RoundClosed, said: Mapping[PeerId, tuple[int, Trained | Received]]
+        self, closed: RoundClosed, arrivals: Mapping[PeerId, tuple[int, Trained | Received]]
     ) -> list[Work]:
-        first_ms = min((time_ms for time_ms, _ in said.values()), default=0)
-        late_s = {peer: (time_ms - first_ms) / 1000 for peer, (time_ms, _) in said.items()}
+        first_ms = min((time_ms for time_ms, _ in arrivals.values()), default=0)
+        late_s = {peer: (time_ms - first_ms) / 1000 for peer, (time_ms, _) in arrivals.items()}
         done = [Work(peer, Outcome.ACCEPTED, late_s.get(peer)) for peer in closed.trainers]
         for peer in closed.missed:
             outcome = Outcome.REFUSED if peer in self._accused else Outcome.MISSED
@@ -307,30 +311,30 @@ class RunHistory:
 
 
 def _count_tokens(update: Trained | Received) -> int:
-    """How many tokens there are up to the end of its batch."""
+    """Return the run's token count at the end of the update's batch."""
     samples = max(1, update.batch_end - update.batch_start)
     return update.batch_end * (update.tokens // samples)
 
 
-def _as_happening(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
+def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     match event:
         case MemberChanged():
             return Notice(time_ms, event.what, event.peer, event.reason, False)
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, False)
         case Audited(verdict="fail"):
-            reason = f"{event.rounds} rounds from {event.first_round} on, done again by {peer}"
-            return Notice(time_ms, "did other work than it said", event.peer, reason, True)
+            reason = f"{event.rounds} rounds from {event.first_round} on, re-executed by {peer}"
+            return Notice(time_ms, "failed an audit", event.peer, reason, True)
         case JoinRefused():
-            return Notice(time_ms, "was not let in", event.peer, event.reason, False)
+            return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
         case Restarted():
-            what = "began again" if event.what == "node" else f"began its {event.what} again"
+            what = "restarted" if event.what == "node" else f"restarted its {event.what}"
             return Notice(time_ms, what, peer, event.reason, True)
         case Resynced():
             size = f"{event.bytes / 1e6:.1f} MB"
-            return Notice(time_ms, "took the parameters from others", peer, size, True)
+            return Notice(time_ms, "resynced weights", peer, size, True)
         case Diverged():
-            what = "had other parameters than the run"
+            what = "diverged"
             return Notice(time_ms, what, peer, f"after {event.param_round} rounds", True)
         case Stopped():
             return Notice(time_ms, "stopped", peer, event.reason, True)
@@ -340,40 +344,40 @@ def _as_happening(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
 
 
 class PeerHistory:
-    """One peer's events, taken in as they were written."""
+    """One peer's state, folded from its event log."""
 
     def __init__(self) -> None:
         self.started: Started | None = None
         self.seen_ms = 0
-        """When it last said anything."""
+        """The time of its latest event."""
         self.ended: Stopped | None = None
-        """The last words of its last process; None while one runs, or if it was killed."""
+        """The final event of its last process; None while it runs, or if it was killed."""
         self.sent, self.received = Bytes(), Bytes()
-        self.course = RunHistory()
-        """Of the run that it was in last."""
+        self.run_history = RunHistory()
+        """The history of its most recent run."""
 
     def on_event(self, recorded: Recorded) -> None:
-        """Take in the next line."""
+        """Add the next event."""
         time_ms, event = recorded.time_ms, recorded.event
         self.seen_ms = time_ms
         match event:
             case Started():
                 self.started = event
             case Continued():
-                self.course = self.course.go_on(event.param_round)
+                self.run_history = self.run_history.resume_from(event.param_round)
             case RunFound():
-                run = self.course.run
+                run = self.run_history.run
                 if run is not None and run.run_id != event.run_id:
-                    self.course = RunHistory()
+                    self.run_history = RunHistory()
             case Traffic():
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)
             case DistillStatsMeasured():
-                self.course.taught = event
+                self.run_history.distill_stats = event
             case RolloutStatsMeasured():
-                self.course.answered = event
+                self.run_history.rollout_stats = event
             case DeviceMemoryMeasured():
-                self.course.free_bytes = event.free_bytes
+                self.run_history.free_bytes = event.free_bytes
         self.ended = event if isinstance(event, Stopped) else None
         peer = self.started.peer if self.started is not None else PeerId("")
-        self.course.on_event(time_ms, event, peer)
+        self.run_history.on_event(time_ms, event, peer)

@@ -1,4 +1,4 @@
-"""Several peers' chronicles as one picture of their run, ready to be shown (pure)."""
+"""Merge several peers' histories into one view of their run, for display (pure)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import ClosedRound, Notice, PeerHistory, Point, RunHistory
 
 _SILENT_MS = 15_000
-"""Who runs says something every 5 s."""
+"""A running peer emits an event every 5 s."""
 _NEAR_ROUNDS = 2
-_HAPPENINGS = 50
+_MAX_NOTICES = 50
 
 
 @dataclass(frozen=True, slots=True)
 class RunView:
-    """The run, as the peer sees it that knows most of it."""
+    """The run, as seen by the best-informed peer."""
 
     run_id: str
     name: str
@@ -28,27 +28,27 @@ class RunView:
     tokens: int
     seconds_left: float | None
     invitation: str
-    """With which others join; empty if there is none."""
+    """The invite code; empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """Somebody who is in the run."""
+    """A current member of the run."""
 
     peer: PeerId
     name: str
     tier: int
-    """-1 for who only witnesses."""
+    """-1 for a witness."""
     device: str
     tokens_per_s: int
     share: float
-    """Of the samples of the newest round."""
+    """Its fraction of the newest round's samples."""
     points: int
 
 
 @dataclass(frozen=True, slots=True)
 class FormerView:
-    """Somebody who worked on the run and has left."""
+    """A contributor that has left the run."""
 
     peer: PeerId
     name: str
@@ -57,7 +57,7 @@ class FormerView:
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """One of the peers whose events these are."""
+    """A local peer whose event log is watched."""
 
     peer: PeerId
     role: str
@@ -69,124 +69,132 @@ class PeerView:
     sent_per_s: float
     received_per_s: float
     free_bytes: int | None
-    """Of its trainer's device."""
-    taught: DistillStatsMeasured | None
-    """What it learned from a teacher last."""
-    answered: RolloutStatsMeasured | None
-    """What it had the run's model answer last, as a teacher."""
+    """Free memory on its trainer's device."""
+    distill_stats: DistillStatsMeasured | None
+    """Its latest statistics as a student."""
+    rollout_stats: RolloutStatsMeasured | None
+    """Its latest rollout statistics as a teacher."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """All that the page and the metrics show."""
+    """The data behind the dashboard and the metrics."""
 
     time_ms: int
     run: RunView | None
     loss: list[Point]
     last_loss: float | None
-    """Of the newest round alone."""
+    """The newest round's loss, without downsampling."""
     heldout: dict[int, list[Point]]
     expert_loads: tuple[float, ...]
-    """Of a mixture of experts, by tenths of these."""
+    """Deciles of MoE expert load."""
     members: list[MemberView]
     former: list[FormerView]
-    """The most points first."""
+    """Sorted by points, highest first."""
     rounds: list[ClosedRound]
-    happenings: list[Notice]
+    notices: list[Notice]
     peers: list[PeerView]
 
 
-def summarize(chronicles: Sequence[PeerHistory], now_ms: int) -> Summary:
-    """What these peers, of one run, know of it and of themselves."""
-    leader = _find_leader(chronicles)
-    course = leader.course
-    happenings = [
-        happening
-        for one in chronicles
-        for happening in one.course.happenings
-        if one is leader or happening.is_own
+def summarize(histories: Sequence[PeerHistory], now_ms: int) -> Summary:
+    """Summarize the histories of peers in one run."""
+    leader = _find_leader(histories)
+    run_history = leader.run_history
+    notices = [
+        notice
+        for history in histories
+        for notice in history.run_history.notices
+        if history is leader or notice.is_own
     ]
     return Summary(
         time_ms=now_ms,
-        run=_view_run(course),
-        loss=course.loss.points(),
-        last_loss=None if course.loss.last is None else course.loss.last.loss,
-        heldout={tier: curve.points() for tier, curve in sorted(course.heldout.items())},
-        expert_loads=course.expert_loads,
-        members=_view_members(course),
-        former=_view_former(course),
-        rounds=list(course.rounds),
-        happenings=sorted(happenings, key=lambda one: one.time_ms)[-_HAPPENINGS:],
-        peers=[_view_peer(one, now_ms) for one in chronicles],
+        run=_view_run(run_history),
+        loss=run_history.loss.points(),
+        last_loss=None if run_history.loss.last is None else run_history.loss.last.loss,
+        heldout={tier: curve.points() for tier, curve in sorted(run_history.heldout.items())},
+        expert_loads=run_history.expert_loads,
+        members=_view_members(run_history),
+        former=_view_former(run_history),
+        rounds=list(run_history.rounds),
+        notices=sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:],
+        peers=[_view_peer(history, now_ms) for history in histories],
     )
 
 
-def _find_leader(chronicles: Sequence[PeerHistory]) -> PeerHistory:
-    """Of those that are about as far as the furthest, the one that saw the most rounds."""
-    furthest = max(one.course.rounds_closed for one in chronicles)
-    near = [one for one in chronicles if one.course.rounds_closed >= furthest - _NEAR_ROUNDS]
-    return max(near, key=lambda one: one.course.loss.count)
+def _find_leader(histories: Sequence[PeerHistory]) -> PeerHistory:
+    """Return the history with the most loss points among those that are about up to date."""
+    furthest = max(history.run_history.rounds_closed for history in histories)
+    near = [
+        history
+        for history in histories
+        if history.run_history.rounds_closed >= furthest - _NEAR_ROUNDS
+    ]
+    return max(near, key=lambda history: history.run_history.loss.count)
 
 
-def _view_run(course: RunHistory) -> RunView | None:
-    if course.run is None:
+def _view_run(run_history: RunHistory) -> RunView | None:
+    if run_history.run is None:
         return None
     return RunView(
-        run_id=course.run.run_id,
-        name=course.run.name,
-        phase=course.phase.phase if course.phase else "",
-        epoch=course.phase.epoch if course.phase else 0,
-        rounds=course.rounds_closed,
-        total_rounds=course.run.total_rounds,
-        tokens=course.tokens,
-        seconds_left=course.seconds_left,
-        invitation=course.invitation,
+        run_id=run_history.run.run_id,
+        name=run_history.run.name,
+        phase=run_history.phase.phase if run_history.phase else "",
+        epoch=run_history.phase.epoch if run_history.phase else 0,
+        rounds=run_history.rounds_closed,
+        total_rounds=run_history.run.total_rounds,
+        tokens=run_history.tokens,
+        seconds_left=run_history.seconds_left,
+        invitation=run_history.invitation,
     )
 
 
-def _view_members(course: RunHistory) -> list[MemberView]:
-    told = course.standing
-    if told is None:
+def _view_members(run_history: RunHistory) -> list[MemberView]:
+    listed = run_history.members
+    if listed is None:
         return []
-    who = zip(told.peers, told.names, told.tiers, told.devices, strict=False)
-    work = zip(told.tokens_per_s, told.samples, told.points, strict=False)
-    samples = max(1, sum(told.samples))
+    identities = zip(listed.peers, listed.names, listed.tiers, listed.devices, strict=False)
+    work = zip(listed.tokens_per_s, listed.samples, listed.points, strict=False)
+    samples = max(1, sum(listed.samples))
     return [
-        MemberView(*one, speed, size / samples, points)
-        for one, (speed, size, points) in zip(who, work, strict=False)
+        MemberView(*identity, speed, size / samples, points)
+        for identity, (speed, size, points) in zip(identities, work, strict=False)
     ]
 
 
-def _view_former(course: RunHistory) -> list[FormerView]:
-    present = () if course.standing is None else course.standing.peers
-    left = [FormerView(peer, *one) for peer, one in course.credits.items() if peer not in present]
-    return sorted(left, key=lambda one: -one.points)
+def _view_former(run_history: RunHistory) -> list[FormerView]:
+    present = () if run_history.members is None else run_history.members.peers
+    left = [
+        FormerView(peer, *credit)
+        for peer, credit in run_history.credits.items()
+        if peer not in present
+    ]
+    return sorted(left, key=lambda former: -former.points)
 
 
-def _view_peer(chronicle: PeerHistory, now_ms: int) -> PeerView:
-    started, sent, received = chronicle.started, chronicle.sent, chronicle.received
+def _view_peer(history: PeerHistory, now_ms: int) -> PeerView:
+    started, sent, received = history.started, history.sent, history.received
     return PeerView(
         peer=started.peer if started else PeerId(""),
         role=started.role if started else "",
         tier=started.tier if started else 0,
-        state=_describe_state(chronicle, now_ms),
+        state=_describe_state(history, now_ms),
         sent_bytes=sent.total,
         received_bytes=received.total,
         sent_per_s=sent.per_s,
         received_per_s=received.per_s,
-        free_bytes=chronicle.course.free_bytes,
-        taught=chronicle.course.taught,
-        answered=chronicle.course.answered,
+        free_bytes=history.run_history.free_bytes,
+        distill_stats=history.run_history.distill_stats,
+        rollout_stats=history.run_history.rollout_stats,
     )
 
 
-def _describe_state(chronicle: PeerHistory, now_ms: int) -> str:
-    if chronicle.ended is not None:
+def _describe_state(history: PeerHistory, now_ms: int) -> str:
+    if history.ended is not None:
         return "stopped"
-    if chronicle.started is None:
+    if history.started is None:
         return "starting"
-    if now_ms - chronicle.seen_ms > _SILENT_MS:
+    if now_ms - history.seen_ms > _SILENT_MS:
         return "silent"
-    phase, standing = chronicle.course.phase, chronicle.course.standing
-    is_out = standing is not None and chronicle.started.peer not in standing.peers
+    phase, members = history.run_history.phase, history.run_history.members
+    is_out = members is not None and history.started.peer not in members.peers
     return "waiting" if is_out and phase is not None and phase.phase == "TRAIN" else "running"

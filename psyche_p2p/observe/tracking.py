@@ -1,7 +1,7 @@
-"""`--track`: a run's curves in the tracker where people keep their other runs.
+"""`--track`: log a run's curves to wandb, trackio or TensorBoard.
 
-Trackers are other people's programs, which may ask for a login, wait for a network or fail. So
-their calls are made in a thread, and what goes wrong there costs the curves and nothing else.
+A tracker may prompt for a login, block on the network or fail, so it runs in its own thread and its
+errors only end the tracking.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.observe.run_history import PeerHistory
 
 PROJECT = "psyche-p2p"
-_GOODBYE_S = 20.0
+_CLOSE_TIMEOUT_S = 20.0
 _log = get_logger(__name__)
 
 
 class Tracker(Protocol):
-    """A run in somebody's tracker, which goes on if it was begun before."""
+    """A run in an experiment tracker, resumed if it already exists."""
 
     def write(self, values: Mapping[str, float], step: int) -> None: ...
 
@@ -44,24 +44,24 @@ class Tracker(Protocol):
 
 
 class _Wandb:
-    """wandb, and trackio, which has the same functions."""
+    """An adapter for wandb, and for trackio, which has the same API."""
 
-    def __init__(self, library: Any, **begin: Any) -> None:
-        self._library = library
-        library.init(project=PROJECT, resume="allow", **begin)
+    def __init__(self, module_api: Any, **begin: Any) -> None:
+        self._api = module_api
+        module_api.init(project=PROJECT, resume="allow", **begin)
 
     def write(self, values: Mapping[str, float], step: int) -> None:
-        self._library.log(dict(values), step=step)
+        self._api.log(dict(values), step=step)
 
     def close(self) -> None:
-        self._library.finish()
+        self._api.finish()
 
 
 class _Tensorboard:
-    """Files that `tensorboard --logdir` shows; torch is not needed for them."""
+    """A TensorBoard event writer that does not need torch."""
 
-    def __init__(self, library: Any, folder: Path) -> None:
-        self._writer = library.Writer(str(folder))
+    def __init__(self, module_api: Any, folder: Path) -> None:
+        self._writer = module_api.Writer(str(folder))
 
     def write(self, values: Mapping[str, float], step: int) -> None:
         for name, value in values.items():
@@ -73,27 +73,27 @@ class _Tensorboard:
 
 
 def find_tracker(name: str, folder: Path) -> Callable[[str], Tracker]:
-    """Begins a run of a name in a tracker; ResourceError if its library is not installed."""
+    """Return a factory of named runs; raise ResourceError if the tracker is not installed."""
     module = "tensorboard.summary" if name == "tensorboard" else name
-    library = require_library(module, name, f"--track {name}")
+    module_api = require_library(module, name, f"--track {name}")
     match name:
         case "tensorboard":
-            return lambda run: _Tensorboard(library, folder / "tensorboard" / run)
+            return lambda run: _Tensorboard(module_api, folder / "tensorboard" / run)
         case "trackio":
-            return lambda run: _Wandb(library, name=run)
+            return lambda run: _Wandb(module_api, name=run)
         case _:
-            return lambda run: _Wandb(library, name=run, id=run, dir=str(folder))
+            return lambda run: _Wandb(module_api, name=run, id=run, dir=str(folder))
 
 
 class Tracking:
-    """Writes what a peer's events come to while it is entered."""
+    """A context manager that forwards a peer's events to a tracker."""
 
     def __init__(
         self,
         begin: Callable[[str], Tracker],
         past: Iterable[Recorded] = (),
     ) -> None:
-        """`past` is what the peer did before, whose sums go on."""
+        """`past` holds the events from before a restart, so that totals continue."""
         self._begin = begin
         self._clock = SystemClock()
         self._past, self._began_ms = past, self._clock.time_ms()
@@ -102,7 +102,7 @@ class Tracking:
         self._thread = threading.Thread(target=self._work, name="tracking", daemon=True)
 
     def on_event(self, event: Event) -> None:
-        """Returns at once."""
+        """Queue an event without blocking."""
         if not self._has_failed:
             self._events.put(Recorded(self._clock.time_ms(), event))
 
@@ -112,7 +112,7 @@ class Tracking:
 
     def __exit__(self, *_: object) -> None:
         self._events.put(None)
-        self._thread.join(_GOODBYE_S)
+        self._thread.join(_CLOSE_TIMEOUT_S)
 
     def _work(self) -> None:
         try:
@@ -120,24 +120,24 @@ class Tracking:
         except Exception as error:  # noqa: BLE001 -- whatever a tracker raises, the peer goes on
             reason = (str(error).strip() or type(error).__name__).splitlines()[0]
             self._has_failed = True
-            _log.warning("nothing is tracked any more", reason=reason[:200])
+            _log.warning("experiment tracking stopped", reason=reason[:200])
 
     def _write_all(self) -> None:
-        chronicle, tracker = PeerHistory(), None
-        for before in takewhile(lambda one: one.time_ms < self._began_ms, self._past):
-            chronicle.on_event(before)
+        history, tracker = PeerHistory(), None
+        for before in takewhile(lambda old: old.time_ms < self._began_ms, self._past):
+            history.on_event(before)
         while (recorded := self._events.get()) is not None:
-            chronicle.on_event(recorded)
-            found = find_values(chronicle, recorded.event)
-            if found:
-                tracker = tracker or self._begin(_name_run(chronicle))
-                tracker.write(found, chronicle.course.rounds_closed)
+            history.on_event(recorded)
+            values = find_values(history, recorded.event)
+            if values:
+                tracker = tracker or self._begin(_name_run(history))
+                tracker.write(values, history.run_history.rounds_closed)
         if tracker is not None:
             tracker.close()
 
 
-def find_values(chronicle: PeerHistory, event: Event) -> dict[str, float]:
-    """What an event adds to the curves."""
+def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
+    """Return the scalars to log for an event."""
     match event:
         case Evaluated():
             return {f"heldout_loss/tier{event.tier}": event.loss}
@@ -148,32 +148,32 @@ def find_values(chronicle: PeerHistory, event: Event) -> dict[str, float]:
         case DistillStatsMeasured():
             return {"teacher_divergence": event.kd_raw}
         case RolloutStatsMeasured():
-            values = {"answers_whole": event.whole}
+            values = {"rollouts_finished_ratio": event.whole}
             by_mode = zip(event.modes, event.replies, event.lengths, strict=False)
             for mode, replies, length in by_mode:
-                values |= {f"answers/{mode}": replies, f"answer_tokens/{mode}": length}
+                values |= {f"rollouts/{mode}": replies, f"rollout_tokens/{mode}": length}
             return values
         case RoundClosed():
-            return _sum_up(chronicle, event)
+            return _round_values(history, event)
     return {}
 
 
-def _sum_up(chronicle: PeerHistory, event: RoundClosed) -> dict[str, float]:
-    course = chronicle.course
+def _round_values(history: PeerHistory, event: RoundClosed) -> dict[str, float]:
+    run_history = history.run_history
     values = {
-        "tokens": course.tokens,
+        "tokens": run_history.tokens,
         "trainers": event.accepted,
-        "sent_mb": chronicle.sent.total / 1e6,
-        "received_mb": chronicle.received.total / 1e6,
+        "sent_mb": history.sent.total / 1e6,
+        "received_mb": history.received.total / 1e6,
     }
-    if course.standing is not None:
-        values["tokens_per_second"] = sum(course.standing.tokens_per_s)
-    newest = course.loss.last
+    if run_history.members is not None:
+        values["tokens_per_second"] = sum(run_history.members.tokens_per_s)
+    newest = run_history.loss.last
     return values | ({"loss": newest.loss} if newest is not None else {})
 
 
-def _name_run(chronicle: PeerHistory) -> str:
-    """The same after a restart, and another for each peer."""
-    run, started = chronicle.course.run, chronicle.started
+def _name_run(history: PeerHistory) -> str:
+    """Return a run name that is unique per peer and stable across restarts."""
+    run, started = history.run_history.run, history.started
     parts = (run and f"{run.name}-{run.run_id[:8]}", started and started.peer[-6:])
     return "-".join(part for part in parts if part)

@@ -1,4 +1,4 @@
-"""A real browser without a window, told what to do over its own debugging pipe."""
+"""Headless Chromium, driven over its DevTools pipe."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Browser:
         self._answers.close()
 
     def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Send a command of the DevTools protocol, and wait for what comes of it."""
+        """Send a DevTools command and wait for its result."""
         self._count += 1
         command = {"id": self._count, "method": method, "params": parameters}
         if self._session:
@@ -107,11 +107,11 @@ class Browser:
         return message
 
     def _note(self, message: dict[str, Any]) -> None:
-        told = message.get("params", {})
+        params = message.get("params", {})
         match message.get("method"):
             case "Runtime.exceptionThrown":
-                self.complaints.append(json.dumps(told["exceptionDetails"]))
-            case "Runtime.consoleAPICalled" if told["type"] in ("error", "warning", "assert"):
-                self.complaints.append(json.dumps(told["args"]))
-            case "Log.entryAdded" if told["entry"]["level"] in ("error", "warning"):
-                self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url')}")
+                self.complaints.append(json.dumps(params["exceptionDetails"]))
+            case "Runtime.consoleAPICalled" if params["type"] in ("error", "warning", "assert"):
+                self.complaints.append(json.dumps(params["args"]))
+            case "Log.entryAdded" if params["entry"]["level"] in ("error", "warning"):
+                self.complaints.append(f"{params['entry']['text']} {params['entry'].get('url')}")

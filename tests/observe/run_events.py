@@ -1,4 +1,4 @@
-"""The events of a run that goes well enough, for whoever shows them."""
+"""Events of a healthy run, for tests of the dashboard and trackers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BATCH, LENGTH = 4, 128
 
 
 def resume(peer: PeerId = ME) -> list[Event]:
-    """What a peer says before the first round."""
+    """Return a peer's events before the first round."""
     trainers = (ME, OTHER, THIRD)
     return [
         RunFound("ab" * 32, "a-run", 100),
@@ -67,5 +67,5 @@ def run_events(rounds: int) -> Iterator[Recorded]:
 
 
 def to_lines(recorded: Iterable[Recorded]) -> bytes:
-    """As they stand in a peer's file."""
-    return b"".join(encode_event(one.time_ms, one.event) for one in recorded)
+    """Encode events as in an event log."""
+    return b"".join(encode_event(entry.time_ms, entry.event) for entry in recorded)

@@ -59,21 +59,21 @@ def rounds_in(recorded: list[Recorded]) -> list[int]:
 
 
 @given(any_event, st.integers(0, 1 << 53))
-def test_every_event_survives_its_line(event: Event, time_ms: int) -> None:
+def test_every_event_round_trips(event: Event, time_ms: int) -> None:
     line = encode_event(time_ms, event)
     assert line.endswith(b"\n")
     assert line.count(b"\n") == 1
     assert decode_event(line) == Recorded(time_ms, event)
 
 
-def test_the_names_are_those_that_readers_know() -> None:
+def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
-        "accused", "answered", "applied", "attested", "audited", "checkpoint_uploaded",
-        "checkpoint_written", "continued", "diverged", "evaluated", "experts_used", "finished",
-        "invited", "join_refused", "judged", "learned", "left_out", "member", "memory_left",
-        "parameters_arriving", "phase", "received", "restarted", "resynced", "root_agreed",
-        "round_closed", "run_found", "scored", "standing", "started", "stopped", "taught",
-        "traffic", "trained",
+        "applied", "attested", "audit_result", "checkpoint_uploaded", "checkpoint_written",
+        "continued", "device_memory", "distill_progress", "distill_stats", "diverged", "evaluated",
+        "expert_load", "finished", "invited", "join_refused", "member", "members", "peer_fault",
+        "phase", "received", "restarted", "resynced", "rollout_stats", "root_agreed",
+        "round_closed", "run_found", "scored", "started", "stopped", "teacher_stats", "traffic",
+        "trained", "update_excluded", "weights_download_progress",
     ]  # fmt: skip
 
 
@@ -165,8 +165,8 @@ def test_the_file_is_bounded_and_a_reader_follows_its_rotation(tmp_path: Path) -
     assert len(kept) > 5
 
 
-def test_every_file_begins_with_what_makes_the_rest_readable(tmp_path: Path) -> None:
-    """Whoever looks at a peer for the first time after weeks sees which run it is in."""
+def test_rotated_file_starts_with_the_preamble(tmp_path: Path) -> None:
+    """A reader that starts after weeks of rotation still learns the peer's run."""
     path = tmp_path / "events.jsonl"
     with EventLog.open(path, max_bytes=2000) as log:
         log.write(Invited("psyche:old"))
@@ -202,8 +202,8 @@ def test_a_full_disk_costs_events_and_one_warning_never_the_caller(
     assert "free some space" in log_lines.warning.call_args.kwargs["reason"]
 
 
-def test_a_file_that_cannot_be_made_is_said_at_once(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match="create the folder first"):
+def test_unwritable_path_fails_on_open(tmp_path: Path) -> None:
+    with pytest.raises(StorageError, match="create the directory first"):
         EventLog.open(tmp_path / "nowhere" / "events.jsonl")
 
 

@@ -1,4 +1,4 @@
-"""What a checkpoint says of itself: how it learned and who trained it, and no markup of theirs."""
+"""The model card: loss curves, contributors, and escaping of peer-supplied text."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from tests.coordinator.world import make_config
 from tests.observe.run_events import ALONE, ME, OTHER, THIRD, run_events
 
 
-def describe(chronicle: PeerHistory, config: RunConfig | None = None) -> str:
-    return describe_model(config or make_config(), chronicle.course, 40)
+def describe(history: PeerHistory, config: RunConfig | None = None) -> str:
+    return describe_model(config or make_config(), history.run_history, 40)
 
 
 def after(rounds: int) -> PeerHistory:
-    chronicle = PeerHistory()
+    history = PeerHistory()
     for recorded in run_events(rounds):
-        chronicle.on_event(recorded)
+        history.on_event(recorded)
         if recorded.time_ms == 0:
             continue
-        number = chronicle.course.rounds_closed
-        chronicle.on_event(Recorded(recorded.time_ms, Evaluated(number, 0, 6 - number / 100)))
-    return chronicle
+        number = history.run_history.rounds_closed
+        history.on_event(Recorded(recorded.time_ms, Evaluated(number, 0, 6 - number / 100)))
+    return history
 
 
-def test_it_shows_the_curves_until_its_round_and_who_did_how_much() -> None:
-    card = describe(after(60))
-    rows = [line.split(" | ") for line in card.splitlines() if line.startswith("| ")]
+def test_model_card_shows_curves_and_contributors() -> None:
+    readme = describe(after(60))
+    rows = [line.split(" | ") for line in readme.splitlines() if line.startswith("| ")]
     assert rows[0] == ["| rounds", "tokens", "training loss", "held-out loss, tier 0 |"]
     assert rows[11][0] == "| 40", "ten rows, the last of this round"
     assert rows[11][3] == "5.600 |"
@@ -40,19 +40,19 @@ def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
     config = make_config(run={"description": "[us](http://evil)"})
     pretrained = config.model.pretrained.model_copy(update={"name": "me/no"})
     model = config.model.model_copy(update={"pretrained": pretrained})
-    card = describe(after(3), config.model_copy(update={"model": model}))
-    assert r"\<b\>" in card
-    assert r"\[us\]\(http\://evil\)" in card
-    metadata = vars(ModelCard(card).data)
+    readme = describe(after(3), config.model_copy(update={"model": model}))
+    assert r"\<b\>" in readme
+    assert r"\[us\]\(http\://evil\)" in readme
+    metadata = vars(ModelCard(readme).data)
     assert (metadata["base_model"], metadata["library_name"]) == ("me/no", "transformers")
 
 
-def test_who_left_keeps_its_credit_and_who_was_ejected_does_not() -> None:
-    chronicle = after(3)
+def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:
+    history = after(3)
     for event in (MemberChanged(THIRD, "ejected", ""), ALONE):
-        chronicle.on_event(Recorded(9000, event))
-    assert set(chronicle.course.credits) == {ME, OTHER}
+        history.on_event(Recorded(9000, event))
+    assert set(history.run_history.credits) == {ME, OTHER}
 
 
-def test_a_run_that_has_learned_nothing_yet_has_a_card_too() -> None:
+def test_untrained_run_has_a_model_card() -> None:
     assert "trained by |" not in describe(PeerHistory())

@@ -1,4 +1,4 @@
-"""`--track`: curves get into trackers, and whatever a tracker does, the peer goes on."""
+"""`--track`: curves reach the tracker, and tracker failures do not affect the peer."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_each_round_is_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n
     assert library.is_finished
 
 
-def test_teaching_has_its_curves() -> None:
+def test_distillation_statistics_are_logged() -> None:
     events = (
         DistillStatsMeasured(1, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8),
         RolloutStatsMeasured(1, ("any",), (5,), (40.0,), 0.6),
@@ -72,7 +72,7 @@ def test_teaching_has_its_curves() -> None:
     )
     assert [find_values(PeerHistory(), event) for event in events] == [
         {"teacher_divergence": 0.25},
-        {"answers_whole": 0.6, "answers/any": 5, "answer_tokens/any": 40.0},
+        {"rollouts_finished_ratio": 0.6, "rollouts/any": 5, "rollout_tokens/any": 40.0},
         {"free_memory_gb": 0.005},
     ]
 
@@ -85,7 +85,7 @@ def test_a_tracker_that_fails_costs_only_the_curves(
     assert "no such project" not in capsys.readouterr().out
 
 
-def test_after_a_restart_the_sums_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_totals_continue_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     library = Library()
     monkeypatch.setitem(sys.modules, "wandb", library)
     events = list(run_events(20))
@@ -99,7 +99,7 @@ def test_after_a_restart_the_sums_go_on(tmp_path: Path, monkeypatch: pytest.Monk
     assert library.written[0][0] > 1
 
 
-def test_one_that_is_not_installed_is_named_with_the_cure(
+def test_missing_tracker_raises_with_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
@@ -115,4 +115,4 @@ def test_tensorboard_gets_its_files(tmp_path: Path) -> None:
     (folder,) = (tmp_path / "tensorboard").iterdir()
     found = EventAccumulator(str(folder), {"tensors": 0}).Reload()  # all, not ten of them
     (losses,) = [found.Tensors("loss")]
-    assert [one.step for one in losses] == list(range(1, 21))
+    assert [point.step for point in losses] == list(range(1, 21))

@@ -1,9 +1,9 @@
-"""Slow links: how people write them down (`50ms,0.5%,100mbit`), and what they do to packets.
+"""Link profiles (`50ms,0.5%,100mbit`) and a sans-IO traffic shaper.
 
-Sans-IO, on a clock that the caller turns. A packet waits in its sender's uplink, may be lost,
-travels, and waits in its receiver's downlink. Each link serves one packet after the other at its
-rate and drops what its queue cannot hold. The downlink is served in the order of arrival there, so
-a flow from nearby does not wait for packets of a distant one that were sent earlier.
+The caller supplies the clock. A packet queues in its sender's uplink, may be lost, is delayed, and
+queues in its receiver's downlink. Each link serves packets in order at its rate and drops what
+overflows its queue. The downlink serves in order of arrival, so a nearby flow does not wait for a
+distant flow's earlier packets.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ _RATE_UNITS = {"": 1.0, "mbit": 1.0, "kbit": 0.001, "gbit": 1000.0}
 
 @dataclass(frozen=True, slots=True)
 class PathProfile:
-    """What a packet meets, one way, between two peers whose links are both like this."""
+    """One-way path properties between two peers that both have this link."""
 
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
-    """The delay varies evenly by up to this much in either direction; packets keep their order."""
+    """Uniform variation of the delay in either direction; packets keep their order."""
     loss: float = 0.0
-    """The share of packets that never arrive."""
+    """The fraction of packets lost."""
     up_mbit: float | None = None
     down_mbit: float | None = None
-    """None: as fast as this machine."""
+    """None for unlimited bandwidth."""
     queue_ms: float = DEFAULT_QUEUE_MS
-    """How much a link holds back, in time at its rate, before it drops."""
+    """The queue's capacity, as time at the link's rate."""
     is_closed: bool = False
-    """Nobody can begin a TCP connection with this peer, as behind a router; it can with others."""
+    """Block inbound TCP connections, as behind NAT."""
 
     def __post_init__(self) -> None:
         _require(0 <= self.delay_ms <= MAX_DELAY_MS, f"a delay of {self.delay_ms} ms")
@@ -53,7 +53,9 @@ class PathProfile:
 
 
 def parse_profile(text: str, queue_ms: float = DEFAULT_QUEUE_MS) -> PathProfile:
-    """`delay[,loss[,rate]]`, as in `50ms,0.5%,100mbit` or `50,0.005,100`; ValueError otherwise."""
+    """Parse `delay[,loss[,rate]]`, as in `50ms,0.5%,100mbit` or `50,0.005,100`, or raise
+    ValueError.
+    """
     parts = [part.strip().lower() for part in text.split(",")]
     if not 1 <= len(parts) <= 3:
         raise ValueError(f"{text!r} is not delay,loss,rate, like 50ms,0.5%,100mbit")
@@ -66,7 +68,7 @@ def parse_profile(text: str, queue_ms: float = DEFAULT_QUEUE_MS) -> PathProfile:
 
 
 def parse_loss(text: str) -> float:
-    """A share: `0.005` or `0.5%`."""
+    """Parse a fraction: `0.005` or `0.5%`."""
     return _parse(text, _LOSS_UNITS, "loss")
 
 
@@ -94,12 +96,12 @@ class Delivery:
 
 @dataclass(slots=True)
 class Counters:
-    """What became of the packets so far."""
+    """Cumulative packet counters."""
 
     sent: int = 0
     delivered: int = 0
     lost: int = 0
-    """Drawn by lot, as the profile asks."""
+    """Dropped at random, at the profile's loss rate."""
     overflowed: int = 0
     """Dropped by a full queue."""
 
@@ -120,7 +122,7 @@ class Link:
         self._free_at_s = 0.0
 
     def pass_through(self, size_bytes: int, now_s: float) -> float | None:
-        """When the packet's last byte has left, or None if the queue is full."""
+        """Queue a packet; return when its last byte leaves, or None if the queue is full."""
         if self._bytes_per_s is None:
             return now_s
         begin_s = max(now_s, self._free_at_s)
@@ -140,7 +142,7 @@ class _Peer:
 
 
 class ShapedNetwork:
-    """Every peer's link, and the packets on their way between them."""
+    """All peers' links and the packets in flight."""
 
     def __init__(self, profiles: Sequence[PathProfile], seed: int = 0) -> None:
         self._peers = [
@@ -158,7 +160,7 @@ class ShapedNetwork:
         self.counters = Counters()
 
     def send(self, source: int, target: int, packet: bytes, now_s: float) -> None:
-        """A packet leaves its sender."""
+        """Queue a packet on its sender's uplink."""
         self.counters.sent += 1
         if self._in_flight_bytes + len(packet) > MAX_IN_FLIGHT_BYTES:
             self.counters.overflowed += 1
@@ -174,7 +176,7 @@ class ShapedNetwork:
             self._push(arrival_s, _Stage.AT_DOWNLINK, target, packet)
 
     def advance(self, now_s: float) -> list[Delivery]:
-        """The packets that have arrived by now, in the order of their arrival."""
+        """Return the packets that have arrived by now, in order of arrival."""
         deliveries = []
         while self._heap and self._heap[0][0] <= now_s:
             at_s, _, stage, target, packet = heapq.heappop(self._heap)
@@ -187,7 +189,7 @@ class ShapedNetwork:
         return deliveries
 
     def next_deadline(self) -> float | None:
-        """When `advance` will have something to do; None while nothing is on its way."""
+        """Return when `advance` next has work, or None if no packet is in flight."""
         return self._heap[0][0] if self._heap else None
 
     def _enter_downlink(self, at_s: float, target: int, packet: bytes) -> None:
@@ -199,7 +201,7 @@ class ShapedNetwork:
             self._push(arrived_s, _Stage.AT_TARGET, target, packet)
 
     def _is_lost(self, source: int, target: int) -> bool:
-        """Each end's link loses its half, so that equal links together lose what was asked."""
+        """Sample a loss; each end contributes half, so that equal links give the profile's rate."""
         survives = (1 - self._peers[source].profile.loss) * (1 - self._peers[target].profile.loss)
         return survives < 1 and self._random.random() >= survives**0.5
 

@@ -4,7 +4,7 @@
         subprocess.run(wan.command(0, ["ping", "-c3", wan.addresses[1]]))
 
 Peers see nothing but each other and their own loopback; they share the file system, so files, pipes
-and Unix sockets reach them from outside. For asyncio: `command` only makes a list of words.
+and Unix sockets reach them from outside. For asyncio: `command` only builds an argument list.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CLOSE_S = 15.0
 
 
 def why_unavailable() -> str:
-    """Why this machine cannot emulate with namespaces, in one line; empty if it can."""
+    """Return why network namespaces are unavailable here, or an empty string."""
     if sys.platform != "linux":
         return "network namespaces exist only on Linux"
     if os.geteuid() != 0:
@@ -55,7 +55,7 @@ class Wan:
         self._request = {"profiles": [asdict(each) for each in profiles], "mtu": mtu, "seed": seed}
         self.addresses = tuple(address_of(peer) for peer in range(len(profiles)))
         self.counters: Counters | None = None
-        """What became of all packets; known once the network is closed."""
+        """Packet counters, available once the network is closed."""
         self._switch: subprocess.Popen[str] | None = None
         self._namespaces: list[tuple[int, int]] = []
 
@@ -81,17 +81,17 @@ class Wan:
 
     @property
     def switch_pid(self) -> int:
-        """The process in the middle."""
+        """The pid of the switch process."""
         assert self._switch is not None, "the network has not been started"
         return self._switch.pid
 
     def command(self, peer: int, arguments: Sequence[str]) -> list[str]:
-        """The command that runs `arguments` where this peer is."""
+        """Return the command that runs `arguments` in this peer's namespace."""
         descriptor, _ = self._namespaces[peer]
         return ["nsenter", f"--net=/proc/{self.switch_pid}/fd/{descriptor}", "--", *arguments]
 
     def close(self) -> None:
-        """End everything that still runs in the network, and the network."""
+        """Kill all processes in the network, and tear it down."""
         if self._switch is None or self._switch.stdin is None:
             return
         self._switch.stdin.close()

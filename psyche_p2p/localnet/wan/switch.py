@@ -1,9 +1,9 @@
-"""The process in the middle: owns the peers' network namespaces and moves packets between them.
+"""The switch process: owns the peers' network namespaces and moves packets between them.
 
     python -m psyche_p2p.localnet.wan.switch '{"profiles": [...], "mtu": 1500, "seed": 0}'
 
-It says on standard output which files of its own are the namespaces, and ends when its standard
-input does: so it outlives whoever started it, by just enough to end every process that still lives
+It prints on standard output which files of its own are the namespaces, and ends when its standard
+input does: so it outlives its parent, by just enough to end every process that still lives
 in one of its namespaces.
 
 Namespaces have no names, and each has one TUN device; the kernel forgets both with this process. A
@@ -54,12 +54,12 @@ _TCP, _TCP_FLAGS_OFFSET, _SYN, _ACK = 6, 13, 0x02, 0x10
 
 
 def address_of(peer: int) -> str:
-    """The address of a peer in the emulated network."""
+    """Return a peer's address in the emulated network."""
     return f"10.77.0.{peer + 1}"
 
 
 class Switch:
-    """Reads every device, hands packets to the shaped network, writes what has arrived."""
+    """The loop that moves packets between the TUN devices and the shaper."""
 
     def __init__(
         self, namespaces: list[Namespace], network: ShapedNetwork, closed: frozenset[int]
@@ -70,7 +70,7 @@ class Switch:
         self._peer_of_device = {device: peer for peer, device in enumerate(self._devices)}
 
     def run(self) -> None:
-        """Until the lifeline ends."""
+        """Forward packets until the lifeline closes."""
         files = [_LIFELINE_FD, *self._devices]
         while True:
             readable, _, _ = select.select(files, [], [], self._wait_s())
@@ -106,7 +106,7 @@ class Switch:
 
 
 def _target_peer(packet: bytes, peers: int) -> int | None:
-    """To which peer an IPv4 packet goes; None for broadcasts, IPv6 and strange addresses."""
+    """Return an IPv4 packet's target peer; None for broadcasts, IPv6 and unknown addresses."""
     if len(packet) < 20 or packet[0] >> 4 != _IPV4 or packet[16:19] != bytes([10, 77, 0]):
         return None
     peer = packet[19] - 1
@@ -114,7 +114,7 @@ def _target_peer(packet: bytes, peers: int) -> int | None:
 
 
 def _begins_connection(packet: bytes) -> bool:
-    """Whether an IPv4 packet is the first of a TCP connection."""
+    """Return whether an IPv4 packet is a TCP SYN that opens a connection."""
     flags_at = 4 * (packet[0] & 0x0F) + _TCP_FLAGS_OFFSET
     if packet[9] != _TCP or len(packet) <= flags_at:
         return False
@@ -131,7 +131,7 @@ class Namespace:
 
 
 def make_namespace(address: str, mtu: int) -> Namespace:
-    """A new namespace whose only way out is a TUN device with this address."""
+    """Create a namespace whose only route is a TUN device with this address."""
     with _own_namespace_kept():
         _unshare_network()
         namespace_fd = os.open(_OWN_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
@@ -207,7 +207,7 @@ def _bring_up(device: str) -> None:
 
 
 def _interface_ioctl(request: int, device: str, value: bytes) -> bytes:
-    """One request of netdevice(7); `struct ifreq` is 40 bytes where pointers have eight."""
+    """Make a netdevice(7) request; `struct ifreq` is 40 bytes on 64-bit systems."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         return fcntl.ioctl(control.fileno(), request, struct.pack("16s24s", device.encode(), value))
 
@@ -223,7 +223,7 @@ def main(arguments: list[str]) -> int:
             make_namespace(address_of(peer), wanted["mtu"]) for peer in range(len(profiles))
         ]
         _say({"namespaces": [[each.namespace_fd, each.inode] for each in namespaces]})
-        closed = frozenset(peer for peer, one in enumerate(profiles) if one.is_closed)
+        closed = frozenset(peer for peer, profile in enumerate(profiles) if profile.is_closed)
         Switch(namespaces, network, closed).run()
     except OSError as error:
         _say({"error": str(error)})

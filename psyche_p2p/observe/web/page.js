@@ -1,5 +1,5 @@
-// Asks the peer every two seconds how things are, and shows it.
-// What comes from peers is text, and only ever becomes text: nothing here makes markup of it.
+// Polls /status.json every two seconds and renders it.
+// Peer-supplied strings are only ever inserted as text, never as markup.
 
 import { drawChart } from "./chart.js";
 
@@ -7,7 +7,7 @@ const PAUSE_MS = 2000;
 const MOST_ROWS = 32;
 const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 
-const STATES = { silent: "says nothing", waiting: "waits for the next epoch" };
+const STATES = { silent: "not responding", waiting: "waiting for the next epoch" };
 
 const byId = (id) => document.getElementById(id);
 const short = (peer) => peer.slice(-8);
@@ -20,7 +20,7 @@ function element(tag, properties = {}, ...children) {
   return made;
 }
 
-// Numbers for people
+// Number formatting
 
 function count(value) {
   const [size, unit] = [[1e12, "T"], [1e9, "G"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
@@ -39,13 +39,13 @@ function duration(seconds) {
   }).filter(Boolean).join(" ");
 }
 
-// The parts of the page
+// Dashboard sections
 
 function showRun(run) {
   byId("name").textContent = run.name;
   document.title = `${run.rounds} of ${run.total_rounds}, ${run.name}`;
   const words = { TRAIN: "training", FINISHED: "finished", PAUSED: "paused by its owner", WARMUP: "loading the model",
-    COOLDOWN: "measuring and saving", WAITING_FOR_MEMBERS: "waiting for peers" };
+    COOLDOWN: "evaluating and saving", WAITING_FOR_MEMBERS: "waiting for peers" };
   const parts = [words[run.phase] ?? "joining", `${run.rounds} of ${run.total_rounds} rounds`];
   if (run.seconds_left) parts.push(`about ${duration(run.seconds_left)} left`);
   byId("phase").textContent = parts.join(", ");
@@ -74,7 +74,7 @@ function showLoss() {
     ...Object.entries(heldout).map(([tier, points]) => ({ kind: `tier${tier % 4}`, name: `held-out, tier ${tier}`, points }))];
   const began = Math.min(...curves.flatMap(({ points }) => points.slice(0, 1).map(([time]) => time)));
   const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, tokens]) => tokens;
-  // a newcomer measures before it knows how many tokens came before
+  // a joining peer evaluates before it knows how many tokens came before
   const isPlaced = ([, tokens]) => axis === "time" || tokens > 0;
   const series = curves.map((curve) => ({
     ...curve, points: curve.points.filter(isPlaced).map((point) => [toX(point), point.at(-1)]),
@@ -107,26 +107,26 @@ function table(columns, rows) {
 const peerId = (peer) => element("span", { className: "id", title: peer, textContent: short(peer) });
 
 function showMembers({ members, former, peers }) {
-  const rows = members.slice(0, MOST_ROWS).map((one) => [
-    element("span", {}, one.name ? `${one.name} ` : "", peerId(one.peer)),
-    one.tier < 0 ? "witness" : `tier ${one.tier}`,
-    one.device,
-    one.tokens_per_s ? count(one.tokens_per_s) : "",
-    one.share ? element("span", {}, `${Math.round(one.share * 100)}%`, element("progress", { value: one.share })) : "",
-    count(one.points),
+  const rows = members.slice(0, MOST_ROWS).map((row) => [
+    element("span", {}, row.name ? `${row.name} ` : "", peerId(row.peer)),
+    row.tier < 0 ? "witness" : `tier ${row.tier}`,
+    row.device,
+    row.tokens_per_s ? count(row.tokens_per_s) : "",
+    row.share ? element("span", {}, `${Math.round(row.share * 100)}%`, element("progress", { value: row.share })) : "",
+    count(row.points),
   ]);
-  const columns = ["peer", "part", "device", ">tokens/s", ">share", ">points"];
+  const columns = ["peer", "role", "device", ">tokens/s", ">share", ">points"];
   const rest = members.length - rows.length;
-  byId("members").replaceChildren(rows.length ? table(columns, rows) : element("p", { className: "none", textContent: "Nobody yet." }),
+  byId("members").replaceChildren(rows.length ? table(columns, rows) : element("p", { className: "none", textContent: "None yet." }),
     rest > 0 ? `and ${rest} more` : "");
   const names = former.slice(0, MOST_ROWS).map(({ peer, name, points }) => `${name || short(peer)} (${count(points)} points)`);
   if (former.length > names.length) names.push(`${former.length - names.length} more`);
-  byId("former").textContent = names.length ? `Also worked on it: ${names.join(", ")}` : "";
-  byId("peers").replaceChildren(table(["peer", "state", ">sent", ">received"], peers.map((one) => [
-    one.peer ? peerId(one.peer) : "–",
-    element("span", { className: one.state, textContent: STATES[one.state] ?? one.state }),
-    `${count(one.sent_bytes)}B`,
-    `${count(one.received_bytes)}B`,
+  byId("former").textContent = names.length ? `Former contributors: ${names.join(", ")}` : "";
+  byId("peers").replaceChildren(table(["peer", "state", ">sent", ">received"], peers.map((row) => [
+    row.peer ? peerId(row.peer) : "–",
+    element("span", { className: row.state, textContent: STATES[row.state] ?? row.state }),
+    `${count(row.sent_bytes)}B`,
+    `${count(row.received_bytes)}B`,
   ])));
 }
 
@@ -146,22 +146,22 @@ function showRounds(rounds) {
   byId("rounds").replaceChildren(
     line(element("span", { textContent: `up to ${duration(longest)}` }), bars, "times"),
     ...peers.slice(0, MOST_ROWS).map((peer) => line(peerId(peer), rounds.map((round) => workCell(round, peer)))),
-    key([["accepted", "counted"], ["late", "came late"], ["missed", "missing"], ["refused", "refused"]]),
+    key([["accepted", "accepted"], ["late", "late"], ["missed", "missing"], ["refused", "refused"]]),
   );
 }
 
-// Late is who let the others wait for more than half of the round.
+// An update is late if it arrived more than half a round after the first.
 function workCell({ round, seconds, work }, peer) {
-  const done = work.find((one) => one.peer === peer);
+  const done = work.find((entry) => entry.peer === peer);
   if (!done) return element("i", { title: `round ${round}: no work` });
   const isLate = done.outcome === "accepted" && seconds !== null && done.late_s > seconds / 2;
   const when = done.late_s === null ? "" : `, ${duration(done.late_s)} after the first`;
   return element("i", { className: isLate ? "late" : done.outcome, title: `round ${round}: ${done.outcome}${when}` });
 }
 
-function showHappenings(happenings) {
-  if (!happenings.length) return;
-  byId("happenings").replaceChildren(...happenings.toReversed().map(({ time_ms, peer, what, reason }) =>
+function showNotices(notices) {
+  if (!notices.length) return;
+  byId("notices").replaceChildren(...notices.toReversed().map(({ time_ms, peer, what, reason }) =>
     element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }), peerId(peer), ` ${what}: ${reason}`)));
 }
 
@@ -171,14 +171,14 @@ function show() {
   showLoss();
   showMembers(summary);
   showRounds(summary.rounds);
-  showHappenings(summary.happenings);
+  showNotices(summary.notices);
 }
 
-async function look() {
+async function poll() {
   if (!document.hidden) {
     try {
-      const answer = await fetch("/status.json");
-      summary = await answer.json();
+      const response = await fetch("/status.json");
+      summary = await response.json();
       byId("silence").hidden = true;
       show();
     } catch (error) {
@@ -186,7 +186,7 @@ async function look() {
       byId("silence").hidden = false;
     }
   }
-  setTimeout(look, PAUSE_MS);
+  setTimeout(poll, PAUSE_MS);
 }
 
 byId("axis").addEventListener("click", ({ target }) => {
@@ -200,4 +200,4 @@ byId("invitation").querySelector("button").addEventListener("click", async ({ ta
   target.textContent = "copied";
 });
 addEventListener("resize", () => summary && showLoss());
-look();
+poll();
