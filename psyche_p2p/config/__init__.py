@@ -1,4 +1,4 @@
-"""The configuration of a run: TOML in, canonical bytes and a run id out, precise errors."""
+"""The run configuration: schema, TOML loading, validation, canonical encoding and run id."""
 
 from psyche_p2p.config.canonical import canonical_bytes, decode_run_config, run_id
 from psyche_p2p.config.load import load_run_config, parse_run_config, toml_lines

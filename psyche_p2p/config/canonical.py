@@ -1,10 +1,9 @@
-"""The canonical bytes of a configuration: one meaning, one byte string, one run id.
+"""The canonical encoding of a run configuration, whose hash is the run id.
 
-The form is JSON without spaces and with keys sorted by code point, every key present (defaults
-included), preceded by one line with the protocol version. Integers are decimal; a float is the
-object {"f64": "..."} with its sixteen hexadecimal IEEE-754 digits, most significant first, so that
-no two spellings of a number differ and no language has to agree on how to print one. There is one
-zero.
+It is one header line with the protocol version, followed by JSON without whitespace, with keys
+sorted by code point and defaults included. Integers are decimal. A float is the object {"f64":
+"..."} with its sixteen big-endian IEEE-754 hex digits, so the encoding does not depend on how a
+language prints floats. Negative zero is encoded as zero.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ _FLOAT_DIGITS = re.compile(r"[0-9a-f]{16}")
 
 
 def canonical_bytes(config: RunConfig) -> bytes:
-    """The bytes every peer hashes."""
+    """Encode a configuration in the canonical form that every peer hashes."""
     values = _to_canonical(config.model_dump())
     text = json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     return f"{_TITLE} {config.run.protocol_version}\n{text}".encode()
 
 
 def run_id(config: RunConfig) -> RunId:
-    """The id of the run that a configuration describes."""
+    """Return the run id: the hash of the configuration's canonical bytes."""
     return RunId(hash_bytes(canonical_bytes(config)))
 
 
@@ -48,7 +47,7 @@ def require_config_version(data: bytes, source: str) -> None:
 
 
 def decode_run_config(data: bytes, source: str) -> RunConfig:
-    """The configuration in canonical bytes from anywhere; any other spelling of it is refused."""
+    """Decode and validate untrusted canonical bytes, rejecting any non-canonical encoding."""
     require_config_version(data, source)
     header = _HEADER.match(data)
     if header is None or len(data) > MAX_CONFIG_BYTES:

@@ -105,7 +105,7 @@ _PER_LAYER = ("layer_types", "no_rope_layers")
 
 @dataclass(frozen=True, slots=True)
 class _Sizes:
-    """The numbers that a family's tensors are made of."""
+    """The dimensions that determine a family's tensor shapes."""
 
     hidden: int
     ffn: int
@@ -420,7 +420,7 @@ def parse_pretrained(text: str) -> dict[str, Any]:
 
 
 def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return the keys of a run's `[model]` and its `pretrained.tensors` for a validated config.json.
+    """Return the keys of a run's `[model]` and its tensor list for a validated config.json.
 
     A plain Llama runs in this project's own decoder, which is faster, and lists no tensors.
 

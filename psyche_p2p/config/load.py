@@ -1,9 +1,10 @@
-"""A run's configuration as TOML: read and checked, with errors that name the key, or written."""
+"""Load, validate and write run configurations as TOML. Errors name the offending key."""
 
 from __future__ import annotations
 
 import difflib
 import json
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -23,10 +24,40 @@ else:
     import tomli as tomllib
 
 SHIPPED = Path(__file__).with_name("shipped")
-"""The configurations that come with the package, each under its name and `.toml`."""
+"""The directory of the built-in configurations, each stored as NAME.toml."""
 MAX_CONFIG_BYTES = 1 << 20
 _MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
 SomeSection = TypeVar("SomeSection", bound=Section)
+RENAMED_KEYS = {
+    "beginning": "resume",
+    "resume.smaller_roots": "resume.tier_roots",
+    "members.allow": "members.allowlist",
+    "members.block": "members.denylist",
+    "committee.audit_share": "committee.audit_fraction",
+    "model.imported": "model.pretrained",
+    "model.adapter": "model.lora",
+    "data.first_token": "data.bos_token_id",
+    "data.from_peers": "data.serve_to_peers",
+    "optimizer.vote_size": "optimizer.sign_step_scale",
+    "optimizer.memory_rounds": "optimizer.reset_interval_rounds",
+    "optimizer.momentum_decay": "optimizer.momentum",
+    "network.record_life_s": "network.dht_ttl_s",
+    "distillation.answers": "distillation.on_policy",
+    "distillation.on_policy.thinking": "distillation.on_policy.reasoning_effort",
+    "distillation.on_policy.thinking_tokens": "distillation.on_policy.reasoning_effort_tokens",
+    "distillation.on_policy.reasoning_effort.replies": (
+        "distillation.on_policy.reasoning_effort.rollouts_per_prompt"
+    ),
+    # the plan of `psyche-peer distill`
+    "conversations_at_once": "micro_batch_size",
+    "rescored.softness": "rescored.temperature",
+    "rescored.least": "rescored.min_weight",
+    "rescored.most": "rescored.max_weight",
+    "on_policy.longest_reply": "on_policy.max_new_tokens",
+    "on_policy.renew_weights": "on_policy.weight_sync_interval",
+    "on_policy.phases.replies": "on_policy.phases.rollouts_per_prompt",
+}
+"""Former key names and their current ones, without list indices. A former name is an error."""
 _FIXED_WORDING = {
     "missing": "is required",
     "finite_number": "must be a finite number",
@@ -42,32 +73,38 @@ _FIXED_WORDING = {
 }
 
 
-def load_run_config(path: Path, known: ModelConfig | None = None) -> RunConfig:
-    """The configuration in a TOML file, or one that comes with the package, by its name.
+def load_run_config(path: Path, pretrained: ModelConfig | None = None) -> RunConfig:
+    """Load and validate a run configuration.
 
-    A model that is `known` from elsewhere takes the place of the file's, but for `max_tier`.
+    Args:
+        path: A TOML file, or the name of a built-in configuration such as `nano`.
+        pretrained: A pretrained model that replaces the file's `[model]`, except for `max_tier`.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid.
+        VersionError: The file states another protocol version.
     """
-    return parse_run_config(_read(path), str(path), known)
+    return parse_run_config(_read(path), str(path), pretrained)
 
 
 def load_section(path: Path, kind: type[SomeSection]) -> SomeSection:
-    """A TOML file that is a section of its own, not a run's configuration."""
+    """Load a TOML file that holds a single `Section`, such as a distillation plan."""
     return _validate(kind, _parse(_read(path), str(path)), str(path))
 
 
-def parse_run_config(data: bytes, source: str, known: ModelConfig | None = None) -> RunConfig:
-    """The configuration in TOML text; `source` is what errors call it."""
+def parse_run_config(data: bytes, source: str, pretrained: ModelConfig | None = None) -> RunConfig:
+    """Parse and validate a run configuration in TOML. `source` names it in error messages."""
     values = _parse(data, source)
-    if known is not None:
+    if pretrained is not None:
         section = values.get("model")
         is_tiered = isinstance(section, dict) and "max_tier" in section
         tiers = {"max_tier": section["max_tier"]} if is_tiered else {}
-        values["model"] = known.model_dump() | tiers
+        values["model"] = pretrained.model_dump() | tiers
     return check_run_config(values, source)
 
 
 def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
-    """A RunConfig from plain values, or an InvalidConfigError with everything that is wrong."""
+    """Validate plain values as a RunConfig, or raise InvalidConfigError with every problem."""
     _require_stated_version(values, source)
     config = _validate(RunConfig, values, source)
     contradictions = find_contradictions(config)
@@ -77,14 +114,14 @@ def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
 
 
 def toml_lines(config: RunConfig) -> Iterator[str]:
-    """The configuration as a TOML file that loads again; a comment marks what is a default."""
+    """Yield the configuration as loadable TOML, marking default values with a comment."""
     for name in RunConfig.model_fields:
         yield ""
         yield from _section_lines(name, getattr(config, name))
 
 
 def known_keys(section: type[Section], prefix: str = "") -> Iterator[str]:
-    """Every key below a section, sections included, in dotted form."""
+    """Yield the dotted name of every key and subsection of a section, recursively."""
     for name, info in section.model_fields.items():
         yield prefix + name
         annotation = info.annotation
@@ -93,7 +130,7 @@ def known_keys(section: type[Section], prefix: str = "") -> Iterator[str]:
 
 
 def shipped_names() -> list[str]:
-    """For help and errors."""
+    """Return the names of the built-in configurations."""
     return sorted(path.stem for path in SHIPPED.glob("*.toml"))
 
 
@@ -150,6 +187,9 @@ def _validate(kind: type[SomeSection], values: Mapping[str, Any], source: str) -
 def _problem(detail: ErrorDetails, kind: type[Section]) -> Problem:
     key = ".".join(str(part) for part in detail["loc"] if not str(part).startswith("literal["))
     if detail["type"] == "extra_forbidden":
+        renamed = RENAMED_KEYS.get(re.sub(r"\.\d+(?=\.)", "", key))
+        if renamed is not None:
+            return Problem(key, None, f"was renamed to {renamed}")
         return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
     value = None if detail["type"] == "missing" else detail["input"]
     return Problem(key, value, _wording(detail))
@@ -179,7 +219,7 @@ def _wording(detail: ErrorDetails) -> str:
 
 
 def _suggestion(key: str, kind: type[Section]) -> str:
-    """The nearest known key: first among the key's own section, then anywhere."""
+    """Suggest the closest known key, preferring keys of the same section."""
     section, _, _ = key.rpartition(".")
     known = list(known_keys(kind))
     siblings = [name for name in known if name.rpartition(".")[0] == section]
@@ -193,7 +233,7 @@ def _suggestion(key: str, kind: type[Section]) -> str:
 
 
 def _section_lines(prefix: str, section: Section) -> Iterator[str]:
-    """The section as TOML that loads again, its inner sections after its own keys."""
+    """Yield a section as TOML: its header, its keys, then its subsections."""
     yield f"[{prefix}]"
     yield from _value_lines(prefix, section)
 

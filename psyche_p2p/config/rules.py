@@ -1,4 +1,4 @@
-"""The rules between keys, which no single key can check alone, and how a broken one is told."""
+"""Cross-key validation of a run configuration, and the error type that reports violations."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any
 from psyche_p2p.config.families import UnsupportedModel, describe_pretrained, parse_pretrained
 from psyche_p2p.config.schema import (
     CUSTOM_PREFIX,
-    AnswersConfig,
     DataConfig,
     DataPartConfig,
     ModelConfig,
+    OnPolicyConfig,
     RunConfig,
 )
 from psyche_p2p.errors import ConfigError
@@ -24,13 +24,13 @@ _MAX_TOKENIZER_BYTES = 128 << 20
 _MAX_EXPERTS = 1 << 15  # of all layers: a peer lists their tensors before it asks for consent
 _RECREATE = "create the run again with psyche-peer run create --from"
 _FEED_FORWARD = ".mlp."
-_WITH_UNITS = {f"model.layers.*.mlp.{one}_proj.weight" for one in ("gate", "up", "down")}
+_GATED_FFN_WEIGHTS = {f"model.layers.*.mlp.{name}_proj.weight" for name in ("gate", "up", "down")}
 _DATA_NEEDS = {"tokens": "files", "parquet": "files", "http": "mirrors", "mixture": "parts"}
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong. `key` is empty where the file as a whole is."""
+    """One validation error. `key` is empty if it concerns the whole file."""
 
     key: str
     value: Any
@@ -44,7 +44,7 @@ class Problem:
 
 
 class InvalidConfigError(ConfigError):
-    """A ConfigError that lists every problem found; its one line names the first."""
+    """A ConfigError that holds every problem found. Its message names the first."""
 
     def __init__(self, source: str, problems: list[Problem]) -> None:
         self.source = source
@@ -55,7 +55,7 @@ class InvalidConfigError(ConfigError):
 
 
 def show_value(value: Any) -> str:
-    """A value as TOML would spell it, cut to what fits in a line."""
+    """Format a value in TOML syntax, truncated to fit in a one-line message."""
     try:
         text = json.dumps(value, ensure_ascii=False, default=str)
     except ValueError:  # an integer of more digits than Python will print
@@ -69,9 +69,9 @@ def _shorten(text: str) -> str:
 
 
 def find_contradictions(config: RunConfig) -> list[Problem]:
-    """Every rule that the configuration breaks, in the order of its sections."""
+    """Return every violated cross-key rule, in section order."""
     return [
-        *_beginning(config),
+        *_resume(config),
         *_members(config),
         *_rounds(config),
         *_committee(config),
@@ -85,9 +85,9 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
 
 
 def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
-    """The rules inside the model's section, which a checkpoint has to keep too."""
+    """Yield the violated rules of the `[model]` section, which also apply to checkpoints."""
     if model.lora.rank and model.max_tier:
-        allowed = "must be 0 where adapters are trained: smaller machines use --base-precision"
+        allowed = "must be 0 in a LoRA run: smaller machines use --base-precision"
         yield Problem("model.max_tier", model.max_tier, allowed)
     if model.lora.rank and not model.lora.files:
         allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
@@ -100,9 +100,9 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
             allowed = "needs model.pretrained, which psyche-peer run create --from writes"
             yield Problem("model.architecture", model.architecture, allowed)
         if model.max_tier and not has_tiers(model):
-            allowed = "must be 0 for this model, whose feed-forward layers cannot be cut"
+            allowed = "must be 0 for this model, whose FFN layers cannot be sliced"
             yield Problem("model.max_tier", model.max_tier, allowed)
-        return  # whoever made the class has rules of its own
+        return  # the remaining rules are those of the built-in decoder
     yield from _heads(model)
     if model.architecture == "llama" and model.activation != "silu":
         yield Problem("model.activation", model.activation, "must be silu for llama")
@@ -169,7 +169,7 @@ def _heads(model: ModelConfig) -> Iterator[Problem]:
         yield Problem(
             "model.num_attention_heads",
             model.num_attention_heads,
-            "must leave each head an even width, which rotary positions need",
+            "must give an even head dimension, which RoPE requires",
         )
     if model.num_attention_heads % model.num_key_value_heads:
         yield Problem(
@@ -184,7 +184,7 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
     if count and model.architecture != "llama":
         yield Problem("model.num_experts", count, "must be 0 unless model.architecture is llama")
     if count and model.lora.rank:
-        yield Problem("model.num_experts", count, "must be 0 where adapters are trained")
+        yield Problem("model.num_experts", count, "must be 0 in a LoRA run")
     if count * model.num_layers > _MAX_EXPERTS:
         allowed = f"must be at most {_MAX_EXPERTS // model.num_layers} with so many layers"
         yield Problem("model.num_experts", count, allowed)
@@ -194,14 +194,14 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
 
 
 def has_tiers(model: ModelConfig) -> bool:
-    """Whether a part of every feed-forward layer is a model, too: of those that Llama has."""
+    """Return whether the model supports tiers: it has Llama's gated FFN without biases."""
     if not model.pretrained.tensors:
         return not model.bias
     names = {line.partition(" ")[0] for line in model.pretrained.tensors}
-    return {name for name in names if _FEED_FORWARD in name} == _WITH_UNITS
+    return {name for name in names if _FEED_FORWARD in name} == _GATED_FFN_WEIGHTS
 
 
-def _beginning(config: RunConfig) -> Iterator[Problem]:
+def _resume(config: RunConfig) -> Iterator[Problem]:
     resume, total = config.resume, config.run.total_rounds
     if resume.round >= total:
         allowed = f"must be below run.total_rounds ({total})"
@@ -278,7 +278,7 @@ def _tiers(config: RunConfig) -> Iterator[Problem]:
 
 
 def _data(config: RunConfig) -> Iterator[Problem]:
-    """What each provider of data needs, and what it has no use for."""
+    """Check the data section against its provider and the model."""
     data, model = config.data, config.model
     if data.sequence_length > model.max_seq_len:
         yield Problem(
@@ -307,7 +307,7 @@ def _data(config: RunConfig) -> Iterator[Problem]:
 def _list_keys(
     prefix: str, place: DataConfig | DataPartConfig, keys: tuple[str, ...]
 ) -> Iterator[Problem]:
-    """The one list that the provider reads must have something in it, the others nothing."""
+    """Require the list key that the provider reads to be non-empty, and the others to be empty."""
     needed = _DATA_NEEDS.get(place.provider)
     for key in keys:
         value: tuple[Any, ...] = getattr(place, key)
@@ -323,11 +323,11 @@ def _list_keys(
 def _builtin(
     prefix: str, place: DataConfig | DataPartConfig, model: ModelConfig
 ) -> Iterator[Problem]:
-    """The built-in text is for models that have a row for every byte, and no words."""
+    """Require a byte-level model without a tokenizer for the built-in dataset."""
     if place.provider != "builtin":
         return
     if model.vocab_size < 256:
-        allowed = "must be at least 256: one token a byte"
+        allowed = "must be at least 256: one token per byte"
         yield Problem("model.vocab_size", model.vocab_size, allowed)
     if any("token" in line for line in model.pretrained.files):
         allowed = "must not be builtin, whose tokens are bytes, for a model with a tokenizer: make "
@@ -397,51 +397,55 @@ def _distillation(config: RunConfig) -> Iterator[Problem]:
 
 
 def _teachers(config: RunConfig) -> Iterator[Problem]:
-    """What goes with teachers that have a model of their own."""
+    """Check the keys that depend on dedicated teachers (`distillation.teachers`)."""
     distillation, model = config.distillation, config.model
-    teachers, answers = distillation.teachers, distillation.answers
+    teachers, on_policy = distillation.teachers, distillation.on_policy
     yield from _repeated("distillation.teachers", teachers)
     if teachers and not distillation.enabled:
-        allowed = "must be true where distillation.teachers are named"
+        allowed = "must be true if distillation.teachers is set"
         yield Problem("distillation.enabled", False, allowed)
     if teachers and distillation.suffix_gate.enabled:
-        allowed = "must be false where distillation.teachers are named"
+        allowed = "must be false if distillation.teachers is set"
         yield Problem("distillation.suffix_gate.enabled", True, allowed)
     if teachers and distillation.logits_to_keep:
-        allowed = "must be 0 where distillation.teachers are named"
+        allowed = "must be 0 if distillation.teachers is set"
         yield Problem("distillation.logits_to_keep", distillation.logits_to_keep, allowed)
     if teachers and distillation.temperature != 1:
-        allowed = "must be 1 where distillation.teachers are named"
+        allowed = "must be 1 if distillation.teachers is set"
         yield Problem("distillation.temperature", distillation.temperature, allowed)
-    if not answers.enabled:
+    if not on_policy.enabled:
         return
     if not teachers:
-        yield Problem("distillation.answers.enabled", True, "needs distillation.teachers")
+        yield Problem("distillation.on_policy.enabled", True, "needs distillation.teachers")
     if model.architecture == "custom":
-        allowed = "must be false for models of somebody's own"
-        yield Problem("distillation.answers.enabled", True, allowed)
+        allowed = "must be false for a custom model"
+        yield Problem("distillation.on_policy.enabled", True, allowed)
     if distillation.top_k == model.vocab_size:
-        allowed = f"must be below model.vocab_size ({model.vocab_size}) for answers"
+        allowed = f"must be below model.vocab_size ({model.vocab_size}) for on-policy distillation"
         yield Problem("distillation.top_k", distillation.top_k, allowed)
-    if answers.prompt_tokens >= config.data.sequence_length:
+    if on_policy.prompt_tokens >= config.data.sequence_length:
         allowed = f"must be below data.sequence_length ({config.data.sequence_length})"
-        yield Problem("distillation.answers.prompt_tokens", answers.prompt_tokens, allowed)
-    if answers.stop_token >= model.vocab_size:
+        yield Problem("distillation.on_policy.prompt_tokens", on_policy.prompt_tokens, allowed)
+    if on_policy.stop_token >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
-        yield Problem("distillation.answers.stop_token", answers.stop_token, allowed)
-    yield from _thinking(answers, model.vocab_size)
+        yield Problem("distillation.on_policy.stop_token", on_policy.stop_token, allowed)
+    yield from _reasoning_effort(on_policy, model.vocab_size)
 
 
-def _thinking(answers: AnswersConfig, vocab_size: int) -> Iterator[Problem]:
-    if answers.thinking and max(answers.thinking_tokens) >= vocab_size:
+def _reasoning_effort(on_policy: OnPolicyConfig, vocab_size: int) -> Iterator[Problem]:
+    if on_policy.reasoning_effort and max(on_policy.reasoning_effort_tokens) >= vocab_size:
         allowed = f"must be below model.vocab_size ({vocab_size})"
-        yield Problem("distillation.answers.thinking_tokens", answers.thinking_tokens, allowed)
-    for number, one in enumerate(answers.thinking):
-        key = f"distillation.answers.thinking[{number}]"
-        if not one.low + one.medium + one.high:
-            yield Problem(f"{key}.low", one.low, "must be above 0, or medium or high")
-        if number and one.until_round <= answers.thinking[number - 1].until_round:
-            yield Problem(f"{key}.until_round", one.until_round, "must be above the one before")
+        yield Problem(
+            "distillation.on_policy.reasoning_effort_tokens",
+            on_policy.reasoning_effort_tokens,
+            allowed,
+        )
+    for number, stage in enumerate(on_policy.reasoning_effort):
+        key = f"distillation.on_policy.reasoning_effort[{number}]"
+        if not stage.low + stage.medium + stage.high:
+            yield Problem(f"{key}.low", stage.low, "must be above 0, or medium or high")
+        if number and stage.until_round <= on_policy.reasoning_effort[number - 1].until_round:
+            yield Problem(f"{key}.until_round", stage.until_round, "must be above the one before")
 
 
 def _repeated(key: str, peers: tuple[str, ...]) -> Iterator[Problem]:

@@ -1,8 +1,8 @@
-"""What a run can be told: one section a class, one docstring a key, the default beside it.
+"""The run configuration schema: one class per TOML section, one docstring per key.
 
-Times are in seconds, sizes in bytes, fractions between 0 and 1. Everything here is agreed by all
-peers and hashed into the run id; what concerns one machine alone (its device, its folders) is given
-on the command line instead. Rules between keys are in `rules.py`.
+Times are in seconds, sizes in bytes, fractions between 0 and 1. All peers agree on these values,
+which are hashed into the run id. Per-machine settings (device, directories) are command-line
+options instead. Cross-key constraints are in `rules.py`.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ def _require_file_pattern(value: str) -> str:
 
 
 def _require_mirror(value: str) -> str:
-    """The path is joined with file names as it is, so it may hold nothing that ends a path."""
+    """Validate a mirror URL. File names are appended to it, so it has no query or fragment."""
     try:
         parts = urlsplit(value)
         is_usable = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
     except ValueError:
         is_usable = False
     if not is_usable or "@" in parts.netloc or parts.query or parts.fragment:
-        raise PydanticCustomError("mirror", "must be the http:// or https:// address of a folder")
+        raise PydanticCustomError("mirror", "must be the http:// or https:// URL of a directory")
     if not value.isascii() or not value.isprintable() or " " in value:
         raise PydanticCustomError("mirror", "must be ASCII, with anything else percent-encoded")
     return value
@@ -78,19 +78,19 @@ _TOKENIZER_FILE = (
     r"|tokenizer\.model|merges\.txt|chat_template\.jinja"
 )
 FileLine = Annotated[str, Field(pattern=rf"^({_TOKENIZER_FILE}) [1-9][0-9]{{0,8}} [0-9a-f]{{64}}$")]
-"""No other name: joiners write these files, whoever made the run."""
+"""Restricted to known tokenizer file names, because joining peers write these files to disk."""
 _BASE_FILE = r"config\.json|model[A-Za-z0-9.-]{0,64}\.safetensors"
 BaseFileLine = Annotated[str, Field(pattern=rf"^({_BASE_FILE}) [1-9][0-9]{{0,15}} [0-9a-f]{{64}}$")]
 
 
 class Section(BaseModel):
-    """What every section shares: unknown keys are errors, no value is guessed, none changes."""
+    """Base class of all sections: immutable, strictly typed, and unknown keys are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
 class RunSection(Section):
-    """What the run is called, who owns it, and how long it lasts."""
+    """The run's name, owner, seed and length."""
 
     # A factory, so that a written run file does not mark the key as a default that can be left out.
     protocol_version: Annotated[int, Field(ge=1, le=MAX_PROTOCOL_VERSION)] = Field(
@@ -99,364 +99,432 @@ class RunSection(Section):
     """The protocol version that every peer must speak. Without this key a file is a template: it
     takes the version of the software that reads it, and so has another run id in each version."""
     name: Name
-    """What people call the run: lower-case letters, digits, dots, dashes and underscores."""
+    """The run's human-readable name: lower-case letters, digits, dots, dashes and underscores."""
     description: Annotated[str, Field(max_length=500), AfterValidator(_require_printable)] = ""
-    """A sentence for people who look the run up."""
+    """A one-line description, shown to users who look up or join the run."""
     seed: Count = 0
-    """The seed of the first parameters and of the first block."""
+    """The seed of the initial weights and of the first block of the log."""
     total_rounds: Positive
-    """The run is finished after this many rounds."""
+    """The number of training rounds after which the run is finished."""
     owner: PeerIdText | Literal[""] = ""
-    """The key that signs the genesis and invitations, and can pause the run; empty for none."""
+    """The peer id of the owner key, which signs the genesis and invitations and can pause the run
+    or ban peers. Empty for a run without an owner.
+    """
 
 
 class ResumeConfig(Section):
-    """Where a run begins that continues an earlier one. A new model begins with the defaults."""
+    """The starting point of a run that continues from a checkpoint or a pretrained model.
+
+    `run create` and `run continue` write this section. Training from scratch uses the defaults.
+    """
 
     param_root: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """The root of the full model's first parameters; empty: they are drawn from run.seed."""
+    """The param root (hash) of the full model's initial weights. If empty, the weights are
+    initialized from `run.seed`.
+    """
     tier_roots: Annotated[tuple[RootText, ...], Field(strict=False, max_length=MAX_TIER)] = ()
-    """Those of the smaller tiers, the smallest first: so the run can begin among peers of which one
-    has the parameters."""
+    """The param roots of the smaller tiers' initial weights, smallest model first. With these the
+    run can start when only one peer has the checkpoint.
+    """
     round: Count = 0
-    """The number of the first round: how many rounds those parameters have had."""
+    """The index of the first round: the number of rounds the initial weights were trained for."""
     sample: Count = 0
-    """The first sample of the data that those parameters have not been trained on."""
+    """The index of the first data sample that the initial weights have not been trained on."""
 
 
 class MembersConfig(Section):
-    """Who takes part, and when there are enough."""
+    """Admission of peers, and the minimum and maximum number of members."""
 
     init_min_members: Annotated[int, Field(ge=1, le=256)] = 1
-    """The run begins only with at least this many ready members."""
+    """The number of ready members required to start the run."""
     min_members: Annotated[int, Field(ge=1, le=256)] = 1
-    """An epoch with fewer members left than this is closed, and no later one opens with fewer."""
+    """The number of members required to keep training. With fewer, the current membership epoch
+    closes and no new one opens.
+    """
     max_members: Annotated[int, Field(ge=1, le=256)] = 256
-    """An epoch takes at most this many members; the others wait for the next."""
+    """The maximum number of members in a membership epoch. Further peers wait for the next."""
     waiting_for_members_extra_s: Seconds = 3.0
-    """How long to wait for more members once there are enough."""
+    """Seconds to keep waiting for more members after the minimum has been reached."""
     max_missed_rounds: Annotated[int, Field(ge=1, le=1000)] = 2
-    """A member that misses this many of its rounds in a row is dropped."""
+    """The number of consecutive missed rounds after which a member is dropped."""
     open: bool = False
-    """Admit any key, on probation. Otherwise a key needs an invitation or a place in `allow`."""
+    """Admit any peer, on probation. If false, a peer needs an invitation or an entry in
+    `members.allowlist`.
+    """
     allowlist: PeerIds = ()
-    """These peers are members without an invitation; they vote from their first epoch on."""
+    """Peer ids that are admitted without an invitation and have voting rights from their first
+    membership epoch.
+    """
     denylist: PeerIds = ()
-    """These peers may not join."""
+    """Peer ids that may not join."""
 
 
 class RoundsConfig(Section):
-    """How an epoch and its rounds proceed, and how much each round trains on."""
+    """Timing of membership epochs and training rounds, and the global batch size."""
 
     pipeline_depth: Annotated[int, Field(ge=0, le=1)] = 1
-    """0: a round's update is applied before the next trains; 1: while the next trains."""
+    """Update staleness in rounds. 0: a round's update is applied before the next round trains. 1:
+    it is exchanged and applied while the next round trains, overlapping communication with compute.
+    """
     epoch_s: Seconds = 3600.0
-    """An epoch ends after this long, so that newcomers can enter."""
+    """The length of a membership epoch in seconds. Waiting peers are admitted when it ends."""
     warmup_s: Seconds = 60.0
-    """How long members may take to load the model before an epoch begins."""
+    """Seconds that members have to load the model before a membership epoch starts training."""
     cooldown_s: Seconds = 10.0
-    """How long an epoch's end leaves for checkpoints."""
+    """Seconds reserved for writing checkpoints at the end of a membership epoch."""
     max_round_train_s: Seconds = 300.0
-    """A round closes at this age at the latest, with whatever has been witnessed."""
+    """The round timeout in seconds. The round then closes with the witnessed contributions."""
     global_batch_size_start: Positive = 32
-    """Samples in a round at the start of the run."""
+    """Samples per round, summed over all trainers, at the start of the run."""
     global_batch_size_end: Positive = 32
-    """Samples in a round once the batch size has grown."""
+    """Samples per round, summed over all trainers, after the batch size warm-up."""
     global_batch_size_warmup_tokens: Count = 0
-    """Over how many tokens the batch size grows from start to end."""
+    """The number of tokens over which the global batch size grows to its end value."""
     equal_batches: bool = False
-    """True: every trainer gets the same number of samples; false: by measured throughput."""
+    """Give every trainer the same number of samples. If false, the global batch is split in
+    proportion to measured throughput.
+    """
 
 
 class CommitteeConfig(Section):
-    """Who witnesses contributions and votes on blocks."""
+    """The committee that witnesses contributions and votes on blocks, and the audit budget."""
 
     witness_nodes: Annotated[int, Field(ge=0, le=32)] = 0
-    """The size of the committee; 0 means every member, up to 32."""
+    """The committee size. 0 selects every member, up to 32."""
     authorities: PeerIds = ()
-    """If not empty, these peers are the committee, always."""
+    """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
     audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.06
-    """How much of trainers' time goes into doing others' work again, to find out who lies."""
+    """The fraction of trainers' time spent on audits, which re-execute other trainers' rounds to
+    detect forged updates.
+    """
 
 
 class PretrainedConfig(Section):
-    """What `run create --from` notes of a model that was trained elsewhere; empty for others."""
+    """Metadata of a pretrained model, written by `run create --from`."""
 
     name: Annotated[str, Field(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}(/|$)){0,2}$")] = ""
-    """Its name on the Hugging Face hub; empty if it came from a folder."""
+    """The model's name on the Hugging Face hub. Empty if it was loaded from a local directory."""
     config: Annotated[str, Field(max_length=1 << 16), AfterValidator(_require_printable)] = ""
-    """The allowlisted keys of its config.json (`families.py`), which checkpoints get, too."""
+    """The allowlisted keys of the model's config.json, as JSON. Every checkpoint has them."""
     tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=1024)] = ()
-    """Name and shape of every parameter; `*` is each layer's number. Empty for our own decoder."""
+    """The name and shape of every parameter, with `*` for the layer index. Empty for models that
+    run in the built-in decoder.
+    """
     files: Annotated[tuple[FileLine, ...], Field(strict=False, max_length=64)] = ()
-    """Name, size and BLAKE3 of its tokenizer's files, which every checkpoint gets, too."""
+    """The name, size and BLAKE3 hash of each tokenizer file. Every checkpoint has these files."""
 
 
 class LoRAConfig(Section):
-    """Small matrices that a run trains beside a model's own, which stay as they are (LoRA)."""
+    """LoRA: train low-rank adapters on a frozen base model. Written by `run create --lora-rank`."""
 
     rank: Annotated[int, Field(ge=0, le=1024)] = 0
-    """How many rows and columns they have; 0: the run trains the model itself."""
+    """The rank of the LoRA adapters. 0 disables LoRA and trains all weights."""
     alpha: PositiveFloat = 16.0
-    """They count alpha / rank times."""
+    """The LoRA scaling numerator: an adapter's output is multiplied by alpha / rank."""
     files: Annotated[tuple[BaseFileLine, ...], Field(strict=False, max_length=1024)] = ()
-    """Name, size and BLAKE3 of the model's own files, which every trainer has to have."""
+    """The name, size and BLAKE3 hash of each file of the base model, which every trainer needs."""
 
 
 class ModelConfig(Section):
-    """The transformer at tier 0, and how far it may be sliced."""
+    """The full model (tier 0) and its smaller tiers: MatFormer sub-models with nested FFN width."""
 
     architecture: Literal["llama", "nanogpt", "transformers", "custom"] = "llama"
-    """Which decoder; `transformers`: the class of that library that model.pretrained names; `custom`:
-    a module of somebody's own program, with which all its trainers are started."""
+    """The model implementation. `llama` and `nanogpt`: the built-in decoder. `transformers`: the
+    transformers class named in `model.pretrained`. `custom`: a user-defined `Trainable`, whose
+    program every trainer must run.
+    """
     vocab_size: Annotated[int, Field(ge=2, le=1 << 24)]
-    """How many token ids the embedding has."""
+    """The vocabulary size: the number of rows in the token embedding."""
     hidden_size: Annotated[int, Field(ge=8, le=1 << 20)]
     """The width of the residual stream."""
     intermediate_size: Annotated[int, Field(ge=8, le=1 << 22)]
-    """The FFN width at tier 0 (tier t uses the first `intermediate_size >> t` units)."""
+    """The FFN width at tier 0. Tier t uses the first `intermediate_size >> t` neurons."""
     num_experts: Annotated[int, Field(ge=0, le=256)] = 0
-    """Experts in each FFN, all of its width, beside one that every token uses; 0: a plain FFN."""
+    """The number of routed experts per MoE layer, each `intermediate_size` wide, in addition to one
+    shared expert. 0 selects a dense FFN.
+    """
     experts_per_token: Annotated[int, Field(ge=1, le=256)] = 2
-    """How many of the experts a token uses."""
+    """The number of routed experts that each token is sent to (top-k routing)."""
     num_layers: Annotated[int, Field(ge=1, le=1024)]
-    """How many decoder blocks."""
+    """The number of decoder layers."""
     num_attention_heads: Annotated[int, Field(ge=1, le=1024)]
-    """How many query heads."""
+    """The number of attention (query) heads."""
     num_key_value_heads: Annotated[int, Field(ge=1, le=1024)]
-    """How many key and value heads; equal to the query heads for plain attention."""
+    """The number of key/value heads. Fewer than `num_attention_heads` selects grouped-query
+    attention.
+    """
     max_seq_len: Annotated[int, Field(ge=2, le=1 << 20)]
-    """The longest sequence the positions are made for."""
+    """The maximum context length in tokens."""
     max_tier: Annotated[int, Field(ge=0, le=MAX_TIER)] = 0
-    """The smallest slice any peer may train."""
+    """The highest tier a peer may train. Each tier halves the FFN width; 0 allows only the full
+    model.
+    """
     activation: Literal["silu", "relu_squared"] = "silu"
-    """The FFN's non-linearity."""
+    """The FFN activation function. `llama` requires `silu`."""
     bias: bool = False
-    """Biases in the linear layers (nanogpt only; refused together with tiers above 0)."""
+    """Add biases to the linear layers. Requires `nanogpt` and `max_tier = 0`."""
     tie_word_embeddings: bool = False
-    """Whether the output layer is the embedding itself."""
+    """Share one weight matrix between the token embedding and the LM head."""
     rope_theta: PositiveFloat = 10000.0
-    """The base of the rotary positions."""
+    """The base frequency of the rotary position embeddings (RoPE)."""
     rms_norm_eps: Annotated[float, Field(gt=0, le=0.1, allow_inf_nan=False)] = 1e-5
-    """The epsilon inside the norms."""
+    """The epsilon of the RMSNorm layers."""
     init_std: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.02
-    """The standard deviation of the first weights."""
+    """The standard deviation of the initial weights."""
     pretrained: PretrainedConfig = PretrainedConfig()
-    """Where the model comes from, if this run does not begin with a new one."""
+    """The pretrained model to fine-tune. Left at its defaults when training from scratch."""
     lora: LoRAConfig = LoRAConfig()
-    """What is trained in place of the model, as `run create --lora-rank` writes it."""
+    """The LoRA adapters to train in place of the model's own weights."""
 
 
 class DataPlace(Section):
-    """Where one corpus comes from. Peers must agree on every byte of it."""
+    """The location and hash of one dataset. All peers must have byte-identical data."""
 
     files: Annotated[tuple[FilePattern, ...], Field(strict=False, max_length=4096)] = ()
-    """For `tokens` and `parquet`: file patterns below the folder each peer gives as --data-dir."""
+    """For the `tokens` and `parquet` providers: glob patterns, relative to `--data-dir`."""
     mirrors: Annotated[tuple[MirrorAddress, ...], Field(strict=False, max_length=64)] = ()
-    """For `http`: addresses of folders that psyche-peer data prepare made, all with one content."""
+    """For the `http` provider: URLs of identical copies of a directory written by `psyche-peer data
+    prepare`.
+    """
     manifest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """The BLAKE3 of the data manifest all peers must reproduce. Required for all files."""
+    """The BLAKE3 hash of the data manifest, which every peer must reproduce. Required for data in
+    files; `run create` sets it.
+    """
     size_bytes: Count = 0
-    """The total size of the manifest's files, which bounds a download. `run create` sets both."""
+    """The total size of the manifest's files, which bounds downloads. `run create` sets it."""
     token_bytes: Literal[2, 4] = 2
-    """For `tokens` and `http`: the width of a token id on disk, little-endian."""
+    """For the `tokens` and `http` providers: bytes per token id on disk, little-endian."""
 
 
 class DataPartConfig(DataPlace):
-    """One corpus of a mixture."""
+    """One dataset of a data mixture."""
 
     name: Name
-    """What the corpus is called in the manifest, and its download directory for `http`."""
+    """The dataset's name in the manifest, and its download directory for the `http` provider."""
     weight: Annotated[int, Field(ge=1, le=1000)]
-    """So many of every sum-of-all-weights samples come from here."""
+    """The sampling weight: the dataset supplies weight / (sum of all weights) of the samples."""
     provider: Literal["builtin", "tokens", "parquet", "http"]
-    """As data.provider."""
+    """The source of this dataset; the values mean the same as for `data.provider`."""
 
 
 class DataConfig(DataPlace):
-    """What the run trains on."""
+    """The training data."""
 
     provider: Literal["builtin", "tokens", "parquet", "http", "mixture", "custom"] = "builtin"
-    """`builtin`: the source of Python's standard library, which every machine has; `tokens`: local
-    files of token ids; `parquet`: local files of preprocessed rows; `http`: token files fetched as
-    needed; `mixture`: `parts`; `custom`: what a model's own program reads."""
+    """The data source. `builtin`: the source code of Python's standard library, one token per byte.
+    `tokens`: local files of token ids. `parquet`: local files of preprocessed rows. `http`: token
+    files downloaded on demand. `mixture`: a weighted mixture of `data.parts`. `custom`: samples
+    that a user-defined `Trainable` loads itself.
+    """
     parts: Annotated[tuple[DataPartConfig, ...], Field(strict=False, max_length=64)] = ()
-    """For `mixture`: the corpora and how much of each."""
+    """For the `mixture` provider: the datasets and their sampling weights."""
     sequence_length: Annotated[int, Field(ge=1, le=1 << 20)]
-    """Tokens in one sample."""
+    """The number of tokens per training sample."""
     bos_token_id: Count = 0
-    """What a sample of tokens begins with, in place of its own first one, for models that expect
-    it (`<bos>`); 0: nothing."""
+    """The token id that replaces the first token of every sample, for models that expect `<bos>`. 0
+    disables this.
+    """
     shuffle_seed: Count = 0
-    """The seed of the permutation of samples."""
+    """The seed of the shuffled sample order."""
     serve_to_peers: bool = False
-    """For `tokens`: a peer without the files, or without the LoRA base model, downloads them
-    from peers that share them, and serves them in turn to every machine that may join."""
+    """For the `tokens` provider: let peers download the token files and the LoRA base model from
+    peers that share them. They then serve these files to every machine that may join.
+    """
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
-    """The share of samples kept for evaluation, never trained on."""
+    """The fraction of samples held out for evaluation and never trained on."""
 
 
 class OptimizerConfig(Section):
-    """How gradients become a round's votes on the parameters."""
+    """The optimizer: local Muon steps, exchanged as sparse sign updates with error feedback."""
 
     sign_step_scale: PositiveFloat = 2.0
-    """What a parameter moves by if all vote alike, in learning rates; larger is fewer bytes."""
+    """The step size of a sign update in multiples of the learning rate: how far a parameter moves
+    per local step if all trainers send the same sign. Larger values give sparser, smaller updates.
+    """
     reset_interval_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
-    """Every so many rounds all peers forget their momentum and what they have not said."""
+    """Reset momentum and the error-feedback residual every N rounds. An audit replays from the last
+    reset, so a larger N makes audits longer and training slightly better.
+    """
     local_steps: Annotated[int, Field(ge=1, le=10000)] = 1
-    """Gradient steps of a peer in a round; up to 16 times as many, and samples, on slow lines."""
+    """The number of local Muon steps per trainer and round. On slow links the run raises the steps
+    and samples of a round by up to 16x (adaptive local steps).
+    """
     momentum: Decay = 0.85
-    """How much of the momentum stays from step to step; what is not said yet is remembered, too."""
+    """The momentum coefficient of the local Muon steps. It does not decay the error-feedback
+    residual.
+    """
     clip_grad_norm: NonNegativeFloat = 1.0
-    """The global gradient norm is clipped to this; 0 turns clipping off."""
+    """The maximum global gradient norm. 0 disables gradient clipping."""
     weight_decay: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = 0.0
-    """Parameters shrink by learning rate times this every round, on every peer."""
+    """Decoupled weight decay: every round, all peers shrink the weights by the fraction learning
+    rate * `weight_decay`.
+    """
 
 
 class ScheduleConfig(Section):
-    """The learning rate by round."""
+    """The learning rate schedule, in rounds."""
 
     kind: Literal["constant", "linear", "cosine", "warmup_stable_decay"] = "cosine"
-    """The shape after warm-up."""
+    """The shape of the learning rate curve after warm-up."""
     learning_rate: PositiveFloat = 1.2e-2
-    """The peak."""
+    """The peak learning rate."""
     warmup_rounds: Count = 0
-    """Rounds of linear growth to the peak."""
+    """The number of rounds of linear warm-up to the peak learning rate."""
     decay_rounds: Count = 0
-    """For `warmup_stable_decay`: how many rounds at the end decay."""
+    """For `warmup_stable_decay`: the number of final rounds over which the learning rate decays."""
     final_ratio: Fraction = 0.1
-    """The learning rate at the end, as a share of the peak; it stays there afterwards."""
+    """The final learning rate as a fraction of the peak."""
     cold_start_warmup_rounds: Count = 0
-    """Rounds of linear growth after a pause that lost the optimizers' state."""
+    """The number of rounds of linear re-warm-up after a pause that lost the optimizer state."""
 
 
 class SuffixGateConfig(Section):
-    """How tier 0 lets the FFN suffix in: not at all at first, then gradually."""
+    """The suffix gate: a ramp from 0 to 1 on the FFN neurons beyond those of `prefix_tier`."""
 
     enabled: bool = False
-    """Whether the gate is used."""
+    """Enable the suffix gate. Requires `model.max_tier` above 0."""
     start_round: Count = 0
-    """The gate is closed until this round."""
+    """The round in which the suffix gate starts to open."""
     warmup_rounds: Count = 0
-    """Rounds from closed to open."""
+    """The number of rounds over which the suffix gate goes from closed to fully open."""
     shape: Literal["linear", "cosine"] = "linear"
-    """The shape of the ramp."""
+    """The shape of the suffix gate's ramp."""
     prefix_tier: Annotated[int, Field(ge=1, le=MAX_TIER)] = 1
-    """What is always open: the FFN units of this tier."""
+    """The tier whose FFN neurons are never gated. The gate applies to all further neurons."""
 
 
 class SynergyConfig(Section):
-    """One schedule for the suffix gate and distillation together; set both keys or neither."""
+    """A joint schedule for the suffix gate and distillation. Set both keys or neither."""
 
     phase_a_rounds: Count = 0
-    """Rounds of prefix-only training: gate closed, no distillation."""
+    """The number of initial rounds of prefix-only training: gate closed, no distillation."""
     ramp_rounds: Count = 0
-    """Rounds over which both grow."""
+    """The number of rounds over which the suffix gate and the distillation weight then ramp up."""
 
 
-class ThinkingConfig(Section):
-    """For how long the model is asked to think, up to a round."""
+class ReasoningEffortConfig(Section):
+    """One stage of the reasoning-effort curriculum for on-policy rollouts."""
 
     until_round: Positive
-    """Then the next of these begins; the last one never ends."""
+    """The round in which the next stage begins. The last stage never ends."""
     low: Fraction = 0.0
-    """The share of questions with little thought."""
+    """The fraction of prompts that request low reasoning effort."""
     medium: Fraction = 0.0
-    """The share with some."""
+    """The fraction of prompts that request medium reasoning effort."""
     high: Fraction = 0.0
-    """The share with much."""
-    replies: Annotated[int, Field(ge=1, le=16)] = 1
-    """How often each question is asked."""
+    """The fraction of prompts that request high reasoning effort."""
+    rollouts_per_prompt: Annotated[int, Field(ge=1, le=16)] = 1
+    """The number of rollouts sampled per prompt."""
 
 
-class AnswersConfig(Section):
-    """A teacher with a model of its own has the students learn from what they would say."""
+class OnPolicyConfig(Section):
+    """On-policy distillation: students train on their own rollouts, scored by a teacher."""
 
     enabled: bool = False
-    """Whether batches are answers of the run's own model, and not data."""
+    """Train on rollouts of the run's model in place of dataset samples. Requires
+    `distillation.teachers`.
+    """
     start_round: Count = 0
-    """Until then students learn from the data."""
+    """The first on-policy round. Earlier rounds train on the dataset."""
     anchor_every: Annotated[int, Field(ge=0, le=1 << 20)] = 7
-    """From then on every so many rounds learn from the data alone, against drifting; 0: none."""
+    """Train every Nth round on the dataset alone, to limit drift. 0 disables anchor rounds."""
     prompt_tokens: Count = 0
-    """How many tokens of a sample are given; 0: those before the first that counts."""
+    """The number of leading tokens of a sample that form the prompt. 0 takes all tokens before the
+    first one in the loss mask.
+    """
     stop_token: Count = 0
-    """What ends an answer; 0: nothing does before the sample is full."""
-    thinking: Annotated[tuple[ThinkingConfig, ...], Field(strict=False, max_length=64)] = ()
-    """For how long to think, one after the other; empty: as the data's prompts say."""
-    thinking_tokens: Annotated[
+    """The token id that ends a rollout. With 0, rollouts fill the whole sequence length."""
+    reasoning_effort: Annotated[
+        tuple[ReasoningEffortConfig, ...], Field(strict=False, max_length=64)
+    ] = ()
+    """The stages of the reasoning-effort curriculum, in order. If empty, prompts keep the effort
+    that they have in the dataset.
+    """
+    reasoning_effort_tokens: Annotated[
         tuple[Count, ...], Field(strict=False, min_length=3, max_length=3)
     ] = (4465, 14093, 1932)
-    """What says `low`, `medium` and `high` in a prompt; these are GPT-OSS's."""
+    """The token ids of `low`, `medium` and `high` in a prompt; the defaults are GPT-OSS's."""
 
 
 class DistillationConfig(Section):
-    """A larger model teaches a smaller one, on the students' own batches.
+    """Knowledge distillation (KD) from a larger model, on the students' own batches.
 
-    Tier 0 teaches the tiers above it; or peers with a model of their own teach everybody.
+    The teacher is tier 0, for the smaller tiers, or one of `teachers`, for all trainers.
     """
 
     enabled: bool = False
-    """Whether students get teacher targets."""
+    """Enable distillation: students receive teacher targets for their batches."""
     teachers: PeerIds = ()
-    """Peers that teach all others by a model of their own, and train nothing themselves."""
-    answers: AnswersConfig = AnswersConfig()
-    """What the students' own answers are, where they learn from these."""
+    """Peer ids of dedicated teachers, which score batches with their own model (`--teacher`) and do
+    not train. If empty, tier 0 is the teacher of the smaller tiers.
+    """
+    on_policy: OnPolicyConfig = OnPolicyConfig()
+    """On-policy distillation from the dedicated teachers."""
     beta_max: NonNegativeFloat = 0.2
-    """The weight of the distillation loss once it has grown."""
+    """The weight (beta) of the distillation loss after its warm-up."""
     start_round: Count = 0
-    """No distillation before this round."""
+    """The first round with distillation."""
     warmup_rounds: Count = 0
-    """Rounds over which its weight grows."""
+    """The number of rounds over which the distillation weight grows to `beta_max`."""
     top_k: Annotated[int, Field(ge=1, le=4096)] = 64
-    """Teacher logits sent per token; the rest is one tail bucket."""
+    """The number of teacher logits sent per token. The remaining probability is one tail bucket."""
     logits_to_keep: Count = 0
-    """Targets only for so many positions at the end of each sample; 0 for all."""
+    """Send teacher targets only for the last N positions of each sample. 0 sends all positions."""
     targets_form: Literal["compact", "plain"] = "compact"
-    """How targets are written: `compact` takes 150 bytes a token where `plain` takes 260."""
+    """The encoding of teacher targets: 150 bytes per token as `compact`, 260 as `plain`."""
     temperature: Annotated[float, Field(ge=0.1, le=100, allow_inf_nan=False)] = 1.0
-    """Softens teacher and student alike."""
+    """The softmax temperature of both teacher and student in the distillation loss."""
     combine: Literal["add", "mix"] = "add"
-    """`add`: CE + beta KD; `mix`: (1 - beta) CE + beta KD."""
+    """The combination of cross-entropy (CE) and distillation loss (KD). `add`: CE + beta * KD.
+    `mix`: (1 - beta) * CE + beta * KD.
+    """
     min_teacher_topk_mass: Fraction = 0.02
-    """Below this confidence of the teacher a batch trains without KD: the only way it is off."""
+    """Skip distillation for a batch if the teacher's top-k probability mass is below this value."""
     kd_q_topk_mass_floor: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.05
-    """Bounds the factor that strengthens KD when the teacher is unsure."""
+    """The floor in the distillation loss scale 1 / max(teacher top-k mass, floor), which
+    strengthens the loss when the teacher is uncertain.
+    """
     targets_wait_s: Seconds = 60.0
-    """How long a student waits for its targets; below max_round_train_s. After that its round
-    fails, or it learns from the data if distillation.teachers are named."""
+    """Seconds that a student waits for its teacher targets; must be below
+    `rounds.max_round_train_s`. After the timeout its round fails or, with `distillation.teachers`,
+    trains on the data alone.
+    """
     suffix_gate: SuffixGateConfig = SuffixGateConfig()
-    """The ramp of tier 0's FFN suffix."""
+    """The ramp that phases in the FFN neurons which only the larger tiers have."""
     synergy: SynergyConfig = SynergyConfig()
-    """The coupled schedule; overrides the start and warm-up keys of both."""
+    """A joint schedule that overrides `start_round` and `warmup_rounds` of both distillation and
+    the suffix gate.
+    """
 
     def kept_positions(self, positions: int) -> int:
-        """Of a sample's positions, how many have targets: the last ones."""
+        """Return how many trailing positions of a sample have teacher targets."""
         return min(self.logits_to_keep, positions) if self.logits_to_keep else positions
 
 
 class CheckpointConfig(Section):
-    """When members write the model to their disks."""
+    """Frequency and retention of the checkpoints that members write to their own disks."""
 
     every_rounds: Count = 0
-    """A checkpoint every so many rounds, beside the one at each epoch's end; 0 for none."""
+    """Write a checkpoint every N rounds, in addition to the one at the end of each membership
+    epoch. 0 disables periodic checkpoints.
+    """
     keep: Annotated[int, Field(ge=1, le=1000)] = 3
-    """How many to keep: the newest, and of the others longest those of `every_rounds`."""
+    """The number of checkpoints to keep. The newest stays; periodic ones are deleted last."""
 
 
 class NetworkConfig(Section):
-    """Limits that all peers of the run hold each other to."""
+    """Network limits and intervals that all peers of the run share."""
 
     max_blob_bytes: Annotated[int, Field(ge=1 << 16, le=MAX_BLOB_BYTES)] = 1 << 30
-    """A contribution larger than this is refused."""
+    """The maximum size of a contribution's blob in bytes. Larger ones are rejected."""
     dht_ttl_s: Seconds = 300.0
-    """How long a peer's DHT record lives; it is refreshed at a third of that."""
+    """The time to live of a peer's DHT record in seconds. It is refreshed after a third of that."""
     anti_entropy_s: Seconds = 1.0
-    """How often two peers compare what they hold."""
+    """Seconds between anti-entropy exchanges, in which two peers reconcile their messages."""
 
 
 class RunConfig(Section):
-    """Everything the peers of a run agree on."""
+    """The complete run configuration, which all peers agree on and which determines the run id."""
 
     run: RunSection
     resume: ResumeConfig = ResumeConfig()

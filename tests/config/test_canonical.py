@@ -1,4 +1,4 @@
-"""One meaning, one run id: spelling never matters, every value does."""
+"""The run id depends on every value of a configuration, and never on its TOML spelling."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from psyche_p2p.config import (
     toml_lines,
 )
 from psyche_p2p.config.load import known_keys
-from psyche_p2p.config.schema import Section, ThinkingConfig
+from psyche_p2p.config.schema import ReasoningEffortConfig, Section
 from psyche_p2p.errors import ConfigError
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -33,7 +33,7 @@ def nano_id(text: str) -> bytes:
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("*.toml")), ids=lambda path: path.stem)
-def test_every_shipped_configuration_survives_its_canonical_bytes(path: Path) -> None:
+def test_every_shipped_configuration_round_trips(path: Path) -> None:
     config = load_run_config(path)
     assert decode_run_config(canonical_bytes(config), "peer") == config
 
@@ -49,7 +49,7 @@ def test_every_shipped_configuration_survives_its_canonical_bytes(path: Path) ->
         ('name = "nano"', "name = 'nano'"),
         ('name = "nano"', 'name = "n\\u0061no"'),
         ("warmup_rounds = 10", "warmup_rounds = 10\nfinal_ratio = 0.1"),
-        ("[schedule]", "[optimizer]\nvote_size = 2\nweight_decay = -0.0\n[schedule]"),
+        ("[schedule]", "[optimizer]\nsign_step_scale = 2\nweight_decay = -0.0\n[schedule]"),
         ("[schedule]", "optimizer = { local_steps = 1 }"),
     ],
 )
@@ -66,7 +66,7 @@ def test_the_order_of_sections_does_not_matter(sections: list[str]) -> None:
     assert nano_id("\n\n".join(sections)) == nano_id(NANO)
 
 
-def test_every_value_matters() -> None:
+def test_every_value_changes_the_run_id() -> None:
     """Changing any one leaf of the configuration changes the canonical bytes and the id."""
     config = load_run_config(CONFIGS / "nano.toml")
     seen = {run_id(config)}
@@ -77,12 +77,12 @@ def test_every_value_matters() -> None:
     assert len(seen) == len(leaves) + 1
 
 
-def test_a_float_next_to_another_is_another_run() -> None:
+def test_adjacent_floats_give_different_run_ids() -> None:
     assert nano_id(NANO.replace("1.2e-2", "0.012000000000000002")) != nano_id(NANO)
 
 
 @given(st.binary(max_size=200))
-def test_other_bytes_are_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     for candidate in (data, b"psyche-p2p run config 1\n" + data):
         with pytest.raises(ConfigError, match="peer"):
             decode_run_config(candidate, "peer")
@@ -111,7 +111,7 @@ def test_changed_canonical_bytes_are_another_run_or_refused(data: st.DataObject)
         (b'{"f64":"', b'{"f64":"7ff8000000000000","x":"'),
     ],
 )
-def test_other_spellings_from_a_peer_are_refused(old: bytes, new: bytes) -> None:
+def test_non_canonical_encoding_is_refused(old: bytes, new: bytes) -> None:
     data = canonical_bytes(load_run_config(CONFIGS / "nano.toml"))
     assert old in data
     with pytest.raises(ConfigError):
@@ -144,8 +144,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = value + "x"
     elif key == "data.parts":
         other = (DataPartConfig(name="a", weight=1, provider="builtin"),)
-    elif key == "distillation.answers.thinking":
-        other = (ThinkingConfig(until_round=1, low=1.0),)
+    elif key == "distillation.on_policy.reasoning_effort":
+        other = (ReasoningEffortConfig(until_round=1, low=1.0),)
     elif value and isinstance(value[0], int):
         other = value[::-1]
     else:
@@ -175,7 +175,7 @@ files = ["code/*.bin"]
 """
 
 
-def test_a_mixture_survives_its_canonical_bytes_and_its_toml() -> None:
+def test_data_mixture_round_trips_through_canonical_bytes_and_toml() -> None:
     text = NANO.replace(
         'provider = "builtin"\nsequence_length = 128', f"sequence_length = 128\n{MIXTURE}"
     )

@@ -16,11 +16,11 @@ from psyche_p2p.config.families import FAMILIES
 from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_config import check_config, to_hugging_face
-from psyche_p2p.model.nn.hf_decoder import build_library_model
-from psyche_p2p.model.spec.hf_names import with_library_names
+from psyche_p2p.model.nn.hf_decoder import build_hf_model
+from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.schema import parameter_shapes
 from tests.coordinator.world import make_config
-from tests.model import known_models
+from tests.model import pretrained_models
 
 PUBLISHED = json.loads(Path(__file__).with_name("published_models.json").read_text())
 """The keys and sizes of one published config.json or more for each family."""
@@ -43,7 +43,7 @@ def join(config: RunConfig) -> RunConfig:
 
 
 def test_every_allowed_family_is_tested() -> None:
-    assert FAMILIES.keys() == {*known_models.FAMILIES, *known_models.WHOLE_FAMILIES}
+    assert FAMILIES.keys() == {*pretrained_models.FAMILIES, *pretrained_models.UNTIERED_FAMILIES}
     assert FAMILIES.keys() == {values["model_type"] for values in PUBLISHED.values()}
 
 
@@ -62,7 +62,7 @@ def assert_same_model(values: dict[str, Any]) -> None:
         theirs = build(original)
     assert type(theirs).__name__ == written.architectures[0]
     shapes = {name: tuple(tensor.shape) for name, tensor in theirs.named_parameters()}
-    assert with_library_names(parameter_shapes(model), values) == shapes
+    assert with_hf_names(parameter_shapes(model), values) == shapes
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
@@ -119,9 +119,9 @@ def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) ->
     assert f"model.pretrained.config.{named}" in str(caught.value)
     assert str(caught.value).isprintable()
     assert len(str(caught.value)) < 400
-    with pytest.raises(ModelError, match=r"model\.imported\.config"):
-        build_library_model(config.model, 8, has_head=False)
-    with pytest.raises(ModelError, match=r"model\.imported\.config"):
+    with pytest.raises(ModelError, match=r"model\.pretrained\.config"):
+        build_hf_model(config.model, 8, has_head=False)
+    with pytest.raises(ModelError, match=r"model\.pretrained\.config"):
         to_hugging_face(config.model, Tier(0), "float32")
 
 

@@ -1,4 +1,4 @@
-"""Errors of a configuration: the file, the key, the value, what is allowed, the nearest key."""
+"""Configuration errors name the file, the key, the value, the constraint and the closest key."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.config import load_run_config, parse_run_config
+from psyche_p2p.config.load import RENAMED_KEYS, known_keys
 from psyche_p2p.config.rules import InvalidConfigError
+from psyche_p2p.config.schema import RunConfig
 from psyche_p2p.errors import ConfigError, ExitCode
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -49,7 +51,7 @@ def changed(old: str, new: str) -> str:
         ('kind = "cosine"', 'kind = "sine"', "schedule.kind = \"sine\": must be 'constant', 'linear', 'cosine' or 'warmup_stable_decay'"),
         ('name = "nano"', 'name = "a b"', 'run.name = "a b": must match ^[a-z0-9][a-z0-9._-]{0,63}$'),
         ('description = "', 'description = "nul\\u0000', "run.description = \"nul\\u00001.1M parameters on the text of Python's standard l...: must be one line of printable text"),
-        ("[members]", '[members]\nallowlist = ["nobody"]', 'members.allowlist.0 = "nobody": must be a peer id (12D3KooW...)'),
+        ("[members]", '[members]\nallowlist = ["alice"]', 'members.allowlist.0 = "alice": must be a peer id (12D3KooW...)'),
         ("[members]", "[members]\nallowlist = 3", "members.allowlist = 3: must be a list"),
         ("[members]", "[run.zzzzzz]\n[members]", "run.zzzzzz: is not a known key"),
     ],
@@ -58,7 +60,7 @@ def test_one_mistake_is_one_line(old: str, new: str, expected: str) -> None:
     assert problems_of(changed(old, new))[0] == expected
 
 
-def test_a_typo_comes_before_what_it_leaves_missing() -> None:
+def test_unknown_key_is_reported_before_the_missing_key() -> None:
     assert problems_of(changed("hidden_size", "hiden_size")) == [
         "model.hiden_size: is not a known key; did you mean model.hidden_size?",
         "model.hidden_size: is required",
@@ -77,8 +79,23 @@ def test_a_typo_comes_before_what_it_leaves_missing() -> None:
         ("model = 3", "model = 3: must be a table"),
     ],
 )
-def test_what_is_no_configuration_says_so(text: str, expected: str) -> None:
+def test_malformed_file_is_refused_with_its_reason(text: str, expected: str) -> None:
     assert any(problem.startswith(expected) for problem in problems_of(text))
+
+
+def test_former_key_is_refused_in_one_line_with_its_new_name() -> None:
+    with pytest.raises(ConfigError) as caught:
+        parse_run_config(f"{NANO}[optimizer]\nvote_size = 2.0".encode(), "my.toml")
+    expected = "my.toml: optimizer.vote_size: was renamed to optimizer.sign_step_scale"
+    assert str(caught.value) == expected
+
+
+def test_renamed_keys_lead_from_unknown_to_known_keys() -> None:
+    keys = set(known_keys(RunConfig))
+    assert not keys & RENAMED_KEYS.keys()
+    for new in RENAMED_KEYS.values():
+        if new.partition(".")[0] in keys:  # the others belong to the distillation plan
+            assert ".".join(new.split(".")[:3]) in keys  # `known_keys` stops at lists
 
 
 def test_text_that_is_not_utf8_is_refused() -> None:
@@ -93,7 +110,7 @@ def test_random_bytes_raise_nothing_but_a_config_error(data: bytes) -> None:
 
 
 @given(st.data())
-def test_a_damaged_file_is_read_or_refused(data: st.DataObject) -> None:
+def test_corrupted_file_loads_or_raises_a_config_error(data: st.DataObject) -> None:
     text = bytearray(NANO.encode())
     for _ in range(data.draw(st.integers(1, 4))):
         text[data.draw(st.integers(0, len(text) - 1))] = data.draw(st.integers(0, 255))
@@ -104,7 +121,7 @@ def test_a_damaged_file_is_read_or_refused(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("name", ["missing.toml", "", "nul\0.toml", "x" * 300])
-def test_a_file_that_cannot_be_read_says_why(tmp_path: Path, name: str) -> None:
+def test_unreadable_file_is_refused_with_its_reason(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError, match=r"no such file|cannot be read"):
         load_run_config(tmp_path / name)
 

@@ -1,4 +1,4 @@
-"""The rules between keys, each broken once, in the words a user reads."""
+"""Cross-key validation: each rule is violated once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ALICE = "12D3KooWBtg3aaRMjxwedh83aGiUkwSxDwUZkzuJcfaqUmo7R3pq"
 PART = {"name": "a", "weight": 1, "provider": "builtin"}
 
 TAUGHT = {"distillation__enabled": True, "distillation__teachers": (ALICE,)}
-ANSWERING = {**TAUGHT, "distillation__answers__enabled": True}
+ANSWERING = {**TAUGHT, "distillation__on_policy__enabled": True}
 
 
 def broken_by(**changes: Any) -> list[str]:
@@ -52,7 +52,8 @@ def broken_by(**changes: Any) -> list[str]:
         ({"rounds__max_round_train_s": 601.0}, "rounds.max_round_train_s"),
         ({"committee__witness_nodes": 2}, "committee.witness_nodes"),
         ({"committee__authorities": (ALICE, ALICE)}, "committee.authorities"),
-        ({"committee__authorities": (ALICE,), "members__denylist": (ALICE,)}, "committee.authorities"),
+        ({"committee__authorities": (ALICE,), "members__denylist": (ALICE,)},
+         "committee.authorities"),
         ({"model__hidden_size": 130}, "model.hidden_size"),
         ({"model__hidden_size": 132}, "model.num_attention_heads"),
         ({"model__num_key_value_heads": 3}, "model.num_key_value_heads"),
@@ -101,22 +102,23 @@ def broken_by(**changes: Any) -> list[str]:
         ({**TAUGHT, "distillation__teachers": (ALICE, ALICE)}, "distillation.teachers"),
         ({**TAUGHT, "distillation__suffix_gate__enabled": True},
          "distillation.suffix_gate.enabled"),
-        ({"distillation__answers__enabled": True}, "distillation.answers.enabled"),
-        ({**ANSWERING, "distillation__answers__thinking": ({"until_round": 5, "low": 1.0},)},
-         "distillation.answers.thinking_tokens"),
-        ({**ANSWERING, "distillation__answers__thinking_tokens": (1, 2, 3),
-          "distillation__answers__thinking": ({"until_round": 5},)},
-         "distillation.answers.thinking[0].low"),
-        ({**ANSWERING, "distillation__answers__thinking_tokens": (1, 2, 3),
-          "distillation__answers__thinking": ({"until_round": 5, "low": 1.0},) * 2},
-         "distillation.answers.thinking[1].until_round"),
+        ({"distillation__on_policy__enabled": True}, "distillation.on_policy.enabled"),
+        ({**ANSWERING,
+          "distillation__on_policy__reasoning_effort": ({"until_round": 5, "low": 1.0},)},
+         "distillation.on_policy.reasoning_effort_tokens"),
+        ({**ANSWERING, "distillation__on_policy__reasoning_effort_tokens": (1, 2, 3),
+          "distillation__on_policy__reasoning_effort": ({"until_round": 5},)},
+         "distillation.on_policy.reasoning_effort[0].low"),
+        ({**ANSWERING, "distillation__on_policy__reasoning_effort_tokens": (1, 2, 3),
+          "distillation__on_policy__reasoning_effort": ({"until_round": 5, "low": 1.0},) * 2},
+         "distillation.on_policy.reasoning_effort[1].until_round"),
         ({**TAUGHT, "distillation__logits_to_keep": 4}, "distillation.logits_to_keep"),
         ({**TAUGHT, "distillation__temperature": 2.0}, "distillation.temperature"),
         ({**ANSWERING, "distillation__top_k": 256}, "distillation.top_k"),
-        ({**ANSWERING, "distillation__answers__prompt_tokens": 128},
-         "distillation.answers.prompt_tokens"),
-        ({**ANSWERING, "distillation__answers__stop_token": 256},
-         "distillation.answers.stop_token"),
+        ({**ANSWERING, "distillation__on_policy__prompt_tokens": 128},
+         "distillation.on_policy.prompt_tokens"),
+        ({**ANSWERING, "distillation__on_policy__stop_token": 256},
+         "distillation.on_policy.stop_token"),
     ],
 )  # fmt: skip
 def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> None:
@@ -142,22 +144,22 @@ def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> 
         ANSWERING,
     ],
 )
-def test_a_kept_rule_is_silent(changes: dict[str, Any]) -> None:
+def test_valid_combination_has_no_problems(changes: dict[str, Any]) -> None:
     assert broken_by(**changes) == []
 
 
-def test_one_peer_named_twice_among_thousands_is_found_at_once() -> None:
-    """Comparing each with each took seconds, in which whoever was asked to join stood still."""
+def test_duplicate_among_thousands_of_peers_is_found_quickly() -> None:
+    """A quadratic check took seconds, which stalled a joining peer."""
     peers = tuple(f"{ALICE[:-5]}{number:05}" for number in range(15_000))
     config = load_run_config(CONFIGS / "nano.toml")
     members = config.members.model_copy(update={"denylist": (*peers, peers[-1])})
     began = time.process_time()
     problems = find_contradictions(config.model_copy(update={"members": members}))
-    assert [one.key for one in problems] == ["members.denylist"]
+    assert [problem.key for problem in problems] == ["members.denylist"]
     assert time.process_time() - began < 1
 
 
-def test_all_broken_rules_are_told_at_once() -> None:
+def test_all_violations_are_reported_together() -> None:
     assert len(broken_by(model__vocab_size=255, schedule__decay_rounds=5)) == 2
 
 
@@ -166,17 +168,17 @@ def test_all_broken_rules_are_told_at_once() -> None:
     ["file:///etc/", "ftp://a/", "http://", "http://u:p@a/", "http://a/?q", "http://a/#f",
      "http://a b/", "http://a/\n", "http://[::1", "a/b", "http://ä/", ""],
 )  # fmt: skip
-def test_a_mirror_is_an_address_of_the_web(address: str) -> None:
+def test_mirror_must_be_an_http_url(address: str) -> None:
     changes = {"data__provider": "http", "data__mirrors": (address,)}
     assert broken_by(**changes) == ["data.mirrors.0"]
 
 
 @pytest.mark.parametrize("address", ["http://a/", "https://a.example:8443/x/y", "http://[::1]:80/"])
-def test_good_mirrors(address: str) -> None:
+def test_valid_mirror_is_accepted(address: str) -> None:
     assert broken_by(data__provider="http", data__mirrors=(address,)) == []
 
 
-def test_a_wait_that_outlasts_the_round_is_told_with_its_cure() -> None:
+def test_targets_wait_above_the_round_timeout_is_refused_with_a_hint() -> None:
     values: dict[str, Any] = load_run_config(CONFIGS / "nano.toml").model_dump()
     values["distillation"] |= {"enabled": True, "targets_wait_s": 90.0}
     with pytest.raises(InvalidConfigError) as caught:
