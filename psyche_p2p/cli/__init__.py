@@ -1,4 +1,4 @@
-"""Commands: argv and environment end here."""
+"""The command-line interface: options, environment variables, output and exit codes."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import click
 
 
 class LazyCommand(NamedTuple):
-    """Where a command is, as `package.module:name`, and its line in the group's help."""
+    """A command's import path, `package.module:name`, and its summary in the group's help."""
 
-    place: str
+    import_path: str
     summary: str
 
 
 class LazyGroup(click.Group):
-    """Imports commands when they are called: no `--help` of a group waits for torch."""
+    """A group that imports commands on first use, so that its `--help` does not load torch."""
 
     def __init__(self, *arguments: Any, lazy: Mapping[str, LazyCommand], **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
@@ -29,7 +29,7 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         if name not in self._lazy:
             return super().get_command(ctx, name)
-        module, _, attribute = self._lazy[name].place.partition(":")
+        module, _, attribute = self._lazy[name].import_path.partition(":")
         command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
@@ -37,5 +37,5 @@ class LazyGroup(click.Group):
         own = {name: command.get_short_help_str(200) for name, command in self.commands.items()}
         with formatter.section("Commands"):
             formatter.write_dl(
-                [*((name, one.summary) for name, one in self._lazy.items()), *own.items()]
+                [*((name, lazy.summary) for name, lazy in self._lazy.items()), *own.items()]
             )

@@ -1,4 +1,4 @@
-"""`python -m psyche_p2p.cli`: the command `psyche-peer`, with this interpreter."""
+"""`python -m psyche_p2p.cli`: run `psyche-peer` with the current interpreter."""
 
 from psyche_p2p.cli.main import main
 

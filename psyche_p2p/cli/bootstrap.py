@@ -1,4 +1,4 @@
-"""`psyche-peer bootstrap`: a peer that others find the network through."""
+"""`psyche-peer bootstrap`: a DHT entry point, and optionally a relay for peers behind NAT."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from psyche_p2p.cli.network import until_told_to_stop
+from psyche_p2p.cli.network import run_until_signal
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import allow_open_files
@@ -40,34 +40,34 @@ _log = get_logger(__name__)
     "key_path",
     type=PATH,
     metavar="FILE",
-    help="The identity (psyche-peer keys new). Without it, a new one every time.",
+    help="The identity key, from `psyche-peer keys new`.  [default: a temporary key]",
 )
 @click.option(
     "--listen",
     multiple=True,
     metavar="ADDRESS",
-    help="Where to listen; may be given several times. Default: every address, a free port.",
+    help="A multiaddr to listen on. Repeatable.  [default: all interfaces, a free port]",
 )
 @click.option(
     "--announce",
     multiple=True,
     metavar="ADDRESS",
-    help="The address others should use, when it is not the machine's own (behind a router).",
+    help="A public multiaddr to advertise, for a machine behind NAT with a forwarded port.",
 )
 @click.option(
     "--peer",
     "peers",
     multiple=True,
     metavar="ADDRESS",
-    help=f"Another bootstrap peer, such as {EXAMPLE}; may be given several times.",
+    help=f"Another bootstrap peer, such as {EXAMPLE}. Repeatable.",
 )
-@click.option("--relay", is_flag=True, help="Carry traffic between peers that nobody can dial.")
+@click.option("--relay", is_flag=True, help="Relay traffic for peers behind NAT.")
 @click.option(
     "--relay-port",
     type=click.IntRange(0, 65535),
     default=0,
     metavar="PORT",
-    help="Where to relay blobs, for --relay. Default: a free port.",
+    help="The port of the blob relay, with --relay.  [default: a free port]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as one JSON object.")
 def bootstrap(
@@ -79,11 +79,13 @@ def bootstrap(
     relay_port: int,
     as_json: bool,
 ) -> None:
-    """Run a peer that others find the network through, until it is told to stop.
+    """Run a bootstrap peer, through which other peers discover the network.
 
-    It belongs to no run, keeps no data but the DHT's, and prints the addresses to give to others.
-    Exit code 6: none of the --peer addresses can be reached. 10: a port is taken, or the clock is
-    wrong. 3: an address that means nothing.
+    It belongs to no run and stores only DHT records. It prints its multiaddrs, for other peers'
+    --bootstrap, and runs until it is interrupted.
+
+    Exit codes: 3: invalid address. 6: no --peer is reachable. 10: a port is in use, or the system
+    clock is wrong.
     """
     config = DaemonConfig(
         identity=load_key(key_path) if key_path else Identity.generate(),
@@ -92,15 +94,15 @@ def bootstrap(
         relay_service=relay,
     )
     others = tuple(require_peer_address(text) for text in peers)
-    asyncio.run(until_told_to_stop(_serve(config, others, relay_port, as_json)))
+    asyncio.run(run_until_signal(_serve(config, others, relay_port, as_json)))
 
 
 def _require_announceable(text: str) -> Multiaddr:
     address = require_address(text)
     if address.port == 0:
         raise ConfigError(
-            f"--announce {text}: nobody can dial port 0",
-            "announce the port that is forwarded here, and --listen at that one",
+            f"--announce {text}: peers cannot dial port 0",
+            "announce the forwarded port, and --listen on it",
         )
     return address
 
@@ -108,7 +110,7 @@ def _require_announceable(text: str) -> Multiaddr:
 async def _serve(
     config: DaemonConfig, peers: tuple[Multiaddr, ...], relay_port: int, as_json: bool
 ) -> None:
-    # hivemind takes a moment to import: --help and mistakes do not wait for it
+    # imported late: hivemind is slow to load, and --help and usage errors do not need it
     from psyche_p2p.net.dht.discovery import Discovery
 
     allow_open_files()
@@ -121,8 +123,8 @@ async def _serve(
         if config.relay_service:
             relay = await _relay(stack, daemon, discovery, relay_port)
         if as_json:
-            said = {"peer_id": daemon.peer_id, "addresses": lines, "relay": relay}
-            lines = [json.dumps(said)]
+            values = {"peer_id": daemon.peer_id, "addresses": lines, "relay": relay}
+            lines = [json.dumps(values)]
         for line in lines:
             click.echo(line)
         _log.info("ready", peer=daemon.peer_id, relay=relay or "none")
@@ -130,25 +132,25 @@ async def _serve(
 
 
 async def _relay(stack: AsyncExitStack, daemon: Daemon, discovery: Discovery, port: int) -> str:
-    """Carry blobs from now on; where."""
-    from psyche_p2p.net.relay.host import RelayPlace, best_host, relaying
+    """Start the blob relay and return its address."""
+    from psyche_p2p.net.relay.host import RelayBinding, best_host, relaying
 
     async def find_host() -> str:
         _, addresses = await daemon.control.identify()
         return best_host(daemon.config.announce[:1] or addresses)
 
-    place = RelayPlace(daemon.config.listen[0].host, port, find_host)
+    place = RelayBinding(daemon.config.listen[0].host, port, find_host)
     _, address = await stack.enter_async_context(relaying(daemon.peer_id, discovery, place))
     return str(address)
 
 
 def _on_event(event: DaemonEvent) -> None:
     if isinstance(event, DaemonDied):
-        _log.warning("starting the libp2p daemon again", exit_code=event.exit_code)
+        _log.warning("restarting the libp2p daemon", exit_code=event.exit_code)
 
 
 async def _report(daemon: Daemon) -> None:
-    """Say now and then that all is well."""
+    """Log a periodic health line."""
     while True:
         await asyncio.sleep(REPORT_S)
         if daemon.is_running:

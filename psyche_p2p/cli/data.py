@@ -1,4 +1,4 @@
-"""`psyche-peer data`: make training data, look at it, ask whether it is what others have."""
+"""`psyche-peer data`: tokenize training data, inspect it, and compare it between peers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.options import PATH, allow_host_option
-from psyche_p2p.cli.terminal import show_progress, show_reading, tell_left_out
+from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
@@ -26,7 +26,7 @@ from psyche_p2p.data.tokens import (
     DatasetInfo,
     describe_skipped,
     find_bad_shards,
-    read_about,
+    read_dataset_info,
     read_manifest,
 )
 from psyche_p2p.errors import DataError, ExitCode
@@ -35,17 +35,20 @@ from psyche_p2p.files import storage_error, write_atomically
 
 @click.group(epilog="Example: psyche-peer data manifest run.toml --data-dir tokens/")
 def data() -> None:
-    """Make training data; show this machine's and compare it with other peers'."""
+    """Tokenize training data, inspect it, and compare it with other peers' data."""
 
 
 @data.command(epilog="Example: psyche-peer data manifest run.toml --data-dir d --out mine.txt")
 @click.argument("config_path", metavar="FILE", type=PATH)
-@click.option("--data-dir", type=PATH, help="Where the data is.")
+@click.option("--data-dir", type=PATH, help="The local directory of the run's data.")
 @allow_host_option
-@click.option("--out", type=PATH, help="Write the manifest there.")
-@click.option("--json", "as_json", is_flag=True, help="Print the manifest, a line of JSON a file.")
+@click.option("--out", type=PATH, help="Write the manifest to this file.")
+@click.option("--json", "as_json", is_flag=True, help="Print the manifest, one JSON line per file.")
 @click.option(
-    "--compare", "other_path", type=PATH, help="Another peer's manifest: say which file differs."
+    "--compare",
+    "other_path",
+    type=PATH,
+    help="Compare with another peer's manifest, and name the file that differs.",
 )
 def manifest(
     config_path: Path,
@@ -55,33 +58,36 @@ def manifest(
     as_json: bool,
     other_path: Path | None,
 ) -> int:
-    """Read all data of the run in FILE, check every token, and print the manifest's hash.
+    """Validate every token of the data of the run file FILE, and print the manifest hash.
 
-    Of data.provider = http only the manifest is fetched: the rest is checked when it comes.
+    This hash is the value of data.manifest. With data.provider = http only the manifest is fetched;
+    shards are verified when they are downloaded.
 
-    The hash is what data.manifest of the configuration pins. Exit code 0: the data is good and,
-    with --compare, the same. 9: it is not.
+    Exit codes: 0: the data is valid and, with --compare, identical. 9: it is not.
     """
     config = load_run_config(config_path)
-    if other_path is not None or out is not None:  # to compare is to ask what the run's hash means
+    if other_path is not None or out is not None:  # comparing must work even if the pin differs
         config = unpin_data(config)
     downloads = Downloads(allowed_hosts=allowed_hosts)
     with show_reading() as on_progress:
-        found = load_samples(config, data_dir, on_progress, downloads).manifest
+        local_manifest = load_samples(config, data_dir, on_progress, downloads).manifest
     if out is not None:
-        write_atomically(out, encode_manifest(found))
+        write_atomically(out, encode_manifest(local_manifest))
     if other_path is not None:
-        _require_same(found, other_path)
-    click.echo(encode_manifest(found).decode() if as_json else found.digest.hex(), nl=not as_json)
+        _require_same(local_manifest, other_path)
+    click.echo(
+        encode_manifest(local_manifest).decode() if as_json else local_manifest.digest.hex(),
+        nl=not as_json,
+    )
     return ExitCode.OK
 
 
-def _require_same(found: Manifest, other_path: Path) -> None:
+def _require_same(local_manifest: Manifest, other_path: Path) -> None:
     try:
         other = decode_manifest(other_path.read_bytes(), repr(str(other_path)))
     except OSError as error:
         raise storage_error("cannot read the manifest", other_path, error) from error
-    difference = describe_difference(found, other)
+    difference = describe_difference(local_manifest, other)
     if difference:
         raise DataError(difference, "copy that file from the peer whose data is right")
 
@@ -100,40 +106,43 @@ _MIB = 1 << 20
     type=click.Choice(["text", "synth"]),
     default="text",
     show_default=True,
-    help="synth: rows of PleIAs/SYNTH, as conversations for GPT-OSS's vocabulary.",
+    help="The input format. synth: rows of PleIAs/SYNTH, as conversations in GPT-OSS's vocabulary.",
 )
 @click.option("--tokenizer", type=PATH, help="A Hugging Face tokenizer.json.")
-@click.option("--bytes", "as_bytes", is_flag=True, help="A token a byte, without a tokenizer.")
-@click.option("--out", type=PATH, required=True, help="The folder to make.")
+@click.option(
+    "--bytes", "as_bytes", is_flag=True, help="Use one token per byte, with no tokenizer."
+)
+@click.option("--out", type=PATH, required=True, help="The output directory.")
 @click.option(
     "--field",
     default=TEXT_FIELD,
     show_default=True,
-    help="The JSON key or column that holds text, or chats; without text, messages is taken.",
+    help="The JSON key or column that holds the text or chats. Falls back from text to messages.",
 )
 @click.option(
-    "--separator", help="The token after each document; '' for none. Default: the usual one."
+    "--separator",
+    help="The token appended to each document; '' for none.  [default: the tokenizer's usual one]",
 )
 @click.option(
     "--shard-mib",
     type=click.IntRange(min=1, max=1 << 20),
     default=DEFAULT_SHARD_BYTES // _MIB,
     show_default=True,
-    help="The size of an output file.",
+    help="The size of each output shard, in MiB.",
 )
 @click.option(
     "--sample-tokens",
     type=click.IntRange(min=1),
-    help="Cut no conversation that is not longer: data.sequence_length of the run it is for. "
-    "With --format synth, longer ones are skipped.",
+    help="The run's data.sequence_length: conversations up to this length are never split across "
+    "samples. With --format synth, longer ones are skipped.",
 )
 @click.option(
     "--megatron",
     "for_megatron",
     is_flag=True,
-    help="With --format synth: also make OUT/megatron, tokens and spans as Megatron stores them.",
+    help="With --format synth: also write tokens and spans in Megatron's format to OUT/megatron.",
 )
-@click.option("--again", is_flag=True, help="Throw away what is in the folder and start over.")
+@click.option("--again", is_flag=True, help="Discard the content of OUT and start over.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def prepare_data(
     inputs: tuple[str, ...],
@@ -149,14 +158,14 @@ def prepare_data(
     again: bool,
     as_json: bool,
 ) -> None:
-    """Make tokens of IN...: files of text, .jsonl, .parquet, or folders of these.
+    """Tokenize IN...: text, .jsonl or .parquet files, or directories of these.
 
-    IN may also be an address like hf://datasets/OWNER/NAME, and files may be compressed. Of chats,
-    which are lists of messages with role and content, only the answers are learned. They are
-    written as the chat template beside the tokenizer says.
+    IN can also be a URL such as hf://datasets/OWNER/NAME, and files can be compressed. Chats (lists
+    of messages with role and content) are rendered with the chat template beside the tokenizer, and
+    get a completion-only loss mask.
 
-    Interrupted, even killed, the same command goes on where it was, and the result is the same as
-    without. OUT can be a peer's --data-dir, or be put on a web server for data.provider = http.
+    After an interruption or a crash, the same command resumes and gives identical output. Use OUT
+    as a peer's --data-dir, or put it on a web server for data.provider = http.
     """
     if kind == "synth":
         if as_bytes or tokenizer or separator is not None:
@@ -170,47 +179,47 @@ def prepare_data(
         if sample_tokens and not plan.has_chats:
             raise click.UsageError("--sample-tokens is for conversations, and this is text")
     plan = replace(plan, sample_tokens=sample_tokens or 0)
-    tell_left_out(plan.left_out)
+    TERMINAL.report_skipped(plan.left_out)
     began = time.monotonic()
     with show_progress("preparing", plan.size_bytes) as on_done:
         manifest = prepare(plan, out, again=again, on_done=on_done)
     if for_megatron and not (out / MEGATRON).exists():
         _copy_for_megatron(out)
     seconds = time.monotonic() - began
-    about = read_about(out)
+    dataset = read_dataset_info(out)
     values = {
         "manifest": manifest.digest.hex(),
         "shards": len(manifest.entries),
-        "tokens": about.tokens,
-        "documents": about.documents,
-        "text_bytes": about.text_bytes,
-        "token_bytes": about.token_bytes,
-        "vocab_size": about.vocab_size,
-        "separator": about.separator,
-        "skipped": about.skipped,
+        "tokens": dataset.tokens,
+        "documents": dataset.documents,
+        "text_bytes": dataset.text_bytes,
+        "token_bytes": dataset.token_bytes,
+        "vocab_size": dataset.vocab_size,
+        "separator": dataset.separator,
+        "skipped": dataset.skipped,
         "seconds": round(seconds, 3),
     }
-    click.echo(json.dumps(values) if as_json else _describe(about, manifest, seconds))
+    click.echo(json.dumps(values) if as_json else _describe(dataset, manifest, seconds))
 
 
-def _describe(about: DatasetInfo, manifest: Manifest, seconds: float) -> str:
-    """What was made, and what a run's configuration has to say of it."""
-    skipped = "".join(f"{line}\n" for line in describe_skipped(about.skipped))
+def _describe(dataset: DatasetInfo, manifest: Manifest, seconds: float) -> str:
+    """Summarize the prepared dataset, and the run configuration keys that it needs."""
+    skipped = "".join(f"{line}\n" for line in describe_skipped(dataset.skipped))
     return f"""\
-{about.tokens} tokens of {about.token_bytes} bytes from {about.documents} documents in \
+{dataset.tokens} tokens of {dataset.token_bytes} bytes from {dataset.documents} documents in \
 {len(manifest.entries)} files, {seconds:.1f} s
 {skipped}\
-after every document: {about.separator or "nothing"}
+after every document: {dataset.separator or "nothing"}
 manifest {manifest.digest.hex()}
 in the run's configuration:
 
 [model]
-vocab_size = {about.vocab_size}  # or more
+vocab_size = {dataset.vocab_size}  # or more
 
 [data]
 provider = "tokens"
 files = ["shard-*.bin"]
-token_bytes = {about.token_bytes}"""
+token_bytes = {dataset.token_bytes}"""
 
 
 def _copy_for_megatron(folder: Path) -> None:
@@ -230,20 +239,20 @@ def _choose_encoder(tokenizer: Path | None, separator: str | None, *, as_bytes: 
 
 @data.command("info", epilog="Example: psyche-peer data info tokens --check")
 @click.argument("path", metavar="PATH", type=PATH)
-@click.option("--check", is_flag=True, help="Read every byte and name the bad files.")
+@click.option("--check", is_flag=True, help="Verify every shard and list the corrupted ones.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def show_info(path: Path, check: bool, as_json: bool) -> int:
-    """Say what PATH is: a folder from psyche-peer data prepare, or a parquet file.
+    """Describe PATH: a directory written by `psyche-peer data prepare`, or a parquet file.
 
-    Exit code 0: it can be read and, with --check, is whole. 9: it is not; bad files are named.
+    Exit codes: 0: readable and, with --check, intact. 9: not so; corrupted files are listed.
     """
     if path.is_dir():
         values, bad = _describe_folder(path, check)
     elif path.suffix == ".parquet":
         values, bad = describe_parquet(path), []
     else:
-        cause = f"{str(path)!r} is neither a folder of tokens nor a .parquet file"
-        raise DataError(cause, "make tokens of it with psyche-peer data prepare")
+        cause = f"{str(path)!r} is neither a directory of tokens nor a .parquet file"
+        raise DataError(cause, "tokenize it with psyche-peer data prepare")
     if as_json:
         click.echo(json.dumps({**values, "bad": bad} if check else values))
     else:
@@ -255,18 +264,18 @@ def show_info(path: Path, check: bool, as_json: bool) -> int:
 
 
 def _describe_folder(folder: Path, check: bool) -> tuple[dict[str, Any], list[str]]:
-    manifest, about = read_manifest(folder), read_about(folder)
+    manifest, dataset = read_manifest(folder), read_dataset_info(folder)
     values = {
         "manifest": manifest.digest.hex(),
         "encoding": manifest.encoding,
         "shards": len(manifest.entries),
         "size_bytes": manifest.size_bytes,
-        "tokens": about.tokens,
-        "documents": about.documents,
-        "text_bytes": about.text_bytes,
-        "vocab_size": about.vocab_size,
-        "highest_token": about.highest_token,
-        "separator": about.separator,
+        "tokens": dataset.tokens,
+        "documents": dataset.documents,
+        "text_bytes": dataset.text_bytes,
+        "vocab_size": dataset.vocab_size,
+        "highest_token": dataset.highest_token,
+        "separator": dataset.separator,
     }
     if not check:
         return values, []

@@ -1,4 +1,4 @@
-"""`psyche-peer keys`: make and show a peer's identity."""
+"""`psyche-peer keys`: create and inspect peer identities."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from psyche_p2p.identity import Identity, load_key, save_key
 
 @click.group(epilog="Example: psyche-peer keys new --out peer.key")
 def keys() -> None:
-    """Make and show a peer's identity.
+    """Create and inspect peer identities.
 
-    An identity is one Ed25519 key in libp2p's file form. Its PeerId is the peer's name everywhere.
+    An identity is an Ed25519 key in libp2p's file format. Its PeerId identifies the peer in every
+    run.
     """
 
 
@@ -29,7 +30,7 @@ def keys() -> None:
     help="Where to write the key (mode 0600). An existing file is never overwritten.",
 )
 def new(path: Path) -> None:
-    """Make a new identity and print its PeerId."""
+    """Generate a new identity and print its PeerId."""
     identity = Identity.generate()
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""tools/localnet: a whole network on this machine, watched, and judged at its end."""
+"""`psyche-peer localnet` (tools/localnet): run and check a complete network on this machine."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from psyche_p2p.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, requ
 from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
-"""In the system's folder for temporary files."""
+"""The name of the kept model, in the system's temporary directory."""
 
 
 @click.command(epilog="Example: psyche-peer localnet --tiers 0,1,1 --config nano --headless")
@@ -40,53 +40,68 @@ _MODEL = "localnet-model"
     default="0,1,1",
     show_default=True,
     callback=parse_tiers,
-    help="One trainer a tier.",
+    help="The trainers to start, as a comma-separated list of their tiers.",
 )
 @config_option("small")
-@click.option("--witnesses", type=click.IntRange(0, 64), default=0, help="Peers that only verify.")
+@click.option(
+    "--witnesses",
+    type=click.IntRange(0, 64),
+    default=0,
+    help="The number of witnesses, which verify and do not train.",
+)
 @click.option(
     "--authority",
     "has_authority",
     is_flag=True,
-    help="The first peer alone decides (centralized mode).",
+    help="Make the first peer the whole consensus committee (centralized mode).",
 )
 @click.option(
     "--synergy-phase-a-rounds",
     type=click.IntRange(1),
-    help="Rounds with the suffix gate closed and no distillation; with the next.",
+    help="Initial rounds with the suffix gate closed and no distillation. Requires "
+    "--synergy-ramp-rounds.",
 )
 @click.option(
-    "--synergy-ramp-rounds", type=click.IntRange(1), help="Rounds over which both then grow."
+    "--synergy-ramp-rounds",
+    type=click.IntRange(1),
+    help="Rounds over which the suffix gate and distillation ramp up after phase A.",
 )
-@click.option("--data-dir", type=PATH, help="Where a run on token files finds them.")
+@click.option("--data-dir", type=PATH, help="The directory of the run's token files.")
 @click.option(
-    "--checkpoint", type=PATH, help="What a run made with `run create --from` begins with."
+    "--checkpoint", type=PATH, help="The initial weights of a run created with `run create --from`."
 )
 @click.option(
     "--base",
     default="",
-    help="The model of a run made with `run create --lora-rank`, as for `start`.",
+    help="The base model of a LoRA run: its directory or Hugging Face name.",
 )
 @click.option(
     "--base-precision",
     default="auto",
     callback=lambda _ctx, _param, text: tuple(text.split(",")),
-    help="What the peers hold it in, in turn, like float32,int8,nf4.",
+    help="Precisions of the LoRA base model, assigned to the peers in turn: float32,int8,nf4.",
 )
 @click.option(
     "--exit-after-steps",
     type=click.IntRange(1),
-    help=f"Rounds of the run.  [default: {DEFAULT_ROUNDS} without --exit-after-s]",
+    help=f"The number of rounds to train.  [default: {DEFAULT_ROUNDS} without --exit-after-s]",
 )
-@click.option("--exit-after-s", type=SECONDS, help="Stop then, start-up included.")
+@click.option(
+    "--exit-after-s", type=SECONDS, help="Stop after this many seconds, including start-up."
+)
 @click.option(
     "--give-up-after-s",
     type=SECONDS,
     default=180.0,
     show_default=True,
-    help="Fail when nothing has moved for so long.",
+    help="Fail after this many seconds without progress.",
 )
-@click.option("--kill-every", "kill_every_s", type=SECONDS, help="Kill -9 and restart a peer.")
+@click.option(
+    "--kill-every",
+    "kill_every_s",
+    type=SECONDS,
+    help="Kill (SIGKILL) and restart a peer at this interval, in seconds.",
+)
 @network_options
 def localnet(
     path: Path,
@@ -100,21 +115,21 @@ def localnet(
     keep: Path | None,
     **options: Any,
 ) -> int:
-    """Start a bootstrap peer and the rest on this machine, train, and check the outcome.
+    """Start a complete network of peers on this machine, train, and check the outcome.
 
-    Each peer is a process of its own with its own home folder. The first is given the run; the
-    others find it from the first one's address and the run's name. When this ends, however it ends,
-    so do they. The folder with all homes and logs is kept, and named, if anything failed. Of a run
-    that went well the model is kept, until the next one.
+    Each peer is a separate process with its own home directory. The first gets the run file; the
+    others find the run by the first peer's address and the run's name. All peers stop when this
+    command exits. After a failure, the directory with all homes and logs is kept and its path is
+    printed. After a success, the trained model is kept until the next localnet replaces it.
 
     \b
     Exit codes:
-      0    all rounds (or --exit-after-s) done, same parameters everywhere, no errors
-      2    wrong options
-      3    the configuration is wrong
-      5    the disk refused
-      10   --wan, and this machine cannot; or no psyche-peer
-      11   something failed: the lines FAILED say what
+      0    all rounds (or --exit-after-s) done, identical weights on all peers, no errors
+      2    invalid options
+      3    invalid configuration
+      5    disk error
+      10   --wan is unsupported on this machine, or psyche-peer is missing
+      11   a check failed: see the FAILED lines
       130  interrupted
     """
     stop_on_signals()
@@ -131,8 +146,8 @@ def localnet(
         click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")
         display = make_display(headless, config.run.total_rounds)
         network = LocalNetwork(plan, config, work.path, links)
-        with Dashboard([peer.events_path for peer in network.assemble()]) as page:
-            click.echo(f"look at them in a browser: {page.address}")
+        with Dashboard([peer.events_path for peer in network.assemble()]) as dashboard:
+            click.echo(f"dashboard: {dashboard.address}")
             supervisor = Supervisor(network, display)
             outcome = supervisor.run(config.run.total_rounds if exit_after_steps else 1)
         work.is_kept = keep is not None or bool(outcome.problems)
@@ -144,36 +159,39 @@ def localnet(
 
 
 def _find_model(peers: Sequence[Peer]) -> Path | None:
-    """The newest checkpoint of the largest model that they trained."""
-    found = [
+    """Return the newest checkpoint of the largest tier that the peers trained."""
+    checkpoints = [
         (-peer.tally.tier, path.name, path)
         for peer in peers
         for path in peer.home.glob("runs/*/checkpoints/round-*")
     ]
-    return max(found)[-1] if found else None
+    return max(checkpoints)[-1] if checkpoints else None
 
 
 def _keep_model(checkpoint: Path, former: Path) -> Path | None:
-    """Put it where the last network's model is, which goes to `former`; None if that cannot be."""
-    place = Path(tempfile.gettempdir()) / _MODEL
+    """Move a checkpoint to the kept model's path, and the previous one to `former`.
+
+    Return the new path, or None if the move fails.
+    """
+    target = Path(tempfile.gettempdir()) / _MODEL
     try:
-        if place.exists():
-            place.rename(former)
-        return checkpoint.rename(place)
-    except OSError as error:  # somebody else's, on a machine with several users
-        click.echo(f"warning: {storage_error('cannot keep the model in', place, error)}", err=True)
+        if target.exists():
+            target.rename(former)
+        return checkpoint.rename(target)
+    except OSError as error:  # it may belong to another user
+        click.echo(f"warning: {storage_error('cannot keep the model in', target, error)}", err=True)
         return None
 
 
 def _describe_trial(model: Path) -> Iterator[str]:
-    from psyche_p2p.node.reporting import find_trial  # a second and more, needed only at the end
+    from psyche_p2p.node.reporting import format_generate_command  # slow to import
 
     yield f"model           {model}"
-    yield f"try it          {find_trial(model)}"
+    yield f"try it          {format_generate_command(model)}"
 
 
 def _synergy(**rounds: int | None) -> tuple[str, ...]:
-    """The coupled schedule as changes of the run."""
+    """Convert the --synergy-* options to configuration overrides."""
     given = {key: value for key, value in rounds.items() if value is not None}
     return tuple(f"distillation.synergy.{key}={value}" for key, value in given.items())
 

@@ -1,4 +1,4 @@
-"""What the lab's commands share: options, signals, slow links, the folder of logs, the end."""
+"""Options and helpers that `localnet` shares with the developer tools."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECONDS = click.FloatRange(0, min_open=True)
 
 
 def config_option(default: str | None) -> Option:
-    """`--config`: which run."""
+    """Return the `--config` option with the given default."""
     names = ", ".join(shipped_names())
     return click.option(
         "--config",
@@ -41,7 +41,7 @@ def config_option(default: str | None) -> Option:
 
 
 def parse_tiers(_ctx: click.Context, _param: click.Parameter, text: str) -> tuple[int, ...]:
-    """0,1,1 and the like."""
+    """Parse a comma-separated list of tiers, such as 0,1,1."""
     try:
         return tuple(int(part) for part in text.split(",")) if text else ()
     except ValueError:
@@ -55,53 +55,71 @@ def _parse_program(
 
 
 def _require_folder(_ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
-    """Say now, and not after an hour of training, that a file cannot be written."""
+    """Fail at start-up, not after training, if an output file's directory does not exist."""
     if path is not None and not path.parent.is_dir():
-        raise StorageError(f"{param.opts[0]} {path}: there is no such folder", "create it first")
+        raise StorageError(f"{param.opts[0]} {path}: there is no such directory", "create it first")
     return path
 
 
 changes_option = click.option(
-    "--set", "changes", multiple=True, metavar="SECTION.KEY=VALUE", help="Of the run."
+    "--set",
+    "changes",
+    multiple=True,
+    metavar="SECTION.KEY=VALUE",
+    help="Override a key of the run configuration. Repeatable.",
 )
 json_option = click.option(
     "--json",
     "json_path",
     type=PATH,
     callback=_require_folder,
-    help="Write what came of it to this file.",
+    help="Write the results to this file as JSON.",
 )
 network_options = with_options(
     changes_option,
-    click.option("--wan", metavar="DELAY,LOSS,RATE", help="Emulate links; needs root."),
     click.option(
-        "--seed", type=click.IntRange(0), default=0, show_default=True, help="Of everything."
+        "--wan",
+        metavar="DELAY,LOSS,RATE",
+        help="Emulate WAN links with this delay, packet loss and bandwidth. Needs root.",
     ),
-    click.option("--headless", is_flag=True, help="A line now and then instead of a table."),
+    click.option(
+        "--seed",
+        type=click.IntRange(0),
+        default=0,
+        show_default=True,
+        help="The seed of all random choices.",
+    ),
+    click.option("--headless", is_flag=True, help="Print periodic status lines, not a live table."),
     json_option,
-    click.option("--keep", type=PATH, help="Use this new folder for homes and logs, and keep it."),
-    click.option("--program", hidden=True, callback=_parse_program, help="A peer's, for tests."),
+    click.option(
+        "--keep",
+        type=PATH,
+        help="Put the peers' homes and logs in this new directory, and keep it.",
+    ),
+    click.option(
+        "--program", hidden=True, callback=_parse_program, help="The peer command, for tests."
+    ),
 )
-"""The options of every command that starts a network and judges it."""
+"""The options of every command that starts a local network and checks its outcome."""
 
 
 @dataclass(slots=True)
 class WorkFolder:
-    """The folder of homes and logs; kept unless all went well."""
+    """The directory of the peers' homes and logs. It is kept unless the run succeeds."""
 
     path: Path
     is_kept: bool = True
 
 
 def stop_on_signals() -> None:
-    """Ctrl-C and SIGTERM interrupt, even if whoever started us ignores them."""
+    """Raise KeyboardInterrupt on SIGINT and SIGTERM, even if the parent process ignores them."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
 
 
 @contextmanager
 def work_folder(wanted: Path | None) -> Iterator[WorkFolder]:
-    """A new folder; a person's own is never emptied, and has to be new or empty."""
+    """Provide a temporary work directory, or the user's, which must be new or empty."""
     try:
         if wanted is None:
             work = WorkFolder(Path(tempfile.mkdtemp(prefix="psyche-localnet-")))
@@ -110,9 +128,9 @@ def work_folder(wanted: Path | None) -> Iterator[WorkFolder]:
             work = WorkFolder(wanted.resolve())
         is_used = any(work.path.iterdir())
     except OSError as error:
-        raise storage_error("cannot use the folder", wanted or Path(), error) from error
+        raise storage_error("cannot use the directory", wanted or Path(), error) from error
     if is_used:
-        raise StorageError(f"--keep {wanted}: this folder is not empty", "name a new one")
+        raise StorageError(f"--keep {wanted}: this directory is not empty", "name a new one")
     try:
         yield work
     finally:
@@ -124,7 +142,7 @@ def work_folder(wanted: Path | None) -> Iterator[WorkFolder]:
 
 @contextmanager
 def emulated_links(profile: str | None, peers: int, seed: int) -> Iterator[Wan | None]:
-    """A network whose links are all like that, or None for the loopback."""
+    """Emulate WAN links with the given profile. Without one, yield None for loopback."""
     if profile is None:
         yield None
         return
@@ -136,8 +154,8 @@ def emulated_links(profile: str | None, peers: int, seed: int) -> Iterator[Wan |
         yield wan
 
 
-class Judged(Protocol):
-    """What a network was found to be at its end, as a dataclass."""
+class OutcomeReport(Protocol):
+    """A dataclass that holds the outcome of a network run."""
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
@@ -148,12 +166,12 @@ class Judged(Protocol):
     def interrupted(self) -> bool: ...
 
 
-def conclude(judged: Judged, lines: Iterable[str], json_path: Path | None) -> ExitCode:
-    """Tell people, write the file of `--json`, and choose the exit code."""
+def conclude(outcome: OutcomeReport, lines: Iterable[str], json_path: Path | None) -> ExitCode:
+    """Print the summary, write the `--json` file, and return the exit code."""
     for line in lines:
         click.echo(line)
     if json_path is not None:
-        write_atomically(json_path, (json.dumps(asdict(judged), indent=2) + "\n").encode())
-    if judged.interrupted:
+        write_atomically(json_path, (json.dumps(asdict(outcome), indent=2) + "\n").encode())
+    if outcome.interrupted:
         return ExitCode.INTERRUPTED
-    return ExitCode.OK if judged.ok else ExitCode.INVALID
+    return ExitCode.OK if outcome.ok else ExitCode.INVALID

@@ -1,4 +1,4 @@
-"""The `psyche-peer` command: its groups, its options for all, and how errors reach a person."""
+"""The `psyche-peer` entry point: the command table, global options and error reporting."""
 
 from __future__ import annotations
 
@@ -17,70 +17,70 @@ from psyche_p2p.log import configure_logging, get_logger, is_json
 from psyche_p2p.version import PROTOCOL_VERSION
 
 _COMMANDS = {
-    "start": LazyCommand("psyche_p2p.cli.start:start", "Train in a run."),
+    "start": LazyCommand("psyche_p2p.cli.start:start", "Start or join a run as a trainer."),
     "join": LazyCommand(
-        "psyche_p2p.cli.start:join", "Train in a run that somebody invites you to."
+        "psyche_p2p.cli.start:join", "Join a run with an invite code, or over the LAN."
     ),
     "witness": LazyCommand(
-        "psyche_p2p.cli.start:witness", "Check what others contribute to a run, without training."
+        "psyche_p2p.cli.start:witness", "Verify a run's contributions without training."
     ),
-    # by its name alone: it is made of whole peers, and nothing depends on it
     "localnet": LazyCommand(
         "psyche_p2p.cli.localnet:localnet",
-        "Try it: a whole network on this machine, watched and judged.",
+        "Run and check a complete network on this machine.",
     ),
     "inspect-blob": LazyCommand(
         "psyche_p2p.cli.inspection.blob:inspect_blob",
-        "Show what is in a blob, and whether it is valid.",
+        "Show and validate the content of a blob.",
     ),
     "audit": LazyCommand(
         "psyche_p2p.cli.inspection.audit:audit",
-        "Do again what others say they trained, and compare.",
+        "Re-execute trainers' rounds and compare their updates.",
     ),
-    "keys": LazyCommand("psyche_p2p.cli.keys:keys", "Make and show a peer's identity."),
+    "keys": LazyCommand("psyche_p2p.cli.keys:keys", "Create and inspect peer identities."),
     "log": LazyCommand(
         "psyche_p2p.cli.inspection.log:log",
-        "Show a run's stored log, and verify it from its beginning.",
+        "Show a run's block log, or verify it from genesis.",
     ),
     "run": LazyCommand(
         "psyche_p2p.cli.run.group:run",
-        "Make a run, look at it, pause and resume it; check its configuration.",
+        "Create, inspect and administer runs.",
     ),
     "store": LazyCommand(
-        "psyche_p2p.cli.inspection.store:store", "Check the blobs that a peer keeps, and mend them."
+        "psyche_p2p.cli.inspection.store:store", "Check and repair a peer's blob store."
     ),
     "checkpoint": LazyCommand(
-        "psyche_p2p.cli.model.checkpoint:checkpoint", "Make, cut, join, show and check checkpoints."
+        "psyche_p2p.cli.model.checkpoint:checkpoint",
+        "Create, slice, merge, export and verify checkpoints.",
     ),
     "print-schema-hash": LazyCommand(
         "psyche_p2p.cli.model.checkpoint:print_schema_hash",
-        "Print what peers compare before they train together.",
+        "Print the model schema hash that peers must agree on.",
     ),
     "schema-diff": LazyCommand(
-        "psyche_p2p.cli.model.checkpoint:schema_diff", "Say which field of two models differs."
+        "psyche_p2p.cli.model.checkpoint:schema_diff",
+        "List the fields in which two model schemas differ.",
     ),
     "eval": LazyCommand(
         "psyche_p2p.cli.model.inference:evaluate_checkpoint",
         "Measure a checkpoint's held-out loss at every tier.",
     ),
     "generate": LazyCommand(
-        "psyche_p2p.cli.model.inference:generate_text", "Continue a text with a checkpoint."
+        "psyche_p2p.cli.model.inference:generate_text", "Generate text or chat with a checkpoint."
     ),
-    "data": LazyCommand(
-        "psyche_p2p.cli.data:data", "Make training data, show it and compare it with others'."
-    ),
+    "data": LazyCommand("psyche_p2p.cli.data:data", "Tokenize, inspect and compare training data."),
     "teacher": LazyCommand(
         "psyche_p2p.cli.model.teacher:teacher",
-        "Have a large model judge what a small one is to learn.",
+        "Score a dataset with a teacher model, for distillation.",
     ),
     "distill": LazyCommand(
-        "psyche_p2p.cli.model.distill:distill", "Teach a small model what a large one knows."
+        "psyche_p2p.cli.model.distill:distill", "Distill a teacher model into a student, offline."
     ),
     "bootstrap": LazyCommand(
-        "psyche_p2p.cli.bootstrap:bootstrap", "Run a peer that others find the network through."
+        "psyche_p2p.cli.bootstrap:bootstrap", "Run a bootstrap peer, optionally with a NAT relay."
     ),
     "observe": LazyCommand(
-        "psyche_p2p.cli.inspection.observe:observe", "Look at a run without taking part."
+        "psyche_p2p.cli.inspection.observe:observe",
+        "Print a run's gossip messages without joining it.",
     ),
 }
 
@@ -99,10 +99,10 @@ _COMMANDS = {
     type=click.Choice(["debug", "info", "warning", "error"]),
     default="info",
     show_default=True,
-    help="How much to log, to standard error.",
+    help="The minimum level of the log lines on standard error.",
 )
 def cli(log_json: bool, log_level: str) -> None:
-    """Train a model together with peers who need not trust each other: no server, no chain."""
+    """Decentralized LLM training among untrusted peers, with no server and no blockchain."""
     configure_logging(level=getattr(logging, log_level.upper()), as_json=log_json)
 
 
@@ -112,8 +112,8 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def run_command(command: click.Command, arguments: list[str] | None = None) -> NoReturn:
-    """Run a command; every error a person can mend becomes one line and a documented exit code."""
-    # Python's last search for garbage took longer than all else that a peer does after Ctrl-C.
+    """Run a command and exit. A PsycheError becomes one line and its documented exit code."""
+    # Skip the final garbage collection: it took longer than the rest of a peer's shutdown.
     atexit.register(gc.freeze)
     sys.exit(_exit_code(command, arguments))
 
@@ -131,7 +131,7 @@ def _exit_code(command: click.Command, arguments: list[str] | None) -> int:
         return error.exit_code
     except click.exceptions.Exit as stop:
         return stop.exit_code
-    except SystemExit:  # click's, when whoever reads what we print has had enough, like `head`
+    except SystemExit:  # raised by click on a broken pipe, as with `| head`
         return ExitCode.OK
     except click.ClickException as error:
         error.show()

@@ -1,4 +1,4 @@
-"""What commands that join a network share: options, how they find a run, and an end by signals."""
+"""Helpers of the networked commands: shared options, run discovery and signal handling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from psyche_p2p.cli.options import PATH, Option
 from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
-from psyche_p2p.net.mdns import ask_neighbours
+from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
@@ -23,117 +23,119 @@ from psyche_p2p.wire.messages import InviteCode
 _log = get_logger(__name__)
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _INVITED = f'"{Invited.NAME}"'.encode()
-"""What such an event's line holds: there are millions of others, too many to decode."""
+"""A byte pattern that preselects `Invited` events: the log has too many lines to decode all."""
 bootstrap_option = click.option(
     "--bootstrap",
     multiple=True,
     metavar="ADDRESS",
-    help=f"A peer of the network, such as {EXAMPLE}, or the line psyche:... that peers print; "
-    "may be given several times.",
+    help=f"A peer's multiaddr, such as {EXAMPLE}, or an invite code (psyche:...). Repeatable.",
 )
 run_option = click.option(
-    "--run", metavar="NAME|ID", help="Which run. Default: the only one of the network."
+    "--run", metavar="NAME|ID", help="The run's name or id.  [default: the network's only run]"
 )
 
 
 def home_option(text: str) -> Option:
-    """`--home`, with what it says of itself."""
+    """Return the `--home` option with a command-specific help text."""
     return click.option("--home", type=PATH, default=DEFAULT_HOME, show_default=True, help=text)
 
 
 def parse_bootstrap(addresses: tuple[str, ...]) -> tuple[Multiaddr, ...]:
-    """A ConfigError names the address that is none."""
-    found: list[Multiaddr] = []
+    """Parse multiaddrs and invite codes into peer addresses. Raise ConfigError on a bad one."""
+    parsed: list[Multiaddr] = []
     for text in addresses:
-        is_line = text.startswith(SCHEME)
-        found += addresses_of(parse_invite_code(text)) if is_line else [require_peer_address(text)]
-    return tuple(found)
+        is_code = text.startswith(SCHEME)
+        parsed += addresses_of(parse_invite_code(text)) if is_code else [require_peer_address(text)]
+    return tuple(parsed)
 
 
 def find_run(
-    bootstrap: tuple[str, ...], run: str | None, home: Path, *, trusts_neighbours: bool = True
+    bootstrap: tuple[str, ...], run: str | None, home: Path, *, trust_lan: bool = True
 ) -> tuple[tuple[Multiaddr, ...], str | None]:
-    """Whom to ask, and for which run.
+    """Return the peers to contact and the run to request.
 
-    Unless addresses are given that is the run of the peer in a home on this machine, or the only
-    one that peers on the local network tell of.
+    Without bootstrap addresses, use the run of the peer that is running in `home`, or else the only
+    run that LAN peers announce.
     """
     if bootstrap:
         return parse_bootstrap(bootstrap), run
     is_running = Home(home.expanduser()).runner() is not None
-    own = _read_invitation(home) if is_running else None
-    if own is None and not trusts_neighbours:
+    own = _read_invite_code(home) if is_running else None
+    if own is None and not trust_lan:
         raise click.UsageError("no peer runs on this machine: name one that you trust: --bootstrap")
-    invited = choose_run([own] if own else _ask_neighbours())
+    invited = choose_run([own] if own else _discover_lan_runs())
     return addresses_of(invited), run or invited.run_id.hex()
 
 
-def find_near_run(home: Path) -> InviteCode:
-    """The only run of which peers on the local network tell.
+def find_lan_run(home: Path) -> InviteCode:
+    """Return the invite code of the only run on the LAN.
 
-    Without any, the one that the peer in this home was in last: somebody has to be back first.
+    If there is none, fall back to this home's last run: after an outage, one peer has to return
+    first.
     """
-    return choose_run(_ask_neighbours() or [_read_invitation(home) or ""])
+    return choose_run(_discover_lan_runs() or [_read_invite_code(home) or ""])
 
 
-def _ask_neighbours() -> list[str]:
+def _discover_lan_runs() -> list[str]:
     _log.info("looking for a run on this local network")
-    return asyncio.run(ask_neighbours())
+    return asyncio.run(discover_on_lan())
 
 
-def _read_invitation(home: Path) -> str | None:
-    """What the peer in this home last invited others with."""
+def _read_invite_code(home: Path) -> str | None:
+    """Return the last invite code that the peer in this home published."""
     path = home.expanduser() / EVENTS
     if not path.exists():
         return None
-    told = None
+    code = None
     with path.open("rb") as lines:
         for line in lines:
             if _INVITED in line:
-                with suppress(ValueError):  # half a line, of a process that was killed
+                with suppress(ValueError):  # a line truncated by a killed process
                     event = decode_event(line).event
-                    told = event.invitation if isinstance(event, Invited) else told
-    return told
+                    code = event.invitation if isinstance(event, Invited) else code
+    return code
 
 
-async def until_told_to_stop(work: Coroutine[Any, Any, None]) -> None:
-    """Do some work until it ends, or until SIGINT (Ctrl-C) or SIGTERM cancels it."""
+async def run_until_signal(work: Coroutine[Any, Any, None]) -> None:
+    """Await a coroutine until it ends, or until SIGINT (Ctrl-C) or SIGTERM cancels it."""
     task = asyncio.ensure_future(work)
-    is_told = False
+    is_signalled = False
 
     def stop() -> None:
-        nonlocal is_told
-        is_told = True
+        nonlocal is_signalled
+        is_signalled = True
         task.cancel()
 
     try:
-        await _heeding_signals(task, stop)
+        await _await_with_signals(task, stop)
     except asyncio.CancelledError:
-        if not is_told:
+        if not is_signalled:
             raise
 
 
-async def until_stopped_twice(begin: Callable[[asyncio.Event], Coroutine[Any, Any, None]]) -> None:
-    """Do some work that ends in order when its event is set: by the first SIGINT or SIGTERM.
+async def run_with_graceful_stop(
+    start: Callable[[asyncio.Event], Coroutine[Any, Any, None]],
+) -> None:
+    """Run a coroutine with a stop event. The first SIGINT or SIGTERM sets the event.
 
-    The second one cancels it, whatever it is at.
+    The second signal cancels the coroutine.
     """
     stop = asyncio.Event()
-    task = asyncio.ensure_future(begin(stop))
+    task = asyncio.ensure_future(start(stop))
 
     def on_signal() -> None:
         if stop.is_set():
             task.cancel()
         stop.set()
 
-    await _heeding_signals(task, on_signal)
+    await _await_with_signals(task, on_signal)
 
 
-async def _heeding_signals(task: asyncio.Future[None], act: Callable[[], None]) -> None:
-    """Wait for the task, and do this at every signal meanwhile."""
+async def _await_with_signals(task: asyncio.Future[None], handler: Callable[[], None]) -> None:
+    """Await the task, calling `handler` on every SIGINT and SIGTERM."""
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:
-        loop.add_signal_handler(number, act)
+        loop.add_signal_handler(number, handler)
     try:
         await task
     finally:

@@ -10,15 +10,15 @@ import click
 
 PATH = click.Path(path_type=Path)
 Option: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
-"""A decorator of a command."""
+"""A click option decorator."""
 allow_host_option = click.option(
     "--allow-host",
     "allowed_hosts",
     multiple=True,
     metavar="HOST[:PORT]",
     callback=lambda _ctx, _param, hosts: tuple(host.lower() for host in hosts),
-    help="Let downloads reach this host although its address is private, or although only a "
-    "redirect names it; may be given several times.",
+    help="Allow downloads from this host even if its address is private or it is only the target "
+    "of a redirect. Repeatable.",
 )
 
 
@@ -26,12 +26,13 @@ open_option = click.option(
     "--open",
     "is_open",
     is_flag=True,
-    help="Admit any machine, without an invitation. Its updates count once it has passed an audit.",
+    help="Admit any peer without an invitation. Its updates are aggregated once it has passed an "
+    "audit.",
 )
 
 
 def with_options(*options: Option) -> Option:
-    """Several as one, in the order in which `--help` has them."""
+    """Combine option decorators into one, keeping their order in `--help`."""
 
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
         for option in reversed(options):

@@ -1,4 +1,4 @@
-"""`psyche-peer start`, `join` and `witness`: take part in a run."""
+"""`psyche-peer start`, `join` and `witness`: run a peer."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ import click
 
 from psyche_p2p.cli.network import (
     bootstrap_option,
-    find_near_run,
+    find_lan_run,
     home_option,
     parse_bootstrap,
     run_option,
-    until_stopped_twice,
+    run_with_graceful_stop,
 )
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.cli.terminal import confirm, has_terminal
@@ -55,8 +55,8 @@ from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.tracking import Tracking, find_tracker
 
 
-class _PagePort(click.IntRange):
-    """A port, 0 for any that is free; None for no page at all."""
+class _DashboardPort(click.IntRange):
+    """The dashboard's port: 0 picks a free one, and `off` becomes None."""
 
     name = "port"
 
@@ -65,24 +65,26 @@ class _PagePort(click.IntRange):
 
 
 _log = get_logger(__name__)
-_PLACE = (
+_RUN_SELECTION = (
     bootstrap_option,
     run_option,
     click.option(
         "--trusted-block",
         metavar="HEIGHT:HASH",
-        help="A block of the run, from somebody in it whom you trust: another log is refused.",
+        help="A block of the run, from a member you trust. A log without this block is rejected.",
     ),
     click.option(
         "--run-file",
         type=PATH,
         metavar="FILE",
-        help="The run's configuration, for whoever begins it.",
+        help="The run's TOML configuration. Needed only to start a new run.",
     ),
 )
-"""Which run, and where it is."""
+"""The options that select a run and its peers."""
 _SHARED = (
-    home_option("Where the key, the log, blobs and checkpoints are kept. One peer a folder."),
+    home_option(
+        "The directory for this peer's key, block log, blobs and checkpoints. One per peer."
+    ),
     click.option(
         "--yes",
         "assume_yes",
@@ -93,70 +95,68 @@ _SHARED = (
     click.option(
         "--name",
         default="",
-        help="What others see this peer called; say your own, or your machine's.",
+        help="A display name for this peer, visible to the run's other peers.",
     ),
     click.option(
         "--listen",
         default="0.0.0.0",
         show_default=True,
         metavar="HOST[:PORT]",
-        help="Where to listen: PORT for libp2p, the two after it for blobs, and with --relay the "
-        "third for that. Default: free ones.",
+        help="The listen address. libp2p uses PORT, blob transfers PORT+1 and PORT+2, and --relay "
+        "PORT+3. Without PORT, free ports are chosen.",
     ),
     click.option(
         "--announce",
         metavar="HOST",
-        help="The address others should use, when it is not the machine's own (behind a router): "
-        "with the ports of --listen, which the router has to forward.",
+        help="The public host to advertise, for a machine behind NAT. The NAT must forward the "
+        "ports of --listen.",
     ),
     click.option(
         "--reach",
         default="auto",
         show_default=True,
-        metavar="HOW",
-        help="How others reach this machine: direct; relay, if nobody can dial it; auto asks two "
-        "peers to try. relay/HOST:PORT/PEER_ID names the relay to use.",
+        metavar="MODE",
+        help="Inbound connectivity. direct: peers dial this machine. relay: they go through a "
+        "relay; relay/HOST:PORT/PEER_ID selects one. auto: ask two peers to dial back.",
     ),
-    click.option(
-        "--relay", is_flag=True, help="Also carry traffic between peers that nobody can dial."
-    ),
+    click.option("--relay", is_flag=True, help="Also relay traffic for peers behind NAT."),
     click.option(
         "--lan/--no-lan",
         default=True,
         show_default=True,
-        help="Whether others on the same local network find the run with `psyche-peer join` alone.",
+        help="Announce the run on the LAN (mDNS), so that `psyche-peer join` finds it.",
     ),
     click.option(
         "--store-gb",
         type=click.FloatRange(min=0.01),
-        help="How much disk updates and parameters may take; with little, old work cannot be "
-        "audited.  [default: 17, or 39 for each billion parameters, but at most three quarters of "
-        "the free disk]",
+        help="The disk budget for updates and weight snapshots, in GB. With a small one, older "
+        "rounds cannot be audited.  [default: 17, or 39 per billion parameters, but at most three "
+        "quarters of the free disk]",
     ),
     click.option(
         "--max-sync-upload-mbit",
         type=click.FloatRange(min=8),
         metavar="MBIT",
-        help="How fast newcomers may take the parameters from here.  [default: no limit]",
+        help="Limit the upload of weights to joining peers, in Mbit/s.  [default: no limit]",
     ),
     click.option(
         "--events",
         type=PATH,
         metavar="FILE",
-        help="Write what happens as JSON lines.  [default: HOME/events.jsonl]",
+        help="The file for the peer's events, as JSON lines.  [default: HOME/events.jsonl]",
     ),
     click.option(
         "--dashboard-port",
-        type=_PagePort(0, 65535),
+        type=_DashboardPort(0, 65535),
         default=0,
         metavar="PORT|off",
-        help="Where a browser on this machine sees how the run is doing, and Prometheus finds "
-        "/metrics: http://127.0.0.1:PORT.  [default: a free one]",
+        help="Serve the dashboard and Prometheus /metrics at http://127.0.0.1:PORT.  "
+        "[default: a free port]",
     ),
     click.option(
         "--track",
         type=click.Choice(("wandb", "trackio", "tensorboard")),
-        help="Also write the curves there, as this machine sees them; for tensorboard, into "
+        help="Log this peer's metrics to an experiment tracker. TensorBoard files go to "
         "HOME/tensorboard.",
     ),
 )
@@ -168,32 +168,33 @@ _TRAINER = (
         type=click.IntRange(0, MAX_TIER),
         default=0,
         show_default=True,
-        help="How much of the model: 0 all of it, 1 half of each FFN, 2 a quarter, ...",
+        help="The MatFormer sub-model to train: 0 is the full model, 1 has half the FFN width, "
+        "2 a quarter, and so on.",
     ),
     click.option(
         "--device",
         default="auto",
         show_default=True,
-        help="auto, cpu, cuda, cuda:N or mps. Several, like cuda:0,cuda:1, share this peer's "
-        "batches: a process each, one contribution.",
+        help="The training device: auto, cpu, cuda, cuda:N or mps. A list such as cuda:0,cuda:1 "
+        "trains data-parallel, with one process per device and one contribution.",
     ),
     click.option(
         "--threads",
         type=click.IntRange(min=0),
         default=0,
-        help="Processor threads for training.  [default: three in four cores]",
+        help="CPU threads for training.  [default: three quarters of the cores]",
     ),
     click.option(
         "--micro-batch",
         type=click.IntRange(min=0),
         default=0,
-        help="Samples at once.  [default: as many as fit]",
+        help="The micro-batch size.  [default: the largest that fits in memory]",
     ),
     click.option(
         "--data-dir",
         type=PATH,
         metavar="DIR",
-        help="Where the run's data is on this machine. It is never written to: downloads go into "
+        help="The local directory of the run's data. It is never written to: downloads go into "
         "the run's directory in HOME.",
     ),
     click.option(
@@ -206,10 +207,10 @@ _TRAINER = (
     click.option(
         "--upload",
         metavar="REPO",
-        help="Also put checkpoints onto a Hugging Face hub, into this repository (private if it is "
-        "new). Needs HF_TOKEN or `hf auth login`.",
+        help="Upload checkpoints to this Hugging Face hub repository, which is created private if "
+        "it is new. Needs HF_TOKEN or `hf auth login`.",
     ),
-    click.option("--compile", is_flag=True, help="Use torch.compile."),
+    click.option("--compile", is_flag=True, help="Compile the model with torch.compile."),
     click.option(
         "--base",
         default="",
@@ -217,35 +218,41 @@ _TRAINER = (
         help="The base model of a LoRA run: its directory, or its name in the local Hugging Face "
         "cache.  [default: download it from the hub, or else from the run's peers]",
     ),
-    click.option("--share-base", is_flag=True, help="Like --share-data, for the model in --base."),
+    click.option(
+        "--share-base",
+        is_flag=True,
+        help="Serve the LoRA base model in --base to machines that may join, if the run has "
+        "data.serve_to_peers.",
+    ),
     click.option(
         "--base-precision",
-        type=click.Choice(["auto", *(one.value for one in BasePrecision)]),
+        type=click.Choice(["auto", *(precision.value for precision in BasePrecision)]),
         default="auto",
         show_default=True,
-        help="What to hold that model in; less takes less memory. auto: the most exact that fits.",
+        help="The precision of the frozen LoRA base model; int8 and nf4 are quantized. auto: the "
+        "highest that fits in memory.",
     ),
     click.option(
         "--offload",
         type=click.Choice(["auto", "on", "off"]),
         default="auto",
         show_default=True,
-        help="Have only the model on the graphics card, and its optimizer in main memory. auto: if "
-        "there is no room for both. Several cards then share the model.",
+        help="Keep optimizer state in host memory and only the weights on the GPU. With several "
+        "GPUs, layers are split across them. auto: enable if the full state does not fit.",
     ),
     click.option(
         "--teacher",
         default="",
-        metavar="PLACE",
-        help="For a peer that the run has among its teachers: the model it teaches with, as a "
-        "folder or the address of a server that runs it (http://...).",
+        metavar="DIR|URL",
+        help="The teacher model of a peer listed in distillation.teachers: a model directory, or "
+        "the URL of an inference server.",
     ),
     click.option(
         "--teacher-api",
         type=click.Choice(["vllm", "sglang"]),
         default="vllm",
         show_default=True,
-        help="What kind of server that is.",
+        help="The API of the inference server in --teacher.",
     ),
     click.option(
         "--trainer-command",
@@ -253,10 +260,10 @@ _TRAINER = (
         envvar="PSYCHE_TRAINER_COMMAND",
         default="",
         hidden=True,
-        help="A stand-in for the trainer process, for tests and benchmarks.",
+        help="A replacement command for the trainer process, for tests and benchmarks.",
     ),
 )
-_AS_GIVEN = (
+_PASSED_THROUGH = (
     "tier", "device", "threads", "micro_batch", "data_dir", "checkpoint", "upload", "compile",
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
     "share_data", "share_base", "assume_yes",
@@ -267,55 +274,67 @@ _AS_GIVEN = (
     epilog="Example: psyche-peer start --tier 0 --bootstrap "
     "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."
 )
-@with_options(*_PLACE, *_SHARED, *_TRAINER)
+@with_options(*_RUN_SELECTION, *_SHARED, *_TRAINER)
 @click.option(
     "--checkpoint",
     type=PATH,
     metavar="DIR",
-    help="What the run begins with, for the first peers of one that goes on from another run, or "
-    "from a trained model.",
+    help="The initial weights, for the first peers of a run that starts from a pretrained model "
+    "or continues another run.",
 )
-def start(**given: Any) -> int:
-    """Train in a run, until it is finished or you press Ctrl-C.
+def start(**args: Any) -> int:
+    """Train in a run until it finishes or you press Ctrl-C.
 
-    Whoever begins a run gives --run-file, with the model and the data that `run create` put beside
-    it. Others need only the address of a peer, or take the line that it prints (`psyche-peer
-    join`): the run's configuration, log and parameters come from its peers, and are checked. Ctrl-C
-    leaves in order; a second one at once.
+    To start a new run, pass the --run-file that `psyche-peer run create` wrote; the model and data
+    beside it are found automatically. To join a run, pass a peer's address as --bootstrap, or use
+    `psyche-peer join` with an invite code. The configuration, block log and weights are then
+    downloaded from peers and verified. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
+    once.
 
-    Exit code 0: finished, or left in order. 3: an option or configuration that means nothing.
-    4: the key. 5: the disk. 6: the network, or no such run. 7: the run will never have this peer,
-    which is blocked, not invited or ejected. 8: another model. 9: other training data. 10: memory,
-    device, port, clock, or a home or identity already in use. 12: its parameters diverged from the
-    run's three times in a row. 130: second Ctrl-C.
+    \b
+    Exit codes:
+      0    the run finished, or the peer left gracefully
+      3    invalid option or configuration
+      4    invalid identity key
+      5    disk error
+      6    network error, or no such run
+      7    rejected by the run: denylisted, not invited or ejected
+      8    model mismatch
+      9    training data mismatch
+      10   memory, device, port or clock problem; home or identity in use
+      12   weights diverged from the run's three times in a row
+      130  second Ctrl-C
     """
-    options = _options(given, _parse_place(given))
+    options = _options(args, _parse_run_selection(args))
     if options.run_file is not None:
         options = _add_files_beside(options, options.run_file)
-    return _run(options, given["dashboard_port"], given["track"])
+    return _run(options, args["dashboard_port"], args["track"])
 
 
 @click.command(epilog="Example: psyche-peer join psyche:... --tier 1")
 @click.argument("invitation", metavar="[psyche:...]", required=False)
 @with_options(*_SHARED, *_TRAINER)
-@click.option("--witness", is_flag=True, help="Only check what others do: no model, no GPU.")
-def join(invitation: str | None, witness: bool, **given: Any) -> int:
-    """Train in a run, with the invite code that its owner gave you.
+@click.option(
+    "--witness", is_flag=True, help="Join as a witness: verify contributions, with no model or GPU."
+)
+def join(invitation: str | None, witness: bool, **args: Any) -> int:
+    """Join a run as a trainer, with an invite code from its owner.
 
     Without a code, join the only run on this LAN: its owner is asked once whether to admit this
-    machine. Any machine on the LAN can announce a run, so use a code where you do not trust them.
-    If the LAN has no run, rejoin the last one.
+    machine. Any machine on the LAN can announce a run, so use a code on an untrusted network. If
+    the LAN has no run, rejoin the last one.
 
-    The code names the run, peers to ask for it and a block of its log, and holds your invitation.
-    Configuration, log and parameters come from the run's peers, and are checked. The same command
-    later resumes, also after the invitation has expired.
+    The code holds the run id, bootstrap addresses, a trusted block and your invitation. The
+    configuration, block log and weights are downloaded from peers and verified. Repeat the command
+    to rejoin later, even after the invitation has expired.
 
-    Before the first download it shows the run's owner, model, hosts and resource use, and asks.
+    Before the first download, it shows the run's owner, model, hosts and resource use, and asks for
+    consent.
 
-    Exit codes as for `psyche-peer start`; 3 also: the line is damaged, or consent was not given.
+    Exit codes: as for `psyche-peer start`; 3 also means a corrupted code or refused consent.
     """
-    invited = find_near_run(given["home"]) if invitation is None else parse_invite_code(invitation)
-    place = {
+    invited = find_lan_run(args["home"]) if invitation is None else parse_invite_code(invitation)
+    selection = {
         "bootstrap": addresses_of(invited),
         "run": invited.run_id.hex(),
         "run_file": None,
@@ -323,22 +342,23 @@ def join(invitation: str | None, witness: bool, **given: Any) -> int:
         "invite_code": invited,
     }
     role = {"tier": None} if witness else {}
-    return _run(_options(given | role, place), given["dashboard_port"], given["track"])
+    return _run(_options(args | role, selection), args["dashboard_port"], args["track"])
 
 
 @click.command(
     epilog="Example: psyche-peer witness --bootstrap /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."
 )
-@with_options(*_PLACE, *_SHARED)
-def witness(**given: Any) -> int:
-    """Check what others contribute to a run without training: no model, no GPU.
+@with_options(*_RUN_SELECTION, *_SHARED)
+def witness(**args: Any) -> int:
+    """Verify a run's contributions without training. Needs no model and no GPU.
 
-    It votes if the owner invited it, or members.allowlist or committee.authorities name it.
+    A witness has voting rights if the owner invited it, or if it is listed in members.allowlist or
+    committee.authorities.
 
-    Exit codes as for `psyche-peer start`.
+    Exit codes: as for `psyche-peer start`.
     """
-    options = _options(given | {"tier": None, "data_dir": None}, _parse_place(given))
-    return _run(options, given["dashboard_port"], given["track"])
+    options = _options(args | {"tier": None, "data_dir": None}, _parse_run_selection(args))
+    return _run(options, args["dashboard_port"], args["track"])
 
 
 def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
@@ -359,54 +379,54 @@ def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
     return options
 
 
-def _parse_place(given: dict[str, Any]) -> dict[str, Any]:
-    """Which run, and where it is, from the options that say so."""
-    if not given["bootstrap"] and given["run_file"] is None:
+def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
+    """Parse the options that select a run and its peers."""
+    if not args["bootstrap"] and args["run_file"] is None:
         raise ConfigError(
             "neither --bootstrap nor --run-file is given",
             "join a run with: psyche-peer join, or begin one with --run-file FILE",
         )
-    trusted_block: str | None = given["trusted_block"]
-    codes = [parse_invite_code(text) for text in given["bootstrap"] if text.startswith(SCHEME)]
+    trusted_block: str | None = args["trusted_block"]
+    codes = [parse_invite_code(text) for text in args["bootstrap"] if text.startswith(SCHEME)]
     return {
-        "bootstrap": parse_bootstrap(given["bootstrap"]),
-        "run": given["run"],
-        "run_file": given["run_file"],
+        "bootstrap": parse_bootstrap(args["bootstrap"]),
+        "run": args["run"],
+        "run_file": args["run_file"],
         "trusted_block": None if trusted_block is None else parse_trusted_block(trusted_block),
         "invite_code": next((code for code in codes if code.voucher), None),
     }
 
 
-def _options(given: dict[str, Any], place: dict[str, Any]) -> PeerOptions:
-    reach = parse_reach(given["reach"])
-    if given["relay"] and reach.how is Reached.RELAY:
+def _options(args: dict[str, Any], selection: dict[str, Any]) -> PeerOptions:
+    reach = parse_reach(args["reach"])
+    if args["relay"] and reach.how is Reached.RELAY:
         raise ConfigError(
             "--relay and --reach relay contradict each other",
-            "a machine that nobody can dial cannot relay: leave out one of them",
+            "a machine that peers cannot dial cannot relay: omit one of the two",
         )
-    listen = parse_listen(given["listen"])
-    if given["announce"] and not listen.port and reach.how is not Reached.RELAY:
+    listen = parse_listen(args["listen"])
+    if args["announce"] and not listen.port and reach.how is not Reached.RELAY:
         raise ConfigError(
-            f"--announce {given['announce']} without a port in --listen: nobody could dial it",
-            f"forward a port and its neighbours, and give it: --listen {listen.host}:4001",
+            f"--announce {args['announce']} without a port in --listen: peers cannot dial it",
+            f"forward a port and the next ones, and set it: --listen {listen.host}:4001",
         )
-    if given.get("upload"):
-        _require_login(given["upload"])
-    home: Path = given["home"].expanduser()
+    if args.get("upload"):
+        _require_login(args["upload"])
+    home: Path = args["home"].expanduser()
     return PeerOptions(
         home=home,
-        name=parse_name(given["name"]),
+        name=parse_name(args["name"]),
         listen=listen,
-        announce=given["announce"],
-        events=given["events"] or home / EVENTS,
-        store_bytes=int((given["store_gb"] or 0) * 1e9),
-        relay=given["relay"],
-        tells_neighbours=given["lan"] and not listen.is_loopback,
-        parameters_bytes_per_s=(given["max_sync_upload_mbit"] or math.inf) * 1e6 / 8,
+        announce=args["announce"],
+        events=args["events"] or home / EVENTS,
+        store_bytes=int((args["store_gb"] or 0) * 1e9),
+        relay=args["relay"],
+        advertises_on_lan=args["lan"] and not listen.is_loopback,
+        parameters_bytes_per_s=(args["max_sync_upload_mbit"] or math.inf) * 1e6 / 8,
         reach=reach,
-        **_find_hosts(given.get("allowed_hosts", ())),
-        **place,
-        **{name: given[name] for name in _AS_GIVEN if name in given},
+        **_find_hosts(args.get("allowed_hosts", ())),
+        **selection,
+        **{name: args[name] for name in _PASSED_THROUGH if name in args},
     )
 
 
@@ -424,7 +444,7 @@ def _find_hosts(allowed: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _require_login(repo: str) -> None:
-    """Say now, and not after an hour of training, that nothing could be uploaded."""
+    """Fail at start-up, not at the first checkpoint, if there is no Hugging Face token."""
     from huggingface_hub import get_token
 
     if get_token() is None:
@@ -434,24 +454,26 @@ def _require_login(repo: str) -> None:
         )
 
 
-def _run(options: PeerOptions, page_port: int | None, tracker: str | None) -> int:
-    """A peer's whole life; what ended it is its last event."""
+def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) -> int:
+    """Run a peer to completion, and record the reason it stopped as its last event."""
     home = Home(options.home)
-    # locked first: the events of a peer that runs there are not ours to write
+    # lock first, so as not to write to the event log of a peer that is running there
     with home.locked(), EventLog.open(options.events) as log, ExitStack() as stack:
-        if page_port is not None:
-            page = stack.enter_context(Dashboard([options.events], page_port, home.page_port))
-            _log.info("look at the run in a browser on this machine", page=page.address)
+        if dashboard_port is not None:
+            dashboard = stack.enter_context(
+                Dashboard([options.events], dashboard_port, home.page_port)
+            )
+            _log.info("dashboard ready", url=dashboard.address)
         emit: Callable[[Event], None] = log.write
         if tracker is not None:
             begin, past = find_tracker(tracker, options.home), follow_events(options.events)
             tracking = stack.enter_context(Tracking(begin, past))
-            emit = _telling(log.write, tracking.on_event)
-        is_again = (options.home / "runs").is_dir()
-        if is_again:
+            emit = _fan_out(log.write, tracking.on_event)
+        is_restart = (options.home / "runs").is_dir()
+        if is_restart:
             log.write(Restarted("node", "started again in its home"))
         try:
-            asyncio.run(until_stopped_twice(lambda stop: _live(options, stop, emit)))
+            asyncio.run(run_with_graceful_stop(lambda stop: _live(options, stop, emit)))
         except PsycheError as error:
             log.write(Stopped(str(error), error.exit_code))
             raise
@@ -462,18 +484,18 @@ def _run(options: PeerOptions, page_port: int | None, tracker: str | None) -> in
     return ExitCode.OK
 
 
-def _telling(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
-    def tell(event: Event) -> None:
+def _fan_out(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
+    def emit(event: Event) -> None:
         for listener in listeners:
             listener(event)
 
-    return tell
+    return emit
 
 
 async def _live(options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event], None]) -> None:
-    # gRPC's C core prints every failed handshake, which is how strangers end; what fails for us is
-    # raised. It reads this once, when it is imported.
+    # gRPC's C core logs every failed handshake, which includes each rejected non-member; our own
+    # failures are raised. It reads this variable once, on import.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    from psyche_p2p.node.peer import Peer  # a second's worth: --help and mistakes do not wait
+    from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
     await Peer(options, SystemClock(), emit, confirm if has_terminal() else None).run(stop)

@@ -1,7 +1,7 @@
-"""What commands show people: reports as tables, and how far a long command has come.
+"""Terminal output: tables, progress indicators and confirmation prompts.
 
-Tables are coloured in a terminal and plain aligned text in a pipe. Progress is in bytes, on
-standard error: a bar on a terminal, else a line now and then.
+Tables are coloured on a terminal and plain aligned text in a pipe. Progress goes to standard error:
+a bar on a terminal, otherwise a periodic line.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TextIO
 
 import click
@@ -30,15 +31,16 @@ from rich.progress import (
 )
 from rich.table import Table
 
+from psyche_p2p.runs import progress
+
 _LINE_EVERY_S = 10.0
 _MB = 1_000_000
-_NAMED_FILES = 5
 _ANSWER_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Sheet:
-    """One table; columns that begin with `>` are aligned to the right."""
+    """A titled table. Columns whose name starts with `>` are right-aligned."""
 
     title: str
     columns: tuple[str, ...]
@@ -46,7 +48,7 @@ class Sheet:
 
 
 def print_sheets(sheets: Sequence[Sheet], stream: TextIO) -> None:
-    """Print tables one below the other."""
+    """Print tables one after another."""
     if stream.isatty():
         console = Console(file=stream)
         for sheet in sheets:
@@ -56,15 +58,15 @@ def print_sheets(sheets: Sequence[Sheet], stream: TextIO) -> None:
 
 
 OnDone = Callable[[int], None]
-"""Told how many bytes are done."""
+"""A progress callback that receives a byte count."""
 
 
 @contextmanager
 def show_progress(label: str, total_bytes: int) -> Iterator[OnDone]:
-    """On standard error, and gone when it is done."""
+    """Show a transient progress bar on stderr. The yielded function takes the bytes done so far."""
     console = Console(stderr=True)
     if not console.is_terminal:
-        yield _lines(label, total_bytes)
+        yield _periodic_lines(label, total_bytes)
         return
     columns = (
         TextColumn("{task.description}"),
@@ -120,14 +122,6 @@ def _write_to_terminal(text: str) -> None:
         click.echo(text, err=True, nl=False)
 
 
-def tell_left_out(names: Sequence[str]) -> None:
-    """Files beside people's text that were not read: they may have meant them."""
-    if names:
-        more = ", ..." if len(names) > _NAMED_FILES else ""
-        shown = ", ".join(names[:_NAMED_FILES]) + more
-        click.echo(f"left out {len(names)} files that are no text to learn from: {shown}", err=True)
-
-
 def _rich_table(sheet: Sheet) -> Table:
     table = Table(title=escape(sheet.title), title_justify="left", title_style="bold")
     for column in sheet.columns:
@@ -156,27 +150,27 @@ def _is_right(column: str) -> bool:
     return column.startswith(">")
 
 
-def _lines(label: str, total_bytes: int) -> OnDone:
-    began_s = said_s = time.monotonic()
-    first: int | None = None  # where an interrupted command went on
+def _periodic_lines(label: str, total_bytes: int) -> OnDone:
+    began_s = printed_s = time.monotonic()
+    first: int | None = None  # the offset at which an interrupted command resumed
 
-    def say(done: int) -> None:
-        nonlocal said_s, first
+    def report(done: int) -> None:
+        nonlocal printed_s, first
         first = done if first is None else first
         now_s = time.monotonic()
-        if now_s - said_s < _LINE_EVERY_S:
+        if now_s - printed_s < _LINE_EVERY_S:
             return
-        said_s = now_s
+        printed_s = now_s
         speed = (done - first) / _MB / max(now_s - began_s, 0.001)
         share = f"{done / _MB:.0f} of {total_bytes / _MB:.0f} MB"
         click.echo(f"{label}: {share}, {speed:.1f} MB/s", err=True)
 
-    return say
+    return report
 
 
 @contextmanager
 def show_reading() -> Iterator[OnDone]:
-    """How much has been read of nobody knows how much; told how many more bytes."""
+    """Show the progress of a read of unknown size. The yielded function takes byte increments."""
     console = Console(stderr=True)
     columns = (TextColumn("checked {task.completed:.0f} MB"), TimeElapsedColumn())
     with Progress(
@@ -184,3 +178,14 @@ def show_reading() -> Iterator[OnDone]:
     ) as display:
         task = display.add_task("", total=None)
         yield lambda size_bytes: display.advance(task, size_bytes / _MB)
+
+
+@contextmanager
+def show_steps(label: str, steps: int, *, hidden: bool = False) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar on stderr. The yielded function takes increments."""
+    with click.progressbar(length=steps, label=label, file=sys.stderr, hidden=hidden) as bar:
+        yield bar.update
+
+
+TERMINAL = progress.Progress(partial(click.echo, err=True), show_progress, show_steps, show_reading)
+"""The callbacks that show the progress of `psyche_p2p.runs` functions on stderr."""

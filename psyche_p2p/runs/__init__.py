@@ -1,1 +1,9 @@
-"""The Python API for creating, resuming, auditing and evaluating runs. The CLI builds on it."""
+"""The Python API for creating, resuming, auditing and evaluating runs. The CLI builds on it.
+
+- `create`: `create_run`, `create_run_from_data`
+- `resume`: `resume_from_checkpoint`
+- `audit`: `audit_run`
+- `infer`: `load_checkpoint`, `evaluate`, `generate`, `chat`
+
+Import from these modules. The package re-exports nothing, so importing it does not load torch.
+"""

@@ -1,4 +1,4 @@
-"""The folder of a run that is being made, and its configuration in there."""
+"""The run directory that `create` and `resume` write, and the configuration edits they share."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ RUN_FILE = "run.toml"
 
 
 def require_free_name(out: Path) -> None:
-    """StorageError if there is something already."""
+    """Raise StorageError if `out` already exists."""
     if out.exists():
-        cure = "choose another name, or move the old folder away"
+        cure = "choose another name, or move the old directory away"
         raise StorageError(f"{str(out)!r} exists already", cure)
 
 
 def make_run_folder(out: Path) -> None:
-    """A new folder; StorageError if there is something already."""
+    """Create the run directory. Raise StorageError if it already exists."""
     require_free_name(out)
     try:
         out.mkdir(parents=True)
@@ -32,7 +32,7 @@ def make_run_folder(out: Path) -> None:
 
 
 def write_run_file(folder: Path, config: RunConfig) -> Path:
-    """The configuration for whoever begins the run, and for reading."""
+    """Write the configuration to run.toml in the run directory, and return its path."""
     path = folder / RUN_FILE
     write_atomically(path, ("\n".join(toml_lines(config)).lstrip() + "\n").encode())
     return path
@@ -65,8 +65,8 @@ def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> R
     return check_run_config(config.model_dump() | {"members": members}, "the new run")
 
 
-def pin_beginning(config: RunConfig, first: Checkpoint) -> RunConfig:
-    """The run that begins with these parameters, and no others."""
-    *smaller, root = (one.hex() for one in first.compute_roots(config.model))
+def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
+    """Pin the checkpoint's param roots in `[resume]`, so the run starts from these weights."""
+    *smaller, root = (root.hex() for root in checkpoint.compute_roots(config.model))
     roots = {"param_root": root, "tier_roots": tuple(smaller)}
     return config.model_copy(update={"resume": config.resume.model_copy(update=roots)})

@@ -1,4 +1,4 @@
-"""`psyche-peer run create --lora-rank`: a run that trains adapters of a model, not the model."""
+"""Default hyperparameters and memory estimates for LoRA runs (`run create --lora-rank`)."""
 
 from __future__ import annotations
 
@@ -13,28 +13,33 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, choose_alpha
 from psyche_p2p.text import round_off
 from psyche_p2p.train.devices.memory import estimate_adapter_bytes
 
-USUAL_RANK = 8
-_USUAL_LENGTH = 1024
+DEFAULT_RANK = 8
+_TYPICAL_SEQUENCE_LENGTH = 1024
 _LEARNING_RATE = 1.5e-2
-"""With it a real model learned nearly as fast as with AdamW; with a third, half as fast."""
-_VOTE_SIZE = 0.5
-"""Small enough to say something in the first round: adapters lack the embeddings' larger steps."""
-_MOMENTUM_DECAY = 0.95
-"""What these two were found with. Whole models learn more with less."""
+"""On a real model this converged nearly as fast as AdamW; a third of it, half as fast."""
+_SIGN_STEP_SCALE = 0.5
+"""Small enough for a non-empty update in the first round: adapters lack the embeddings' larger
+steps.
+"""
+_MOMENTUM = 0.95
+"""The momentum that the two values above were tuned with. Full fine-tuning does better with
+less.
+"""
 
 
-def is_adaptable(base: Checkpoint) -> bool:
-    """Whether adapters of this model open elsewhere."""
+def supports_lora(base: Checkpoint) -> bool:
+    """Return whether peft could load LoRA adapters trained here for this base model."""
     return not has_other_names(read_values(base.folder))
 
 
-def add_adapters(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
-    """The run of a model as one of its adapters of this rank; there are no tiers."""
-    if not is_adaptable(base):
+def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
+    """Turn a run of `base` into a LoRA run of the given rank. LoRA runs have no tiers."""
+    if not supports_lora(base):
         name = base.config.pretrained.name or base.folder.name
         raise ModelError(
-            f"adapters of {name!r} would not open elsewhere",
-            "train the model itself, without --lora-rank, or adapters of a newer one",
+            f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "
+            "could not load the result",
+            "omit --lora-rank for full fine-tuning, or choose a Llama-style model",
         )
     lora = LoRAConfig(
         rank=rank,
@@ -42,34 +47,34 @@ def add_adapters(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
         files=describe_base(base),
     )
     model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
-    suited = {"sign_step_scale": _VOTE_SIZE, "momentum": _MOMENTUM_DECAY}
-    optimizer = config.optimizer.model_copy(update=suited)
+    tuned = {"sign_step_scale": _SIGN_STEP_SCALE, "momentum": _MOMENTUM}
+    optimizer = config.optimizer.model_copy(update=tuned)
     values = config.model_copy(update={"model": model, "optimizer": optimizer}).model_dump()
-    return check_run_config(values, "a run of adapters")
+    return check_run_config(values, "the LoRA run")
 
 
-def suit_adapters(config: RunConfig) -> RunConfig:
-    """A proposed run with the learning rate that adapters need, which is the same for any width."""
+def with_lora_learning_rate(config: RunConfig) -> RunConfig:
+    """Set the default LoRA learning rate, which does not depend on the model's width."""
     schedule = config.schedule.model_copy(update={"learning_rate": _LEARNING_RATE})
     return config.model_copy(update={"schedule": schedule})
 
 
 def describe_memory(config: RunConfig) -> str:
-    """What a trainer needs at the least, for each way to hold the model."""
+    """Describe a LoRA trainer's minimum memory for each base model precision."""
     needs = (
-        (estimate_adapter_bytes(config, 1, BaseForm(one, recomputes=True)), one.value)
-        for one in BasePrecision
+        (estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True)), precision.value)
+        for precision in BasePrecision
     )
     return ", ".join(
         f"{round_off(need / 1e9)} GB with --base-precision {name}" for need, name in needs
     )
 
 
-def estimate_least_bytes(model: ModelConfig) -> int:
-    """What a trainer of adapters of this model needs at the least, before there is a run."""
+def estimate_min_lora_bytes(model: ModelConfig) -> int:
+    """Estimate a LoRA trainer's minimum memory for a model, before a run is configured."""
     config = RunConfig(
         run=RunSection(name="run", total_rounds=1),
-        model=model.model_copy(update={"lora": LoRAConfig(rank=USUAL_RANK)}),
-        data=DataConfig(sequence_length=min(_USUAL_LENGTH, model.max_seq_len)),
+        model=model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)}),
+        data=DataConfig(sequence_length=min(_TYPICAL_SEQUENCE_LENGTH, model.max_seq_len)),
     )
     return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))

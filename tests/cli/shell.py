@@ -1,4 +1,4 @@
-"""Commands as a shell runs them, but in this process."""
+"""Run CLI commands in the test process."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import pytest
 from psyche_p2p.cli.main import main
 
 
-def run(*words: object) -> int:
-    """The exit code of `psyche-peer` with these words."""
+def run(*arguments: object) -> int:
+    """Run `psyche-peer` with these arguments and return its exit code."""
     with pytest.raises(SystemExit) as stopped:
-        main([str(word) for word in words])
+        main([str(argument) for argument in arguments])
     code = stopped.value.code
     assert isinstance(code, int)
     return code

@@ -1,4 +1,4 @@
-"""`psyche-peer audit` where there is nothing to audit; node/faults/test_liars.py finds a liar."""
+"""`psyche-peer audit` with nothing to audit. tests/node/faults covers a failing audit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.cli import shell
 @pytest.mark.parametrize(
     ("has_run", "cause"), [(False, "no peer has a run's log in"), (True, "is not the log of a run")]
 )
-def test_a_folder_without_a_run(
+def test_audit_without_a_block_log_is_a_storage_error(
     has_run: bool, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if has_run:

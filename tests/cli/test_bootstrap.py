@@ -1,4 +1,4 @@
-"""`psyche-peer bootstrap` as an operator meets it."""
+"""`psyche-peer bootstrap`, run as a subprocess."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def first_line(process: subprocess.Popen[str]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_prints_its_address_and_leaves_nothing_behind(
+def test_bootstrap_prints_its_address_and_exits_cleanly(
     tmp_path: Path, number: signal.Signals
 ) -> None:
     with bootstrap(tmp_path) as process:
@@ -61,7 +61,7 @@ def test_it_prints_its_address_and_leaves_nothing_behind(
 
 
 @pytest.mark.slow
-def test_a_second_one_joins_the_first(tmp_path: Path) -> None:
+def test_second_bootstrap_peer_connects_to_the_first(tmp_path: Path) -> None:
     with bootstrap(tmp_path, "--json") as first:
         said = json.loads(first_line(first))
         (address,) = said["addresses"]
@@ -89,7 +89,7 @@ def test_a_malformed_address_is_one_line_and_exit_code_3() -> None:
         ("witness", "--run-file", "run.toml", "--announce", "203.0.113.7", "--listen", "0.0.0.0"),
     ],
 )
-def test_an_address_to_give_to_others_needs_a_port(words: tuple[str, ...]) -> None:
+def test_announced_address_requires_a_port(words: tuple[str, ...]) -> None:
     code, line = refused(*words)
     assert code is ExitCode.CONFIG
     assert line.startswith("error: --announce ")

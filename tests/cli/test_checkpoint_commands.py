@@ -1,4 +1,4 @@
-"""The commands around checkpoints, as a person runs them."""
+"""The `checkpoint`, `eval`, `generate` and schema commands."""
 
 from __future__ import annotations
 
@@ -53,9 +53,7 @@ def nano(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "nano"
 
 
-def test_init_is_the_same_twice_and_differs_by_seed(
-    shell: Shell, nano: Path, tmp_path: Path
-) -> None:
+def test_init_is_deterministic_per_seed(shell: Shell, nano: Path, tmp_path: Path) -> None:
     roots = {
         shell("checkpoint", "init", "--config", NANO, "--seed", seed, "--out", tmp_path / str(i))
         .strip()
@@ -66,7 +64,7 @@ def test_init_is_the_same_twice_and_differs_by_seed(
     assert shell.json("checkpoint", "info", nano)["param_root"] in roots
 
 
-def test_info_says_what_is_held(shell: Shell, nano: Path) -> None:
+def test_info_reports_the_held_tier(shell: Shell, nano: Path) -> None:
     whole = shell.json("checkpoint", "info", nano)
     part = shell.json("checkpoint", "info", f"{nano}-t1")
     assert (whole["tier"], whole["ffn_width"], whole["parameters"]) == (0, 512, 1_115_264)
@@ -75,7 +73,9 @@ def test_info_says_what_is_held(shell: Shell, nano: Path) -> None:
     assert "param_root" in shell("checkpoint", "info", nano)
 
 
-def test_verify_shows_that_a_slice_is_a_part(shell: Shell, nano: Path, tmp_path: Path) -> None:
+def test_verify_proves_a_slice_against_the_full_model(
+    shell: Shell, nano: Path, tmp_path: Path
+) -> None:
     whole = shell.json("checkpoint", "verify", nano)
     part = shell.json("checkpoint", "verify", f"{nano}-t1", "--against", nano)
     assert part["full_param_root"] == part["part_of"] == whole["param_root"]
@@ -107,7 +107,7 @@ def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_
         (["info", "{out}"], "is not a checkpoint: it has no config.json"),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_nothing_is_written(
+def test_invalid_request_is_refused_and_writes_nothing(
     shell: Shell, nano: Path, tmp_path: Path, arguments: list[str], message: str
 ) -> None:
     out = tmp_path / "out"
@@ -176,7 +176,7 @@ def test_eval_refuses_too_little_text(shell: Shell, nano: Path, tmp_path: Path) 
     assert "5 tokens are too few" in shell.error
 
 
-def test_generate_repeats_with_its_seed(shell: Shell, nano: Path) -> None:
+def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
     base = ["generate", "--checkpoint", nano, "--prompt-ids", "1,2,3", "--tokens", "6"]
     first = shell(*base, "--seed", 1)
     assert len(first.split()) == 6
@@ -190,8 +190,8 @@ def test_generate_repeats_with_its_seed(shell: Shell, nano: Path) -> None:
     ("options", "code", "message"),
     [
         ([], 2, "give either --prompt or --prompt-ids"),
-        (["--chat", "--prompt-ids", "1"], 2, "--chat takes words"),
-        (["--chat"], 9, "this model was not made for chats; give it a text to continue"),
+        (["--chat", "--prompt-ids", "1"], 2, "--chat takes text"),
+        (["--chat"], 9, "this model has no chat template; give it a text to continue"),
         (["--prompt", ""], 8, "the prompt is empty"),
         (["--prompt-ids", "1,x"], 2, "whole numbers"),
         (["--prompt-ids", "256"], 8, "token 256 is not below this model's vocabulary of 256"),
@@ -199,17 +199,17 @@ def test_generate_repeats_with_its_seed(shell: Shell, nano: Path) -> None:
         (["--prompt", "a", "--temperature", "nan"], 8, "cannot sample with"),
     ],
 )
-def test_generate_refuses_what_makes_no_sense(
+def test_generate_refuses_invalid_options(
     shell: Shell, nano: Path, options: list[str], code: int, message: str
 ) -> None:
     shell("generate", "--checkpoint", nano, *options, code=code)
     assert message in shell.error
 
 
-def test_a_new_model_keeps_the_tokenizer_of_its_data_and_talks(
+def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Here and with the library that others use."""
+    """The tokenizer works both in `generate` and in transformers."""
     tokenizer = write_tokenizer(tmp_path / "tokenizer.json", vocab_size=600)
     (tmp_path / "book.txt").write_text(TEXT * 1000)
     tokens, run_file = tmp_path / "tokens", tmp_path / "own.toml"
@@ -222,14 +222,14 @@ def test_a_new_model_keeps_the_tokenizer_of_its_data_and_talks(
     shell("run", "create", run_file, "--data-dir", tokens, "--out", tmp_path / "run")
     checkpoint = tmp_path / "run" / "checkpoint"
     made = load_run_config(tmp_path / "run" / "run.toml")
-    assert made.resume.param_root, "whoever joins gets the tokenizer from the first peer"
+    assert made.resume.param_root, "joining peers get the tokenizer from the first peer"
     said = shell("generate", "--checkpoint", checkpoint, "--prompt", "Würde", "--tokens", 5)
     assert said.startswith("Würde")
     shell("generate", "--checkpoint", checkpoint, "--chat", "--prompt", "Würde", code=9)
-    assert "was not made for chats" in shell.error
+    assert "has no chat template" in shell.error
     (checkpoint / "psyche.json").unlink()  # or it would notice that a template comes
     settings = json.loads((checkpoint / "tokenizer_config.json").read_text())
-    template = "{% for one in messages %}{{ one.content }}{% endfor %}"
+    template = "{% for message in messages %}{{ message.content }}{% endfor %}"
     changed = json.dumps(settings | {"chat_template": template})
     (checkpoint / "tokenizer_config.json").write_text(changed)
     words = ["generate", "--checkpoint", checkpoint, "--prompt", "Würde"]

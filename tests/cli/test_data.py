@@ -49,7 +49,7 @@ def manifest(folder: Path, peer: str, *options: str) -> tuple[int, str]:
     return int(result.return_value or 0), result.output
 
 
-def test_equal_data_has_one_hash(folder: Path) -> None:
+def test_identical_data_has_the_same_manifest_hash(folder: Path) -> None:
     code, printed = manifest(folder, "mine")
     assert code == ExitCode.OK
     assert manifest(folder, "theirs") == (code, printed)
@@ -68,14 +68,14 @@ def test_the_file_that_differs_is_named(folder: Path) -> None:
     assert (code, "is not a data manifest" in message) == (ExitCode.DATA, True)
 
 
-def test_json_has_a_line_a_file(folder: Path) -> None:
+def test_json_has_one_line_per_file(folder: Path) -> None:
     _, printed = manifest(folder, "mine", "--json")
     head, *files = [json.loads(line) for line in printed.splitlines()]
     assert head["encoding"] == "uint16-le"
     assert [file[:2] for file in files] == [["a.bin", 400], ["b.bin", 400]]
 
 
-def test_damage_ends_in_the_documented_exit_code(
+def test_corrupted_data_gives_the_documented_exit_code(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "mine" / "a.bin").write_bytes(b"abc")

@@ -43,7 +43,7 @@ def test_bytes_are_prepared_and_described(texts: Path) -> None:
     assert f"manifest {made['manifest']}" in printed
 
 
-def test_a_tokenizer_and_json_lines(texts: Path) -> None:
+def test_json_lines_are_tokenized(texts: Path) -> None:
     tokenizer = str(write_tokenizer(texts / "tokenizer.json"))
     arguments = ["prepare", str(texts / "b.jsonl"), "--tokenizer", tokenizer, "--field", "body"]
     code, printed = run(*arguments, "--out", str(texts / "out"), "--json")
@@ -90,7 +90,7 @@ def test_rows_of_synth_that_are_skipped_are_counted_and_the_first_is_named(tmp_p
     assert "skipped 3 rows that are longer than a sample, the first is synth_001.parquet" in said
 
 
-def test_bad_shards_are_named_all_of_them(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_corrupted_shard_is_listed(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = texts / "out"
     run("prepare", str(texts / "a.txt"), "--bytes", "--out", str(out), "--shard-mib", "1")
     first, last = sorted(out.glob("shard-*.bin"))
@@ -128,7 +128,7 @@ def test_refusals_end_in_the_documented_exit_code(
     assert _exit_code(cli, ["data", *arguments]) == code
 
 
-def test_progress_off_a_terminal_is_a_line_now_and_then(
+def test_progress_without_a_terminal_prints_periodic_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now_s = iter([0.0, 1.0, 11.0, 12.0, 22.0])

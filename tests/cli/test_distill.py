@@ -1,4 +1,4 @@
-"""`psyche-peer distill`: three stages, a model after each, and none done twice."""
+"""`psyche-peer distill`: a model after each of three stages, and no stage run twice."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import DistillProgressed, RolloutStatsMeasured, Scored, TeacherStatsMeasured
 from psyche_p2p.observe.event_log import read_events
 from tests.data.synth_rows import ROWS, write_synth
+from tests.distill.test_teachers import save_tiny_model
 
 PLAN = """
 evaluate_every = 1
@@ -21,13 +22,14 @@ batch_conversations = 2
 heldout_conversations = 1
 warm_start.tokens = 1
 rescored.tokens = 1
-on_policy = { tokens = 1, longest_reply = 2, anchor = 0.0 }
+on_policy = { tokens = 1, max_new_tokens = 2, anchor = 0.0 }
 """
+NO_TOKENS = "warm_start.tokens = 0\nrescored.tokens = 0\non_policy.tokens = 0"
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Data, and a model that is to be its own teacher."""
+    """Prepare data, and a small model that serves as its own teacher."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     monkeypatch.chdir(tmp_path)
@@ -54,12 +56,12 @@ def test_three_stages_leave_three_models(folder: Path, capsys: pytest.CaptureFix
     command = ["distill", "tokens", "--student", "small", "--plan", "plan.toml", "--out", "out"]
     assert _exit_code(cli, command) == ExitCode.USAGE
     command += ["--scores", "scores", "--teacher", "small"]
-    Path("other.txt").write_text("Plain text, which nobody asks for.\n")
+    Path("other.txt").write_text("Plain text, which is no conversation.\n")
     capsys.readouterr()
     assert _exit_code(cli, [*command, "--canary", "other.txt"]) == ExitCode.OK
-    said = capsys.readouterr()
-    assert said.err.count(" canary=1") == 3  # of 200,000 words it knows none
-    assert said.out.splitlines() == [
+    output = capsys.readouterr()
+    assert output.err.count(" canary=1") == 3  # a loss above 10: untrained, on 200,000 tokens
+    assert output.out.splitlines() == [
         "out/warm-start",
         "out/rescored",
         "out/on-policy",
@@ -70,28 +72,43 @@ def test_three_stages_leave_three_models(folder: Path, capsys: pytest.CaptureFix
     assert _exit_code(cli, command) == ExitCode.OK
     assert capsys.readouterr().out == ""
     (folder / "out" / "rescored").rename(folder / "elsewhere")
-    assert _exit_code(cli, command) == ExitCode.STORAGE, "the last stage would be done in vain"
+    assert _exit_code(cli, command) == ExitCode.STORAGE, (
+        "a later stage exists without its predecessor"
+    )
 
 
 def require_events(folder: Path) -> None:
-    """What each stage has to tell, whoever plots it."""
-    scored, *told = [one.event for one in read_events(folder / "out" / "events.jsonl")]
-    about = json.loads((folder / "scores" / "scores.json").read_text())
-    assert scored == Scored(about["reasoning_mean"], about["answer_mean"])
-    learned = [one for one in told if isinstance(one, DistillProgressed)]
-    assert [one.stage for one in learned] == ["warm start", "rescored", "on policy"]
-    assert all(one.canary > 1 < one.heldout for one in learned)
-    assert all(one.tokens and one.tokens_per_s and one.free_bytes for one in learned)
-    (answered,) = [one for one in told if isinstance(one, RolloutStatsMeasured)]
-    assert (sum(answered.replies), set(answered.lengths), answered.whole) == (2, {2.0}, 0)
-    (judged,) = [one for one in told if isinstance(one, TeacherStatsMeasured)]
-    assert abs(judged.reasoning_gap) < 0.1, "a teacher that was the student two steps ago"
+    """Check the events that the stages log."""
+    scored, *events = [record.event for record in read_events(folder / "out" / "events.jsonl")]
+    metadata = json.loads((folder / "scores" / "scores.json").read_text())
+    assert scored == Scored(metadata["reasoning_mean"], metadata["answer_mean"])
+    progress = [event for event in events if isinstance(event, DistillProgressed)]
+    assert [event.stage for event in progress] == ["warm start", "rescored", "on policy"]
+    assert all(event.canary > 1 < event.heldout for event in progress)
+    assert all(event.tokens and event.tokens_per_s and event.free_bytes for event in progress)
+    (rollout_stats,) = [event for event in events if isinstance(event, RolloutStatsMeasured)]
+    assert (sum(rollout_stats.replies), set(rollout_stats.lengths), rollout_stats.whole) == (
+        2,
+        {2.0},
+        0,
+    )
+    (teacher_stats,) = [event for event in events if isinstance(event, TeacherStatsMeasured)]
+    assert abs(teacher_stats.reasoning_gap) < 0.1, "a teacher that was the student two steps ago"
 
 
 @pytest.mark.parametrize(
     ("plan", "expected"),
     [
         ("on_policy.anker = 0.1", "anker: is not a known key; did you mean on_policy.anchor?"),
+        ("on_policy.longest_reply = 9", "longest_reply: was renamed to on_policy.max_new_tokens"),
+        (
+            "on_policy.phases = [{ until = 1, low = 1, medium = 0, high = 0, replies = 2 }]",
+            "phases.0.replies: was renamed to on_policy.phases.rollouts_per_prompt",
+        ),
+        (
+            'on_policy.objective = "likeliest"',
+            "objective = \"likeliest\": must be 'topk_reverse_kl'",
+        ),
         (
             "on_policy.phases = [{ until = 1, low = 0, medium = 0, high = 0 }]",
             'phases.0 = {"until": 1, "low": 0, "medium": 0, "high": 0}: '
@@ -99,10 +116,32 @@ def require_events(folder: Path) -> None:
         ),
     ],
 )
-def test_plans_that_mean_nothing_name_the_key(
+def test_invalid_plan_is_refused_with_its_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], plan: str, expected: str
 ) -> None:
     (tmp_path / "plan.toml").write_text(plan)
     command = ["distill", "tokens", "--student", "small", "--out", "out"]
     assert _exit_code(cli, [*command, "--plan", str(tmp_path / "plan.toml")]) == ExitCode.CONFIG
     assert f"plan.toml: on_policy.{expected}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("family", "settings", "reason"),
+    [
+        ("granite", {"logits_scaling": 8.0}, "scales or soft-caps its logits"),
+        ("phi", {}, "has a bias in its LM head"),
+    ],
+)
+def test_student_whose_loss_would_be_wrong_is_refused(
+    folder: Path,
+    capsys: pytest.CaptureFixture[str],
+    family: str,
+    settings: dict[str, float],
+    reason: str,
+) -> None:
+    save_tiny_model(folder / family, family, VOCAB_SIZE, **settings)
+    Path("plan.toml").write_text("heldout_conversations = 1\n" + NO_TOKENS)
+    command = ["distill", "tokens", "--student", family, "--plan", "plan.toml", "--out", "out"]
+    assert _exit_code(cli, command) == ExitCode.MODEL
+    assert reason in capsys.readouterr().err
+    assert not (folder / "out").exists()

@@ -1,4 +1,4 @@
-"""inspect-blob as people and scripts run it: output, exit codes, terminal and pipe."""
+"""`psyche-peer inspect-blob`: output and exit codes, on a terminal and in a pipe."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.blobs.builders import (
     make_update,
 )
 from tests.cli import shell
-from tests.codec.builders import make_votes
+from tests.codec.builders import make_signs
 
 Output = pytest.CaptureFixture[str]
 
@@ -61,7 +61,7 @@ def test_an_update_is_shown_tensor_by_tensor(tmp_path: Path, capsys: Output) -> 
     assert "│" not in text
 
 
-def test_json_holds_everything(tmp_path: Path, capsys: Output) -> None:
+def test_json_holds_the_full_report(tmp_path: Path, capsys: Output) -> None:
     sealed = make_update()
     code, report = inspect_json(capsys, save(tmp_path, "a", sealed))
     assert code == ExitCode.OK
@@ -71,8 +71,8 @@ def test_json_holds_everything(tmp_path: Path, capsys: Output) -> None:
     assert report["header"]["batch"] == [64, 68]
     assert [section["name"] for section in report["sections"]] == ["counts", "low", "unary", "down"]
     (gate,) = [tensor for tensor in report["tensors"] if tensor["name"] == "ffn.gate"]
-    assert 0 < gate["up"] < gate["votes"]
-    assert report["totals"]["votes"] == sum(tensor["votes"] for tensor in report["tensors"])
+    assert 0 < gate["up"] < gate["signs"]
+    assert report["totals"]["signs"] == sum(tensor["signs"] for tensor in report["tensors"])
     assert 1 < report["totals"]["bound_ratio"] < 1.5
 
 
@@ -93,7 +93,7 @@ def test_targets_are_shown_in_either_form(tmp_path: Path, capsys: Output, form: 
 
 
 @pytest.mark.parametrize("sealed", [make_targets(), make_parameters()], ids=["targets", "params"])
-def test_whole_tensors_are_shown(tmp_path: Path, capsys: Output, sealed: SealedBlob) -> None:
+def test_dense_tensors_are_shown(tmp_path: Path, capsys: Output, sealed: SealedBlob) -> None:
     path = save(tmp_path, "a", sealed)
     assert inspect(path) == ExitCode.OK
     assert sealed.header.tensors[0].name in capsys.readouterr().out
@@ -139,7 +139,7 @@ def test_a_hash_is_found_in_any_store_below(tmp_path: Path, capsys: Output) -> N
     assert "has other content" in capsys.readouterr().out
 
 
-def test_what_is_not_there_is_said_in_one_line(tmp_path: Path, capsys: Output) -> None:
+def test_missing_blob_is_a_one_line_error(tmp_path: Path, capsys: Output) -> None:
     store = BlobStore.open(tmp_path, 1 << 24)
     sealed = make_large(1 << 20)
     partial = store.receive(sealed.manifest)
@@ -158,7 +158,7 @@ def test_what_is_not_there_is_said_in_one_line(tmp_path: Path, capsys: Output) -
         assert len(error.splitlines()) == 1
 
 
-def test_a_hash_with_several_meanings_is_refused(tmp_path: Path, capsys: Output) -> None:
+def test_ambiguous_hash_prefix_is_refused(tmp_path: Path, capsys: Output) -> None:
     store = BlobStore.open(tmp_path, 1 << 20)
     folder = store.folders.blobs / "ab"
     folder.mkdir()
@@ -208,7 +208,7 @@ def checkpoint(model: ModelConfig, tmp_path_factory: pytest.TempPathFactory) -> 
 def update_of_model(model: ModelConfig, tier: Tier) -> SealedBlob:
     origin = replace(ORIGIN, tier=tier, schema_hash=schema_hash(model_schema(model)))
     layout = VectorLayout.of(parameter_shapes(model, tier))
-    votes = make_votes(layout.size, np.random.default_rng(0))
+    votes = make_signs(layout.size, np.random.default_rng(0))
     return seal_update(origin, layout, votes, tokens=1, loss=0.0)
 
 
@@ -243,7 +243,7 @@ def test_an_update_of_another_model_does_not_fit(
     assert inspect(path, "--against", tmp_path) == ExitCode.MODEL
 
 
-def test_wrong_usage(tmp_path: Path, capsys: Output) -> None:
+def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> None:
     path = save(tmp_path, "a", make_update())
     parameters = save(tmp_path, "p", make_parameters())
     for arguments in (
@@ -257,7 +257,7 @@ def test_wrong_usage(tmp_path: Path, capsys: Output) -> None:
     assert "Examples:" in capsys.readouterr().out
 
 
-def test_the_tool_runs(tmp_path: Path) -> None:
+def test_command_runs_as_a_subprocess(tmp_path: Path) -> None:
     path = save(tmp_path, "a", make_update())
     command = [sys.executable, "-m", "psyche_p2p.cli", "inspect-blob", str(path)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -36,7 +36,7 @@ def run(command: str, path: Path, *options: str) -> Result:
     return CliRunner().invoke(log, [command, str(path), *options], standalone_mode=False)
 
 
-def test_a_whole_log_is_valid(tmp_path: Path) -> None:
+def test_intact_log_is_valid(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     result = run("verify", path)
     assert result.return_value == ExitCode.OK
@@ -65,12 +65,12 @@ def test_show_as_json_names_the_updates_of_a_round(tmp_path: Path) -> None:
     close = decode_command(RECORDED.decided[2].block.commands[0])
     assert isinstance(close, CloseRound)
     third = json.loads(run("show", path, "--json").output.splitlines()[2])
-    blobs = [one.blob_hash.hex() for one in close.contributions]
-    assert [one["blob"] for one in third["updates"]] == blobs
-    assert {one["round"] for one in third["updates"]} == {0}
+    blobs = [contribution.blob_hash.hex() for contribution in close.contributions]
+    assert [update["blob"] for update in third["updates"]] == blobs
+    assert {update["round"] for update in third["updates"]} == {0}
 
 
-def test_the_newest_log_of_a_peer_is_found_in_its_folder(tmp_path: Path) -> None:
+def test_home_directory_resolves_to_its_newest_log(tmp_path: Path) -> None:
     for number, name in enumerate(("b", "a")):
         folder = tmp_path / "runs" / name
         folder.mkdir(parents=True)
@@ -81,7 +81,7 @@ def test_the_newest_log_of_a_peer_is_found_in_its_folder(tmp_path: Path) -> None
     assert isinstance(run("show", tmp_path / "runs").exception, StorageError)
 
 
-def test_whoever_reads_only_the_first_lines_gets_no_error(tmp_path: Path) -> None:
+def test_broken_pipe_is_not_an_error(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     code = "from psyche_p2p.cli.main import main; main()"
     command = [sys.executable, "-c", code, "log", "show", str(path)]
@@ -92,7 +92,7 @@ def test_whoever_reads_only_the_first_lines_gets_no_error(tmp_path: Path) -> Non
     assert (found.returncode, found.stderr) == (0, b"")
 
 
-def test_show_says_whose_students_got_bad_targets(tmp_path: Path) -> None:
+def test_show_lists_refused_teacher_targets(tmp_path: Path) -> None:
     block, certificate = RECORDED.decided[2].block, RECORDED.decided[2].certificate
     close = decode_command(block.commands[0])
     assert isinstance(close, CloseRound)
@@ -132,7 +132,7 @@ def test_a_forged_signature_is_found(tmp_path: Path) -> None:
 
 
 def test_a_certified_block_that_does_not_apply_is_found(tmp_path: Path) -> None:
-    """Even a quorum cannot make a block follow that does not."""
+    """A quorum certificate does not make an invalid state transition valid."""
     world = World.start(CONFIG, JOINS)
     world.wait(2)
     block: Block = world.propose([OpenEpoch(world.state.epoch)])
@@ -149,10 +149,10 @@ def test_a_certified_block_that_does_not_apply_is_found(tmp_path: Path) -> None:
 
 def test_a_missing_block_is_found(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log", RECORDED.decided[:2] + RECORDED.decided[3:])
-    assert fault_of(path) == (3, "height 4 stands in its place")
+    assert fault_of(path) == (3, "height 4 was found instead")
 
 
-def test_a_file_cut_short_is_found(tmp_path: Path) -> None:
+def test_truncated_log_is_detected(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     path.write_bytes(path.read_bytes()[:-1])
     height, reason = fault_of(path)
@@ -161,7 +161,7 @@ def test_a_file_cut_short_is_found(tmp_path: Path) -> None:
     assert run("show", path).return_value == ExitCode.INVALID
 
 
-def test_founders_must_have_signed(tmp_path: Path) -> None:
+def test_genesis_without_founder_signatures_is_invalid(tmp_path: Path) -> None:
     path = tmp_path / "run.log"
     path.write_bytes(encode_log_head(replace(RECORDED.head, founding=None)))
     assert fault_of(path) == (0, "its founders have not signed the genesis")

@@ -1,4 +1,4 @@
-"""The command as a user meets it: a process, its output, its exit code."""
+"""The CLI as a subprocess: its output and exit codes."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def peer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def refused(*arguments: str | Path) -> tuple[ExitCode, str]:
-    """The exit code and the one line of an error; nothing may have gone to standard output."""
+    """Return the exit code and the one-line error, asserting that standard output is empty."""
     result = peer(*arguments)
     (line,) = result.stderr.splitlines()
     assert result.stdout == ""
     return ExitCode(result.returncode), line
 
 
-def test_a_command_that_is_done_does_not_stay_to_collect_garbage() -> None:
+def test_exit_skips_the_final_garbage_collection() -> None:
     code = (
         "import gc, os, weakref; from psyche_p2p.cli.main import main; gc.set_threshold(0);"
         "watched = weakref.ref(type('InACycle', (), {}), lambda _, end=os._exit: end(99));"
@@ -45,7 +45,7 @@ def test_a_command_that_is_done_does_not_stay_to_collect_garbage() -> None:
     subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
 
 
-def test_a_new_key_prints_its_peer_id_alone_and_shows_the_same(tmp_path: Path) -> None:
+def test_keys_new_and_show_print_the_same_peer_id(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
     made = peer("keys", "new", "--out", path)
     assert (made.returncode, made.stderr) == (0, "")
@@ -68,11 +68,11 @@ def test_bad_keys_are_one_line_and_exit_code_4(tmp_path: Path) -> None:
     assert "cut short: 67 of 68 bytes" in refused("keys", "show", path)[1]
 
 
-def test_an_error_is_json_where_all_lines_are(tmp_path: Path) -> None:
+def test_log_json_also_formats_errors(tmp_path: Path) -> None:
     result = peer("--log-json", "keys", "show", tmp_path / "peer.key")
-    said = json.loads(result.stderr)
-    assert (said["level"], said["exit_code"]) == ("error", ExitCode.IDENTITY)
-    assert "peer.key' does not exist" in said["event"]
+    record = json.loads(result.stderr)
+    assert (record["level"], record["exit_code"]) == ("error", ExitCode.IDENTITY)
+    assert "peer.key' does not exist" in record["event"]
 
 
 def test_a_key_is_never_overwritten_and_never_half_written(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_read_only_folder_is_one_line_and_exit_code_5(tmp_path: Path) -> None:
         pytest.skip("this user may write anywhere")
     code, line = refused("keys", "new", "--out", tmp_path / "peer.key")
     assert code is ExitCode.STORAGE
-    assert "Permission denied; choose a folder you may write" in line
+    assert "Permission denied; choose a writable directory" in line
 
 
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="needs a file system that refuses files")
@@ -107,7 +107,7 @@ def test_run_id_is_alone_on_its_line() -> None:
     assert result.stdout.strip() in peer("run", "validate", CONFIGS / "nano.toml").stdout
 
 
-def test_what_run_show_prints_is_the_same_run() -> None:
+def test_run_show_output_loads_as_the_same_run() -> None:
     shown = peer("run", "show", CONFIGS / "nano.toml").stdout
     assert peer("run", "id", CONFIGS / "nano.toml").stdout.strip() in shown
     written, original = (
@@ -164,12 +164,12 @@ def test_help_of_every_command_has_an_example() -> None:
         if not isinstance(command, click.Group):
             return [path]
         context = click.Context(command)
-        found = [path]
+        paths = [path]
         for name in command.list_commands(context):
             inner = command.get_command(context, name)
             assert inner is not None
-            found += walk(inner, (*path, name))
-        return found
+            paths += walk(inner, (*path, name))
+        return paths
 
     commands = walk(cli, ())
     assert len(commands) >= 8
@@ -177,11 +177,26 @@ def test_help_of_every_command_has_an_example() -> None:
     assert without == []
 
 
+def test_every_visible_option_has_a_help_text() -> None:
+    """The reference documentation is generated from these."""
+    pending: list[click.Command] = [cli]
+    missing = []
+    while pending:
+        command = pending.pop()
+        options = [param for param in command.params if isinstance(param, click.Option)]
+        missing += [(command.name, o.name) for o in options if not (o.help or o.hidden)]
+        if isinstance(command, click.Group):
+            context = click.Context(command)
+            children = (command.get_command(context, n) for n in command.list_commands(context))
+            pending += filter(None, children)
+    assert missing == []
+
+
 def _help(root: click.Command, path: tuple[str, ...]) -> str:
     return CliRunner().invoke(root, [*path, "--help"]).output
 
 
-def test_help_does_not_wait_for_torch() -> None:
+def test_help_does_not_import_torch() -> None:
     code = (
         "import sys; from psyche_p2p.cli.main import main\n"
         "try: main(['keys', '--help'])\n"

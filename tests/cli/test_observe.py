@@ -1,4 +1,4 @@
-"""What an observer makes of messages: only verified ones count, each once."""
+"""The observer counts only verified messages, and each of them once."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_precommits_are_counted_by_voter_and_block() -> None:
     assert seen.precommits is None
 
 
-def test_what_is_not_valid_is_counted_by_its_reason_and_not_shown() -> None:
+def test_invalid_messages_are_counted_by_reason_and_not_shown() -> None:
     observed = ObservedRun(RUN)
     sealed = bytearray(wire.seal(PRECOMMIT, RUN, identity_of("alice")))
     sealed[-1] ^= 1

@@ -1,4 +1,4 @@
-"""What `run create --data` says of a run before anybody begins it."""
+"""The summary that `run create --data` prints of its default configuration."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.tokens import DatasetInfo
-from psyche_p2p.runs.defaults import describe_proposal
+from psyche_p2p.runs.defaults import describe_defaults
 from tests.config.test_families import make_run
 
 SMOLLM2_135M = {
@@ -37,16 +37,16 @@ def describe(**model: Any) -> str:
     config = load_run_config(Path("small"))
     data = config.data.model_copy(update={"sequence_length": 1024})
     model = {"model": config.model.model_copy(update=SMOLLM2_135M | model), "data": data}
-    return describe_proposal(config.model_copy(update=model), TEXT, round_s=12)
+    return describe_defaults(config.model_copy(update=model), TEXT, round_s=12)
 
 
-def test_it_says_what_memory_and_time_a_run_takes() -> None:
-    said = describe()
-    assert "a trainer needs 4.8 GB at tier 0, 3.6 GB at tier 1\n" in said
-    assert "a round takes this machine about 12 s alone, all of them 3 h; others share" in said
+def test_summary_states_memory_and_time() -> None:
+    summary = describe()
+    assert "a trainer needs 4.8 GB at tier 0, 3.6 GB at tier 1\n" in summary
+    assert "a round takes this machine about 12 s alone, all of them 3 h; others share" in summary
 
 
-def test_whoever_has_too_little_memory_learns_of_adapters_where_there_are_any() -> None:
+def test_summary_suggests_lora_only_where_it_is_supported() -> None:
     assert "with --lora-rank 8, " in describe()
     assert "it needs 1.1 GB with --base-precision float32, " in describe()
     assert "--lora-rank" not in describe(pretrained=make_run("distilgpt2").model.pretrained)

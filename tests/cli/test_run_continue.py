@@ -1,4 +1,4 @@
-"""`psyche-peer run continue`: only from what a run's log named, and where it stopped."""
+"""`psyche-peer run continue`: it resumes from agreed weights, at the checkpoint's position."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.node.training.checkpoints import is_beginning
+from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
 from psyche_p2p.wire.messages import OwnerAction
 from tests.cli import shell
 from tests.coordinator.recorded import JOINS, Recorded, certify_last
@@ -38,7 +38,7 @@ def write_taken(
     rounds: int = ROUND,
     data: BlobHash = DATA,
 ) -> Path:
-    """A checkpoint as a peer takes it; the log it claims to be of named seed 0's parameters."""
+    """Write a checkpoint as a peer does, whose origin claims the weights of seed 0."""
     held = Tier(tier)
     manifest = write_checkpoint(folder, config.model, initial_state(config.model, seed, held), held)
     origin = CheckpointOrigin(
@@ -58,23 +58,25 @@ def write_taken(
 run = partial(shell.run, "run", "continue")
 
 
-def test_a_run_goes_on_where_the_checkpoint_was_taken(
+def test_run_continues_at_the_checkpoints_round_and_sample(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     taken = write_taken(tmp_path / f"round-{ROUND:08}")
     assert run(taken, "--out", tmp_path / "again", "--json") == ExitCode.OK
-    said = json.loads(capsys.readouterr().out)
+    values = json.loads(capsys.readouterr().out)
     config = load_run_config(tmp_path / "again" / "run.toml")
-    assert said["run_id"] == run_id(config).hex() != run_id(CONFIG).hex() == said["continues"]
-    *smaller, root = (one.hex() for one in initial_roots(CONFIG.model, 0))
+    assert values["run_id"] == run_id(config).hex() != run_id(CONFIG).hex() == values["continues"]
+    *smaller, root = (root.hex() for root in initial_roots(CONFIG.model, 0))
     assert config.resume.model_dump() == {
         "param_root": root,
         "tier_roots": tuple(smaller),
         "round": ROUND,
         "sample": SAMPLE,
     }
-    assert is_beginning(tmp_path, config.resume)
-    assert not is_beginning(tmp_path, config.resume.model_copy(update={"param_root": "0" * 64}))
+    assert has_resume_checkpoint(tmp_path, config.resume)
+    assert not has_resume_checkpoint(
+        tmp_path, config.resume.model_copy(update={"param_root": "0" * 64})
+    )
     assert config.data.manifest == DATA.hex()
     assert (config.run, config.model, config.schedule) == (
         CONFIG.run,
@@ -84,7 +86,7 @@ def test_a_run_goes_on_where_the_checkpoint_was_taken(
 
 
 @pytest.mark.parametrize("key", ["allowlist", "denylist"])
-def test_whom_the_old_run_banned_or_invited_is_so_in_the_new_one(
+def test_bans_and_invitations_carry_over(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str
 ) -> None:
     founders = [identity(index).peer_id for index in range(1, 5)]
@@ -111,7 +113,7 @@ def test_a_finished_run_needs_more_rounds(
 ) -> None:
     taken = write_taken(tmp_path / "taken", rounds=20)
     assert run(taken, "--out", tmp_path / "again") == ExitCode.CONFIG
-    assert "has had 20 rounds, and the run has 20 in all; say with --rounds" in (
+    assert "has had 20 rounds, and the run has 20 in all; set a higher total" in (
         capsys.readouterr().err
     )
     assert not (tmp_path / "again").exists()
@@ -127,7 +129,7 @@ def test_a_finished_run_needs_more_rounds(
         ({"tier": 1}, "is the slice of tier 1"),
     ],
 )
-def test_what_the_log_did_not_name_is_refused(
+def test_slice_or_weights_that_differ_from_the_log_are_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, int], reason: str
 ) -> None:
     taken = write_taken(tmp_path / "taken", **changes)  # type: ignore[arg-type]
@@ -136,12 +138,12 @@ def test_what_the_log_did_not_name_is_refused(
     assert not (tmp_path / "again").exists()
 
 
-def test_a_checkpoint_of_no_run_is_refused(
+def test_checkpoint_without_an_origin_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_checkpoint(tmp_path / "plain", CONFIG.model, initial_state(CONFIG.model, 0))
     assert run(tmp_path / "plain", "--out", tmp_path / "again") == ExitCode.MODEL
-    assert "does not say which run it was taken of" in capsys.readouterr().err
+    assert "does not record the run that it came from" in capsys.readouterr().err
 
 
 def test_one_flipped_bit_in_a_file_is_refused(

@@ -1,4 +1,4 @@
-"""`psyche-peer run create`: a run that another machine would make the same way."""
+"""`psyche-peer run create FILE`: the run is reproducible on another machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def create(*arguments: str) -> Result:
     return CliRunner().invoke(run, ["create", NANO, *arguments])
 
 
-def test_the_run_file_names_the_data_and_the_checkpoint_is_the_runs_first(tmp_path: Path) -> None:
+def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path / "run"), "--json")
     assert result.exit_code == 0, result.output
     values = json.loads(result.stdout)
@@ -33,7 +33,7 @@ def test_the_run_file_names_the_data_and_the_checkpoint_is_the_runs_first(tmp_pa
     assert checkpoint.manifest.param_root.hex() == values["param_root"]
 
 
-def test_without_a_checkpoint_the_first_root_is_the_same(tmp_path: Path) -> None:
+def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
     whole = json.loads(create("--out", str(tmp_path / "a"), "--json").stdout)
     light = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
     assert light["param_root"] == whole["param_root"]
@@ -45,41 +45,43 @@ def test_without_a_checkpoint_the_first_root_is_the_same(tmp_path: Path) -> None
     assert not (tmp_path / "b" / "checkpoint").exists()
 
 
-def test_it_says_what_a_round_needs_of_a_line(tmp_path: Path) -> None:
+def test_create_reports_the_traffic_per_round(tmp_path: Path) -> None:
     """1.1 million parameters at 0.35 bits."""
-    said = create("--out", str(tmp_path / "a"), "--no-checkpoint").stdout
-    assert "about 0.049 MB; with 4 members each sends and receives 0.15 MB a round: 0.12 s" in said
+    output = create("--out", str(tmp_path / "a"), "--no-checkpoint").stdout
+    assert (
+        "about 0.049 MB; with 4 members each sends and receives 0.15 MB a round: 0.12 s" in output
+    )
     values = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
     assert values["update_bytes"] == 48_793
 
 
-def test_it_says_what_a_peer_needs_of_a_disk(tmp_path: Path) -> None:
-    said = create("--out", str(tmp_path / "run"), "--no-checkpoint").stdout
-    assert "up to 17 GB of updates and parameters" in said
-    assert "0.013 GB of checkpoints" in said
+def test_create_reports_the_disk_requirement(tmp_path: Path) -> None:
+    output = create("--out", str(tmp_path / "run"), "--no-checkpoint").stdout
+    assert "up to 17 GB of updates and weights" in output
+    assert "0.013 GB of checkpoints" in output
 
 
-def test_an_existing_folder_is_left_alone(tmp_path: Path) -> None:
+def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path))
     assert isinstance(result.exception, StorageError)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_model_of_others_is_needed_by_the_first_peers(tmp_path: Path) -> None:
+def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path / "run"), "--from", "x", "--no-checkpoint")
     assert result.exit_code == 2
     assert "the first peers need the checkpoint of --from" in result.output
 
 
-def test_a_model_that_peers_could_not_give_to_each_other_is_refused(tmp_path: Path) -> None:
+def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
     path, text = tmp_path / "large.toml", Path(NANO).read_text()
     for small, large in (("128", "8192"), ("512", "32768"), ("num_layers = 4", "num_layers = 8")):
         text = text.replace(small, large)
     path.write_text(text)
     result = CliRunner().invoke(run, ["create", str(path), "--out", str(tmp_path / "run")])
     assert isinstance(result.exception, ModelError)
-    said = "this model has 8.59 billion parameters, a run can train 8.52 billion at most; choose"
-    assert str(result.exception).startswith(said)
+    output = "this model has 8.59 billion parameters, a run can train 8.52 billion at most; choose"
+    assert str(result.exception).startswith(output)
     assert not (tmp_path / "run").exists()
 
 

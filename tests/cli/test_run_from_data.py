@@ -1,4 +1,4 @@
-"""`psyche-peer run create --from MODEL --data PLACE`: a run of a model and somebody's text."""
+"""`psyche-peer run create --from MODEL --data SOURCE`: a fine-tuning run with defaults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from click.testing import CliRunner, Result
 from torch import Tensor
 
 from psyche_p2p.cli.main import cli
-from psyche_p2p.cli.run import create as run_create
 from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import _add_files_beside
 from psyche_p2p.config import load_run_config, run_id
@@ -24,9 +23,10 @@ from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.runs import create as run_create
 from tests.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 from tests.data.tokenizers_here import TEXT
-from tests.model.known_models import store_known_model
+from tests.model.pretrained_models import store_pretrained_model
 from tests.node.living import options_of
 from tests.node.stand_in_hub import stand_in_hub
 
@@ -35,15 +35,15 @@ from tests.node.stand_in_hub import stand_in_hub
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A model with a tokenizer and a chat template."""
     folder = tmp_path_factory.mktemp("known")
-    store_known_model(folder, "llama", vocab_size=300)
+    store_pretrained_model(folder, "llama", vocab_size=300)
     (folder / "chat_template.jinja").unlink()
     write_chat_model(folder, PLAIN)
     return folder
 
 
-def create(model: Path | str, place: Path | str, out: Path, *words: str) -> Result:
+def create(model: Path | str, data: Path | str, out: Path, *arguments: str) -> Result:
     return CliRunner().invoke(
-        run, ["create", "--from", str(model), "--data", str(place), "--out", str(out), *words]
+        run, ["create", "--from", str(model), "--data", str(data), "--out", str(out), *arguments]
     )
 
 
@@ -72,9 +72,9 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
 
 
-def test_a_model_may_have_more_embeddings_than_its_tokens_have_numbers(tmp_path: Path) -> None:
-    """Of a tokenizer with fewer words, whose tokens are stored in two bytes."""
-    store_known_model(tmp_path / "model", "llama", vocab_size=(1 << 16) + 64)
+def test_token_width_follows_the_tokenizer_not_the_embedding(tmp_path: Path) -> None:
+    """The tokenizer's ids fit in two bytes although the model's vocabulary does not."""
+    store_pretrained_model(tmp_path / "model", "llama", vocab_size=(1 << 16) + 64)
     write_chat_model(tmp_path / "model", PLAIN)
     (tmp_path / "a.txt").write_text(TEXT * 400)
     result = create(tmp_path / "model", tmp_path / "a.txt", tmp_path / "run")
@@ -83,24 +83,32 @@ def test_a_model_may_have_more_embeddings_than_its_tokens_have_numbers(tmp_path:
     assert config.data.token_bytes == 2
 
 
-def test_what_was_prepared_before_is_not_thrown_away(tmp_path: Path, model: Path) -> None:
-    """Somebody adds a book, and repeats a command that was interrupted."""
+def test_interrupted_tokenization_is_kept_and_resumed(tmp_path: Path, model: Path) -> None:
+    """The user adds a file, and then repeats an interrupted command."""
     books, out = tmp_path / "books", tmp_path / "run"
     books.mkdir()
     (books / "a.txt").write_text(TEXT * 400)
     tokenizer = str(model / "tokenizer.json")
-    words = ["data", "prepare", str(books), "--tokenizer", tokenizer, "--out", str(out / "tokens")]
+    arguments = [
+        "data",
+        "prepare",
+        str(books),
+        "--tokenizer",
+        tokenizer,
+        "--out",
+        str(out / "tokens"),
+    ]
     out.mkdir()
-    assert CliRunner().invoke(cli, words).exit_code == 0
+    assert CliRunner().invoke(cli, arguments).exit_code == 0
     (books / "b.txt").write_text(TEXT)
     result = create(model, books, out)
-    assert "holds tokens of something else" in str(result.exception)
+    assert "was prepared from other inputs" in str(result.exception)
     assert (out / "tokens" / "manifest.txt").exists()
     (books / "b.txt").unlink()
-    assert create(model, books, out).exit_code == 0, "it goes on where the first one was"
+    assert create(model, books, out).exit_code == 0, "the interrupted command resumes"
 
 
-def test_a_folder_with_more_than_that_is_somebodys_own(tmp_path: Path, model: Path) -> None:
+def test_directory_with_other_files_is_not_reused(tmp_path: Path, model: Path) -> None:
     for name in ("tokens", "checkpoint"):
         (tmp_path / name).mkdir()
     (tmp_path / "checkpoint" / "config.json").write_text("{}")
@@ -110,18 +118,18 @@ def test_a_folder_with_more_than_that_is_somebodys_own(tmp_path: Path, model: Pa
     assert (tmp_path / "checkpoint" / "config.json").read_text() == "{}"
 
 
-def test_a_run_made_of_a_run_keeps_what_its_model_is(tmp_path: Path, model: Path) -> None:
+def test_run_created_from_a_run_file_keeps_its_model(tmp_path: Path, model: Path) -> None:
     (tmp_path / "a.txt").write_text(TEXT * 400)
     first, second = tmp_path / "first", tmp_path / "second"
     assert create(model, tmp_path / "a.txt", first).exit_code == 0
-    words = ["create", str(first / "run.toml"), "--data-dir", str(first / "tokens")]
-    result = CliRunner().invoke(run, [*words, "--no-checkpoint", "--out", str(second)])
+    arguments = ["create", str(first / "run.toml"), "--data-dir", str(first / "tokens")]
+    result = CliRunner().invoke(run, [*arguments, "--no-checkpoint", "--out", str(second)])
     assert result.exit_code == 0, result.output + repr(result.exception)
     before, after = (load_run_config(folder / "run.toml") for folder in (first, second))
     assert after.model == before.model
 
 
-def test_a_run_of_chats_learns_answers(tmp_path: Path, model: Path) -> None:
+def test_chat_data_gets_a_completion_only_loss_mask(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 40)
     result = create(model, chats, tmp_path / "run", "--private-data", "--json")
     assert result.exit_code == 0, result.output + repr(result.exception)
@@ -137,7 +145,7 @@ def test_a_run_of_chats_learns_answers(tmp_path: Path, model: Path) -> None:
     ("content", "message"),
     [(b"caf\xe9", "a.txt is not UTF-8"), (b"a few", "too few")],
 )
-def test_what_is_no_text_begins_nothing(
+def test_invalid_text_leaves_no_directory(
     tmp_path: Path, model: Path, content: bytes, message: str
 ) -> None:
     (tmp_path / "a.txt").write_bytes(content)
@@ -147,10 +155,10 @@ def test_what_is_no_text_begins_nothing(
     assert not (tmp_path / "run").exists()
 
 
-def test_what_cannot_be_read_begins_nothing(
+def test_unreadable_input_leaves_no_directory(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or its folder would be in the way of the corrected command."""
+    """A leftover directory would block the corrected command."""
     monkeypatch.setitem(sys.modules, "pyarrow.parquet", None)  # as if it were not installed
     for name in ("a.txt", "a.parquet"):
         (tmp_path / name).write_text(TEXT)
@@ -161,13 +169,13 @@ def test_what_cannot_be_read_begins_nothing(
         (mute, "a.txt", StorageError),
         (model, "a.parquet", ResourceError),
     )
-    for source, place, kind in mistakes:
-        result = create(source, tmp_path / place, tmp_path / "run")
+    for source, data, kind in mistakes:
+        result = create(source, tmp_path / data, tmp_path / "run")
         assert isinstance(result.exception, kind), result.output
         assert not (tmp_path / "run").exists()
 
 
-def test_a_model_that_is_too_large_for_this_machine_begins_nothing(
+def test_model_too_large_for_host_memory_leaves_no_directory(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 1000)
@@ -177,11 +185,11 @@ def test_a_model_that_is_too_large_for_this_machine_begins_nothing(
     assert not (tmp_path / "run").exists()
 
 
-def test_adapters_of_a_model_that_is_too_large_need_only_its_first_layers(
+def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deep, read = tmp_path / "deep", set()
-    store_known_model(deep, "llama", vocab_size=300, num_hidden_layers=12)
+    store_pretrained_model(deep, "llama", vocab_size=300, num_hidden_layers=12)
     write_chat_model(deep, PLAIN)
     (tmp_path / "a.txt").write_text(TEXT * 400)
 
@@ -192,7 +200,7 @@ def test_adapters_of_a_model_that_is_too_large_need_only_its_first_layers(
     monkeypatch.setattr(checkpoint, "read_tensor", read_noted)
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole")
-    assert "train adapters of it: --lora-rank 8 takes 0.0001" in str(whole.exception)
+    assert "use LoRA: --lora-rank 8 takes 0.0001" in str(whole.exception)
     assert not read
     result = create(deep, tmp_path / "a.txt", tmp_path / "run", "--lora-rank", "8")
     assert result.exit_code == 0, result.output + repr(result.exception)
@@ -200,25 +208,23 @@ def test_adapters_of_a_model_that_is_too_large_need_only_its_first_layers(
     assert load_run_config(tmp_path / "run" / "run.toml").model.num_layers == 12
 
 
-def test_a_model_that_is_nowhere_begins_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_model_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     (tmp_path / "a.txt").write_text(TEXT)
-    result = create("nobody/nothing", tmp_path, tmp_path / "run")
+    result = create("unknown/model", tmp_path, tmp_path / "run")
     assert isinstance(result.exception, ModelError)
-    assert "the Hugging Face hub does not give it" in str(result.exception)
+    assert "the hub download failed" in str(result.exception)
     assert not (tmp_path / "run").exists()
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("some/model", "'some/model' only to those who accepted its licence; do that"),
-        ("nobody/nothing", "no public model on the Hugging Face hub; check the name"),
+        ("some/model", "'some/model' is a gated model on the Hugging Face hub; accept its licence"),
+        ("unknown/model", "nor a public Hugging Face model; check the name"),
     ],
 )
-def test_a_model_that_the_hub_does_not_give_says_what_to_do(
+def test_gated_or_unknown_hub_model_error_has_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
 ) -> None:
     (tmp_path / "a.txt").write_text(TEXT)
@@ -236,14 +242,14 @@ def test_a_model_that_the_hub_does_not_give_says_what_to_do(
     assert message in str(result.exception)
 
 
-def test_a_mistake_is_found_before_a_model_is_fetched(
+def test_bad_path_is_reported_before_the_model_is_downloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be many GB."""
+    """The download can be many GB."""
     monkeypatch.setattr(run_create, "find_model", lambda _: pytest.fail("it was fetched"))
     (tmp_path / "a.txt").write_text(TEXT)
     (tmp_path / "taken").mkdir()
-    for place, out, message in (("b.txt", "run", "cannot read"), ("a.txt", "taken", "exists")):
-        result = create("some/model", tmp_path / place, tmp_path / out)
+    for data, out, message in (("b.txt", "run", "cannot read"), ("a.txt", "taken", "exists")):
+        result = create("some/model", tmp_path / data, tmp_path / out)
         assert isinstance(result.exception, StorageError)
         assert message in str(result.exception)

@@ -1,4 +1,4 @@
-"""`psyche-peer store check`: finds what a disk has spoilt, keeps the rest, and disturbs no peer."""
+"""`psyche-peer store check` detects corruption, keeps intact chunks, and respects the lock."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def spoil(store: BlobStore, path: Path, offset: int) -> None:
     path.chmod(0o644)
     with path.open("r+b") as file:
         file.seek(offset)
-        file.write(b"spoilt")
+        file.write(b"broken")
 
 
-def test_a_sound_store(
+def test_intact_store_passes(
     store: BlobStore, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     store.pin(store.add(make_update(1)), RoundIndex(1))
@@ -45,7 +45,7 @@ def test_a_sound_store(
     assert len(store.hashes()) == 2
 
 
-def test_damage_is_named_and_only_the_bad_chunks_are_given_up(
+def test_corrupted_blobs_are_listed_and_only_bad_chunks_are_discarded(
     store: BlobStore, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     large, lost = make_large(3 * CHUNK_BYTES), make_update(1)
@@ -55,14 +55,16 @@ def test_damage_is_named_and_only_the_bad_chunks_are_given_up(
     assert run("--home", tmp_path, "--json") == ExitCode.INVALID
     shown = json.loads(capsys.readouterr().out)
     assert shown["blobs"] == 2
-    found = {one["blob"]: (one["is_deleted"], one["missing_chunks"]) for one in shown["damaged"]}
+    found = {
+        blob["blob"]: (blob["is_deleted"], blob["missing_chunks"]) for blob in shown["damaged"]
+    }
     assert found == {large.blob_hash.hex(): (False, [1]), lost.blob_hash.hex(): (True, [])}
     assert store.hashes() == []
     assert store.incomplete() == [large.blob_hash]
     assert run("--home", tmp_path) == ExitCode.OK
 
 
-def test_it_refuses_while_a_peer_runs_there(
+def test_check_is_refused_while_a_peer_is_running(
     store: BlobStore, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     store.add(make_update())
@@ -71,8 +73,10 @@ def test_it_refuses_while_a_peer_runs_there(
     assert "another peer is running in" in capsys.readouterr().err
 
 
-def test_a_folder_without_a_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    home = tmp_path / "nobody"
+def test_home_without_a_store_is_an_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    home = tmp_path / "missing"
     assert run("--home", home) == ExitCode.STORAGE
     assert "no peer has kept blobs in" in capsys.readouterr().err
     assert not home.exists()

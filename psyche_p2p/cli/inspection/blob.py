@@ -1,7 +1,4 @@
-"""`psyche-peer inspect-blob`: what is in a blob, whether it is valid, and how two of them differ.
-
-It finds what it is told to look at as a file, or by the first digits of its hash in a store.
-"""
+"""`psyche-peer inspect-blob`: show, validate and compare blobs, given by file or hash prefix."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ from psyche_p2p.wire import BlobKind
 _LARGEST_BYTES = 1 << 40
 _SHORTEST_HASH = 6
 _DEEPEST_STORE = 5
-"""In the folder of a local network: PEER/runs/RUN/store."""
+"""Deep enough for a localnet directory: PEER/runs/RUN/store."""
 _HEXADECIMAL = set("0123456789abcdef")
 
 
@@ -50,19 +47,19 @@ _HEXADECIMAL = set("0123456789abcdef")
 )
 @click.argument("blob", metavar="HASH|FILE", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-@click.option("--diff", nargs=2, metavar="A B", help="Compare two updates instead.")
+@click.option("--diff", nargs=2, metavar="A B", help="Compare two updates, each a hash or a file.")
 @click.option(
     "--against",
     type=PATH,
     metavar="CHECKPOINT",
-    help="Also say whether the tensors fit this checkpoint.",
+    help="Also check the blob's schema and tensor shapes against this checkpoint.",
 )
 @click.option(
     "--store",
     type=PATH,
     default=DEFAULT_HOME,
     show_default=True,
-    help="Where to look for a hash: a store, or a folder with stores below it.",
+    help="The blob store to search for HASH, or a directory that contains stores.",
 )
 def inspect_blob(
     blob: str | None,
@@ -71,13 +68,14 @@ def inspect_blob(
     against: Path | None,
     store: Path,
 ) -> int:
-    """Show the blob in FILE, or the one whose hash begins with HASH.
+    """Show and validate the blob in FILE, or the stored blob whose hash starts with HASH.
 
-    Header, sections, and for each tensor of an update: shape and slice, the votes, their share of
-    the parameters, how many of them are up, bits for each and their ratio to the entropy bound.
+    Prints the header and sections. For each tensor of an update it also prints the shape, the
+    slice, the number of signs, their density, the number of positive signs, and the bits per sign
+    with their ratio to the entropy bound.
 
-    Exit code 0: valid. 11: not a valid blob, or it does not fit the checkpoint; the reasons are
-    shown. 5: not found, or it cannot be read.
+    Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
+    checkpoint; the reasons are listed.
     """
     if (blob is None) == (diff is None):
         raise click.UsageError("give a blob, or two with --diff")
@@ -89,7 +87,7 @@ def inspect_blob(
 
 
 def open_source(text: str, stores: Path) -> BlobSource:
-    """The file of that name, else the blob whose hash begins so in a store at or below `stores`."""
+    """Open a file by path, or else a blob by hash prefix in any store under `stores`."""
     path = Path(text)
     if path.exists():
         return BlobSource(text, _map_file(path), None)
@@ -98,14 +96,14 @@ def open_source(text: str, stores: Path) -> BlobSource:
             f"there is no file {text!r}",
             f"give a file, or at least {_SHORTEST_HASH} hexadecimal digits of a blob's hash",
         )
-    found = {
+    matches = {
         blob_hash: folders
         for folders in _find_stores(stores)
         for blob_hash in _matching(folders, text)
     }
-    if len(found) > 1:
-        raise StorageError(f"{len(found)} blobs begin with {text}", "give more digits")
-    for blob_hash, folders in found.items():
+    if len(matches) > 1:
+        raise StorageError(f"{len(matches)} blobs begin with {text}", "give more digits")
+    for blob_hash, folders in matches.items():
         data = BlobStore(folders, 0).read(blob_hash)
         return BlobSource(str(folders.blob(blob_hash)), data, blob_hash)
     raise _not_found(text, stores)
@@ -152,7 +150,7 @@ def _print(report: Report, sheets: Iterable[Sheet], as_json: bool) -> None:
 
 
 def _find_stores(root: Path) -> Iterator[StoreFolders]:
-    """The stores in a folder and a few levels below it."""
+    """Yield the blob stores in a directory and a few levels below it."""
     root = root.expanduser()
     patterns = ["/".join(["*"] * depth + ["partial"]) for depth in range(_DEEPEST_STORE)]
     for pattern in patterns:
@@ -163,9 +161,9 @@ def _find_stores(root: Path) -> Iterator[StoreFolders]:
 
 
 def _matching(folders: StoreFolders, digits: str) -> list[BlobHash]:
-    """The complete blobs of a store whose hash begins with these digits."""
+    """Return the hashes of a store's complete blobs that start with `digits`."""
     names = [path.name for path in (folders.blobs / digits[:2]).glob(f"{digits}*")]
-    return [found for found in map(parse_hash, names) if found is not None]
+    return [blob_hash for blob_hash in map(parse_hash, names) if blob_hash is not None]
 
 
 def _not_found(digits: str, stores: Path) -> StorageError:
@@ -177,7 +175,7 @@ def _not_found(digits: str, stores: Path) -> StorageError:
             )
     return StorageError(
         f"no store in {str(stores)!r} holds a blob {digits}",
-        "name the folder of the store with --store",
+        "name the store's directory with --store",
     )
 
 

@@ -1,4 +1,4 @@
-"""Everything `inspect-blob` has to say: as plain values that print as JSON, and as tables."""
+"""The reports of `inspect-blob`, as JSON values and as tables."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ _UPDATE_COLUMNS = (
     "tensor",
     "shape",
     "slice",
-    ">votes",
-    ">share",
-    ">up",
-    ">bits each",
+    ">signs",
+    ">density",
+    ">positive",
+    ">bits/sign",
     ">of bound",
 )
-_DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">least", ">greatest", ">norm")
+_DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm")
 _OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
 _FITS = "fits"
 Report = dict[str, Any]
@@ -52,19 +52,19 @@ Report = dict[str, Any]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BlobSource:
-    """The bytes of a blob, and the hash they were found under if they came from a store."""
+    """The bytes of a blob and, if it came from a store, the hash it was stored under."""
 
     name: str
     data: memoryview
     wanted_hash: BlobHash | None
 
     def compute_hash(self) -> BlobHash:
-        """The hash that the bytes really have."""
+        """Hash the blob's actual content."""
         return compute_blob_hash(compute_manifest([self.data]))
 
 
 def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
-    """Every reason to refuse the blob; one from a store must also have the hash of its name."""
+    """Return every reason to reject a blob, including a mismatch with its stored hash."""
     reasons = validate_blob(source.data, expected)
     if source.wanted_hash is not None and source.compute_hash() != source.wanted_hash:
         cause = f"the file of blob {short_id(source.wanted_hash)} has other content"
@@ -73,7 +73,7 @@ def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
 
 
 def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
-    """One blob: its header as far as it can be read, its tensors if it is valid."""
+    """Report a blob's header, if it is readable, and its tensors, if it is valid."""
     report: Report = {
         "source": source.name,
         "hash": source.compute_hash().hex(),
@@ -92,7 +92,7 @@ def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
 
 
 def describe_difference(first: Update, second: Update) -> Report:
-    """How alike two updates are: which parameters both vote on, and which way."""
+    """Report the overlap and sign agreement of two updates, per tensor and in total."""
     overlaps = compare_updates(first, second)
     total = Overlap(
         sum(overlap.common for overlap in overlaps.values()),
@@ -110,8 +110,8 @@ def describe_difference(first: Update, second: Update) -> Report:
 
 
 def describe_fit(header: BlobHeader, folder: Path) -> Report:
-    """Every tensor of a blob against the checkpoint's model at the blob's tier."""
-    from psyche_p2p.model.checkpoint.reader import open_checkpoint  # brings torch, for seconds
+    """Compare a blob's tensor shapes with those of a checkpoint's model at the blob's tier."""
+    from psyche_p2p.model.checkpoint.reader import open_checkpoint  # slow: loads torch
 
     checkpoint = open_checkpoint(folder, verify_hashes=False)
     config = checkpoint.config
@@ -136,7 +136,7 @@ def describe_fit(header: BlobHeader, folder: Path) -> Report:
 
 
 def blob_sheets(report: Report) -> Iterator[Sheet]:
-    """One blob."""
+    """Format the result of `describe_blob` as tables."""
     verdict = [("valid", "yes" if report["valid"] else "NO")]
     reasons = [("reason", reason["detail"]) for reason in report["reasons"]]
     about = [(name, str(report[name])) for name in ("source", "hash", "size_bytes", "chunks")]
@@ -159,7 +159,7 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
 
 
 def difference_sheets(report: Report) -> Iterator[Sheet]:
-    """Two updates side by side."""
+    """Format the result of `describe_difference` as tables."""
     rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
     total = _overlap_row("total", report["total"])
     yield Sheet("difference of A and B", _OVERLAP_COLUMNS, (*rows, total))
@@ -169,7 +169,7 @@ def difference_sheets(report: Report) -> Iterator[Sheet]:
 
 
 def fit_sheets(report: Report) -> Iterator[Sheet]:
-    """A blob against a checkpoint."""
+    """Format the result of `describe_fit` as tables."""
     verdict = "fits" if report["fits"] else "DOES NOT FIT"
     schema = "the same" if report["same_schema"] else "ANOTHER MODEL'S"
     about = (
@@ -187,9 +187,9 @@ def fit_sheets(report: Report) -> Iterator[Sheet]:
 
 
 def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
-    """Which part of the full tensor this is."""
+    """Describe which rows or columns of the full tensor a tier's tensor covers."""
     dimension = matformer_prefix_dim(name)
-    if not tier or dimension is None or len(shape) != 2:  # whoever made the blob chose the name
+    if not tier or dimension is None or len(shape) != 2:  # the name is untrusted
         return "all"
     size = shape[dimension]
     return f"{('rows', 'columns')[dimension]} :{size} of {size << tier}"
@@ -224,8 +224,8 @@ def _describe_content(view: BlobView) -> Report:
         return _describe_dense(view)
     update = read_update(view)
     tensors = [
-        {**asdict(one), "slice": describe_slice(one.name, one.shape, view.header.tier)}
-        for one in summarise_update(update)
+        {**asdict(summary), "slice": describe_slice(summary.name, summary.shape, view.header.tier)}
+        for summary in summarise_update(update)
     ]
     return {"tensors": tensors, "totals": asdict(summarise_whole(update))}
 
@@ -256,9 +256,9 @@ def _update_row(tensor: Report) -> tuple[str, ...]:
 
 
 def _counts(numbers: Report) -> tuple[str, ...]:
-    """What a tensor and the total have in common."""
+    """Format the numeric columns of a tensor row or the total row."""
     return (
-        str(numbers["votes"]),
+        str(numbers["signs"]),
         f"{numbers['share']:.2%}",
         str(numbers["up"]),
         f"{numbers['bits_each']:.2f}",

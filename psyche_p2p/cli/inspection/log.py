@@ -1,4 +1,4 @@
-"""`psyche-peer log`: show a stored log, and verify it from its beginning."""
+"""`psyche-peer log`: show a stored block log, or verify it from genesis."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import click
 
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.consensus import InvalidChain, SignatureChecker, find_unfounded, verify_chain
+from psyche_p2p.consensus import InvalidChain, SignatureChecker, find_genesis_fault, verify_chain
 from psyche_p2p.consensus.run_application import RunApplication
 from psyche_p2p.coordinator import AnyCommand, State, Statements, decode_command, state_root
 from psyche_p2p.coordinator.log_format import (
@@ -34,14 +34,14 @@ from psyche_p2p.wire.commands import CloseRound
 _CHUNK_BYTES = 1 << 18
 
 
-def _find_log(_ctx: click.Context, _param: click.Parameter, place: Path) -> Path:
-    """The file itself, or the newest log in a peer's folder or a run's."""
-    folder = place.expanduser()
+def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
+    """Resolve a log file, a run directory, or a home directory (its newest run) to a log file."""
+    folder = path.expanduser()
     if not folder.is_dir():
         return folder
     newest = RunFolder(folder) if (folder / "log").is_file() else Home(folder).newest_run()
     if newest is None:
-        raise StorageError(f"no log of a run is in {str(place)!r}", "name a peer's folder")
+        raise StorageError(f"no log of a run is in {str(path)!r}", "name a peer's home directory")
     return newest.log
 
 
@@ -52,21 +52,22 @@ _file = click.argument(
 
 @click.group(epilog="Example: psyche-peer log verify")
 def log() -> None:
-    """Show a run's stored log, and verify it from its beginning.
+    """Show a run's block log, or verify it from genesis.
 
-    That of this machine's peer, or the newest in another HOME, or any FILE.
+    The commands take a log FILE, or a HOME directory for its newest run. The default is the home of
+    this machine's peer.
     """
 
 
 @log.command(epilog="Example: psyche-peer log show --json | tail -n 1")
 @_file
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object a block.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per block.")
 def show(path: Path, as_json: bool) -> int:
-    """Print a line for each block of a log, without checking that it was decided.
+    """Print one line per block of a log, without verifying its certificates.
 
-    As JSON also the updates of each round, by their hashes, for `psyche-peer inspect-blob`.
+    With --json, each round also lists the hashes of its updates, for `psyche-peer inspect-blob`.
 
-    Exit code 0: the file was read to its end. 11: it is damaged; what is before that is printed.
+    Exit codes: 0: the whole log was read. 11: it is corrupted; the blocks before that are printed.
     """
     try:
         with _read_frames(path) as frames:
@@ -83,10 +84,10 @@ def show(path: Path, as_json: bool) -> int:
 @_file
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def verify(path: Path, as_json: bool) -> int:
-    """Replay a log: check every certificate, signature and state root from the first block on.
+    """Replay a log from genesis, verifying every certificate, signature and state root.
 
-    Exit code 0: every block follows. 11: one does not; the line says which and why.
-    3: the log is of another protocol version.
+    Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is invalid; the error
+    names it and the reason.
     """
     try:
         with _read_frames(path) as frames:
@@ -103,7 +104,7 @@ def verify(path: Path, as_json: bool) -> int:
 
 def _replay(head: LogHead, frames: Iterator[bytes]) -> State:
     state = begin_log(head)
-    unfounded = find_unfounded(head, SignatureChecker(state.run_id))
+    unfounded = find_genesis_fault(head, SignatureChecker(state.run_id))
     if unfounded is not None:
         raise BrokenLog(0, unfounded)
     follower = RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
@@ -115,12 +116,12 @@ def _replay(head: LogHead, frames: Iterator[bytes]) -> State:
 
 
 def _never_sign(_context: str, _message: bytes) -> NoReturn:
-    raise AssertionError("whoever only reads a log signs nothing")
+    raise AssertionError("log verification never signs")
 
 
 @contextmanager
 def _read_frames(path: Path) -> Iterator[Iterator[bytes]]:
-    """The frames of a file, with a progress bar where somebody looks."""
+    """Yield the frames of a log file, with a progress bar on a terminal."""
     try:
         size_bytes = path.stat().st_size
         with click.progressbar(
@@ -129,7 +130,7 @@ def _read_frames(path: Path) -> Iterator[Iterator[bytes]]:
             yield _frames(path, bar)
     except FileNotFoundError as error:
         raise StorageError(f"{path}: no such file", "check the path") from error
-    except BrokenPipeError:  # of what we print
+    except BrokenPipeError:  # from standard output, not from the log file
         raise
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
@@ -154,12 +155,16 @@ def _describe(decided: DecidedBlock) -> dict[str, Any]:
         "proposer": block.proposer,
         "signatures": len(decided.certificate.signatures),
         "state_root": block.state_root.hex(),
-        "commands": [_name_command(one) for one in commands],
+        "commands": [_name_command(command) for command in commands],
         "updates": [
-            {"round": one.round, "slot": said.slot, "blob": said.blob_hash.hex()}
-            for one in commands
-            if isinstance(one, CloseRound)
-            for said in one.contributions
+            {
+                "round": command.round,
+                "slot": contribution.slot,
+                "blob": contribution.blob_hash.hex(),
+            }
+            for command in commands
+            if isinstance(command, CloseRound)
+            for contribution in command.contributions
         ],
     }
 
@@ -177,7 +182,9 @@ def _name_command(command: AnyCommand | None) -> str:
     name = type(command).__name__
     if not isinstance(command, CloseRound):
         return name
-    refused = "".join(f", targets of slot {one.targets.slot} refused" for one in command.refused)
+    refused = "".join(
+        f", targets of slot {refusal.targets.slot} refused" for refusal in command.refused
+    )
     return f"{name} {command.round}{refused}"
 
 

@@ -1,7 +1,7 @@
-"""`psyche-peer observe`: look at a run without taking part, through another libp2p.
+"""`psyche-peer observe`: print a run's gossip messages through py-libp2p, without joining.
 
-An observer holds no state of the run, so it cannot know who may vote; it reports how many peers
-have precommitted a block, not whether they are a quorum.
+An observer has no run state and so does not know the committee. It reports how many peers
+precommitted a block, not whether they form a quorum.
 """
 
 from __future__ import annotations
@@ -49,17 +49,19 @@ def _parse_run_id(
 
 @click.command(epilog=f"Example: psyche-peer observe --config configs/nano.toml --peer {EXAMPLE}")
 @click.option("--config", "config_path", type=PATH, metavar="FILE", help="The run's configuration.")
-@click.option("--run-id", callback=_parse_run_id, metavar="HEX", help="The run's id, instead.")
+@click.option(
+    "--run-id", callback=_parse_run_id, metavar="HEX", help="The run id, in place of --config."
+)
 @click.option(
     "--peer",
     "peers",
     multiple=True,
     required=True,
     metavar="ADDRESS",
-    help="A peer of the run to listen through; may be given several times.",
+    help="The multiaddr of a peer to receive gossip from. Repeatable.",
 )
-@click.option("--count", type=click.IntRange(1), help="Stop after so many messages.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object a message.")
+@click.option("--count", type=click.IntRange(1), help="Stop after this many messages.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per message.")
 def observe(
     config_path: Path | None,
     run_id: RunId | None,
@@ -67,10 +69,12 @@ def observe(
     count: int | None,
     as_json: bool,
 ) -> None:
-    """Print every signed message of a run that is valid, and count those that are not.
+    """Print every valid signed message of a run, and count the invalid ones.
 
-    Takes no part in the run and needs no daemon and no torch, but the `observer` extra (py-libp2p).
-    Exit code 10: the extra is not installed. 3: an address or configuration that means nothing.
+    The observer does not join the run. It needs the `observer` extra (py-libp2p), but neither the
+    libp2p daemon nor torch.
+
+    Exit codes: 3: invalid address or configuration. 10: the extra is not installed.
     """
     if (config_path is None) == (run_id is None):
         raise click.UsageError("give one of --config and --run-id")
@@ -98,7 +102,7 @@ class ObservedMessage:
     precommits: int | None
 
     def as_json(self) -> dict[str, Any]:
-        """For machines: bytes in hexadecimal, enums by name."""
+        """Return JSON values, with bytes in hexadecimal and enums by name."""
         envelope = self.envelope
         return {
             "kind": envelope.kind.name.lower(),
@@ -110,11 +114,11 @@ class ObservedMessage:
         }
 
     def as_line(self) -> str:
-        """For people."""
+        """Return a one-line human-readable summary."""
         envelope, message = self.envelope, self.envelope.message
         names = ("height", "view", "epoch", "round", "step", "phase", "tier")
-        said = [(name, getattr(message, name)) for name in names if hasattr(message, name)]
-        parts = [f"{name}={_plain(value)}" for name, value in said]
+        present = [(name, getattr(message, name)) for name in names if hasattr(message, name)]
+        parts = [f"{name}={_plain(value)}" for name, value in present]
         if self.precommits is not None:
             parts.append(f"precommits={self.precommits}")
         kind = envelope.kind.name.lower()
@@ -123,19 +127,19 @@ class ObservedMessage:
 
 @dataclass(slots=True)
 class ObservedRun:
-    """Everything seen of one run so far."""
+    """Message counts and precommit tallies of one observed run."""
 
     run_id: RunId
     kinds: Counter[str] = field(default_factory=Counter)
     refused: Counter[str] = field(default_factory=Counter)
-    """Messages that were no valid envelopes, by the wire's code."""
+    """The number of invalid messages, by wire error code."""
     _precommits: OrderedDict[tuple[int, int, bytes], set[PeerId]] = field(
         default_factory=OrderedDict
     )
     _seen: OrderedDict[bytes, None] = field(default_factory=OrderedDict)
 
     def on_message(self, data: bytes) -> ObservedMessage | None:
-        """Check a message of the run's topic; None if it is refused or known."""
+        """Verify a message of the run's topic. Return None if it is invalid or a duplicate."""
         try:
             envelope = open_envelope(data, self.run_id)
         except WireError as error:
@@ -163,7 +167,7 @@ class ObservedRun:
 def _watch(
     observed: ObservedRun, peers: list[Multiaddr], count: int | None, as_json: bool
 ) -> ExitCode:
-    # these need the observer extra, and may not meet hivemind in one process
+    # these need the observer extra, and cannot share a process with hivemind
     import trio
 
     from psyche_p2p.observe.libp2p_observer import GossipListener
@@ -197,10 +201,10 @@ async def _cancel_on_signal(scope: object) -> None:
             scope.cancel()
 
 
-def _remember(table: OrderedDict[Any, Any], key: Any, value: Any, most: int) -> None:
+def _remember(table: OrderedDict[Any, Any], key: Any, value: Any, capacity: int) -> None:
     table[key] = value
     table.move_to_end(key)
-    while len(table) > most:
+    while len(table) > capacity:
         table.popitem(last=False)
 
 

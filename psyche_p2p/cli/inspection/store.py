@@ -1,4 +1,4 @@
-"""`psyche-peer store`: look after the blobs that a peer keeps on this machine."""
+"""`psyche-peer store`: check and repair a peer's local blob store."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ _MB = 1_000_000
 
 @click.group(epilog="Example: psyche-peer store check")
 def store() -> None:
-    """Look after the blobs that a peer keeps on this machine: updates, targets, parameters."""
+    """Maintain a peer's local blob store: updates, teacher targets and weight snapshots."""
 
 
 @store.command(epilog="Example: psyche-peer store check --home ~/.psyche-p2p")
-@home_option("The folder of the peer, which must not be running.")
+@home_option("The peer's home directory. The peer must not be running.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(home: Path, as_json: bool) -> int:
-    """Read every blob back, and mend what the disk has spoilt.
+    """Verify every stored blob, and discard corrupted chunks.
 
-    A damaged blob is no longer used or given to others. What is good of it stays, so that the peer,
-    when it is started again, fetches only the rest of what it still needs.
+    A corrupted blob is no longer used or served. Its intact chunks are kept, so that the restarted
+    peer downloads only the missing ones.
 
-    Exit code 0: every blob is sound. 11: some were damaged, and are named. 5: there is no such
-    store, or it cannot be read. 10: a peer is running there; stop it first (psyche-peer run
-    withdraw).
+    Exit codes: 0: all blobs are intact. 5: the store is missing or unreadable. 10: a peer is
+    running there; stop it with `psyche-peer run withdraw`. 11: corrupted blobs were found and are
+    listed.
     """
     folder = Home(home.expanduser())
     roots = [run.store for run in folder.known_runs() if run.store.is_dir()]
     if not roots:
         raise StorageError(
-            f"no peer has kept blobs in {str(home)!r}", "give its folder with --home"
+            f"no peer has kept blobs in {str(home)!r}", "give its directory with --home"
         )
     with folder.locked():
         stores = [BlobStore(StoreFolders(root), max_bytes=0) for root in roots]
         blobs, damaged = _check_all(stores)
-        usages = [one.usage() for one in stores]
+        usages = [blob_store.usage() for blob_store in stores]
     size_bytes = sum(usage.size_bytes for usage in usages)
     pinned_bytes = sum(usage.pinned_bytes for usage in usages)
     if as_json:
@@ -53,12 +53,12 @@ def check(home: Path, as_json: bool) -> int:
             "blobs": blobs,
             "size_bytes": size_bytes,
             "pinned_bytes": pinned_bytes,
-            "damaged": [_describe(one) for one in damaged],
+            "damaged": [_describe(blob) for blob in damaged],
         }
         click.echo(json.dumps(values))
     else:
-        for one in damaged:
-            click.echo(_line(one))
+        for blob in damaged:
+            click.echo(_line(blob))
         click.echo(
             f"{blobs} blobs checked, {len(damaged)} damaged; the store has "
             f"{size_bytes / _MB:.1f} MB, {pinned_bytes / _MB:.1f} of them in use"
@@ -67,8 +67,10 @@ def check(home: Path, as_json: bool) -> int:
 
 
 def _check_all(stores: list[BlobStore]) -> tuple[int, list[DamagedBlob]]:
-    """How many blobs there are, and the damaged ones."""
-    total = sum(status.st_size for one in stores for _, status in one.folders.list_blobs())
+    """Return the number of blobs checked, and the corrupted ones."""
+    total = sum(
+        status.st_size for blob_store in stores for _, status in blob_store.folders.list_blobs()
+    )
     blobs, done = 0, 0
     damaged: list[DamagedBlob] = []
     with show_progress("checking", total) as on_done:
@@ -78,8 +80,8 @@ def _check_all(stores: list[BlobStore]) -> tuple[int, list[DamagedBlob]]:
             done += size_bytes
             on_done(done)
 
-        for one in stores:
-            report = check_store(one, advance)
+        for blob_store in stores:
+            report = check_store(blob_store, advance)
             blobs += report.blobs
             damaged += report.damaged
     return blobs, damaged

@@ -1,22 +1,21 @@
-"""`psyche-peer checkpoint`, `print-schema-hash`, `schema-diff`: make, cut, join, check, compare."""
+"""`psyche-peer checkpoint`, `print-schema-hash` and `schema-diff`: checkpoint tools."""
 
 from __future__ import annotations
 
 import json
 import math
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import click
-from torch import Tensor
 
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode, ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora
+from psyche_p2p.model.checkpoint.base_model import merge_adapter
+from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -25,49 +24,56 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL, merge_prefix, tier_width
-from psyche_p2p.model.spec.tokenizer_files import read_companions
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 
 _replace = click.option(
-    "--replace", "replace_old", is_flag=True, help="Replace an existing checkpoint in one step."
+    "--replace", "replace_old", is_flag=True, help="Atomically replace an existing checkpoint."
 )
 _dtype = click.option(
     "--dtype",
     type=click.Choice(["float32", "bfloat16"]),
     default="float32",
     show_default=True,
-    help="The number format on disk.",
+    help="The dtype of the stored weights.",
 )
 _tier = click.option(
-    "--tier", type=click.IntRange(min=0), required=True, help="The tier to cut: FFN width >> tier."
+    "--tier",
+    type=click.IntRange(min=0),
+    required=True,
+    help="The tier to extract. Each tier halves the FFN width.",
 )
 
 
 @click.group(epilog="Example: psyche-peer checkpoint init --config configs/nano.toml --out nano")
 def checkpoint() -> None:
-    """Make, cut, join, show and check checkpoints.
+    """Create, slice, merge, export and verify checkpoints.
 
-    A checkpoint is a folder in Hugging Face's form (config.json, model.safetensors, tokenizer
-    files), with psyche.json beside them, which holds the hash of every file and the param root.
+    A checkpoint is a directory in Hugging Face format (config.json, model.safetensors, tokenizer
+    files), plus psyche.json, which holds the hash of every file and the param root.
     """
 
 
 @checkpoint.command(
     epilog="Example: psyche-peer checkpoint init --config configs/nano.toml --seed 0 --out nano"
 )
-@click.option("--config", "config_path", type=PATH, required=True, help="A run's TOML file.")
-@click.option("--seed", type=click.IntRange(min=0), help="Default: the run's own seed.")
-@click.option("--out", type=PATH, required=True, help="The folder to make.")
+@click.option(
+    "--config", "config_path", type=PATH, required=True, help="The run's TOML configuration."
+)
+@click.option(
+    "--seed", type=click.IntRange(min=0), help="The initialization seed.  [default: run.seed]"
+)
+@click.option("--out", type=PATH, required=True, help="The checkpoint directory to create.")
 @_dtype
 @_replace
 def init(
     config_path: Path, seed: int | None, out: Path, dtype: StoredDtype, replace_old: bool
 ) -> None:
-    """Make the untrained model of a run: the same bits on every machine."""
+    """Write a run's randomly initialized model, which is bit-identical on every machine."""
     config = load_run_config(config_path)
-    _stage(f"drawing the first parameters of {config.run.name}")
+    _print_stage(f"initializing weights of {config.run.name}")
     state = initial_state(config.model, config.run.seed if seed is None else seed)
     options = WriteOptions(dtype=dtype, replace=replace_old)
-    _written(out, write_checkpoint(out, config.model, state, options=options).param_root)
+    _print_written(out, write_checkpoint(out, config.model, state, options=options).param_root)
 
 
 @checkpoint.command("slice", epilog="Example: psyche-peer checkpoint slice --tier 1 nano nano-t1")
@@ -76,24 +82,24 @@ def init(
 @click.argument("out", metavar="OUT", type=PATH)
 @_replace
 def slice_(tier: int, source: Path, out: Path, replace_old: bool) -> None:
-    """Write the prefix of IN that a machine at a tier needs to OUT."""
-    whole = _open(source)
-    if tier <= whole.held_tier:
+    """Extract a smaller tier (a MatFormer sub-model) of the checkpoint IN to OUT."""
+    full = _open(source)
+    if tier <= full.held_tier:
         raise ModelError(
-            f"{str(source)!r} holds tier {whole.held_tier}: there is nothing to cut at tier {tier}",
+            f"{str(source)!r} holds tier {full.held_tier}: there is nothing to cut at tier {tier}",
             "choose a larger tier",
         )
-    whole.require_tier(Tier(tier))
-    known = whole.manifest.suffix_roots if whole.manifest else ()
+    full.require_tier(Tier(tier))
+    suffix_roots = full.manifest.suffix_roots if full.manifest else ()
     options = WriteOptions(
-        dtype=whole.dtype,
+        dtype=full.dtype,
         replace=replace_old,
-        companions=read_companions(source),
-        suffix_gate=whole.suffix_gate,
-        suffix_roots=(*_tree(whole).suffix_roots(Tier(tier)), *known),
+        tokenizer_files=read_tokenizer_files(source),
+        suffix_gate=full.suffix_gate,
+        suffix_roots=(*_tree(full).suffix_roots(Tier(tier)), *suffix_roots),
     )
-    state = whole.read_state(Tier(tier))
-    _written(out, write_checkpoint(out, whole.config, state, Tier(tier), options).param_root)
+    state = full.read_state(Tier(tier))
+    _print_written(out, write_checkpoint(out, full.config, state, Tier(tier), options).param_root)
 
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint merge nano-t1 nano merged")
@@ -102,48 +108,45 @@ def slice_(tier: int, source: Path, out: Path, replace_old: bool) -> None:
 @click.argument("out", metavar="OUT", type=PATH)
 @_replace
 def merge(sliced: Path, universal: Path, out: Path, replace_old: bool) -> None:
-    """Put what SLICED holds into UNIVERSAL, whose suffix stays, and write OUT.
+    """Merge the slice or LoRA adapters in SLICED into the model UNIVERSAL, and write OUT.
 
-    SLICED may also hold adapters, as a run or the peft library makes them, of the model UNIVERSAL.
+    A slice replaces the weights that it holds; the remaining FFN neurons come from UNIVERSAL. LoRA
+    adapters, from a run or from peft, are merged into the weights.
     """
-    whole = _open(universal)
+    full = _open(universal)
     if is_adapter(sliced):
-        state = merge_lora(sliced, whole.read_state())
-        _write_merged(out, whole, state, replace_old=replace_old)
-        return
-    part = _open(sliced)
-    differences = schema_differences(part.schema, whole.schema)
+        config, state = merge_adapter(sliced, full)
+    else:
+        part = _open(sliced)
+        _require_slice(part, full)
+        config, state = full.config, merge_prefix(full.read_state(), part.read_state())
+    options = WriteOptions(
+        full.dtype,
+        replace=replace_old,
+        tokenizer_files=read_tokenizer_files(full.folder),
+        suffix_gate=full.suffix_gate,
+    )
+    _print_written(out, write_checkpoint(out, config, state, full.held_tier, options).param_root)
+
+
+def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
+    differences = schema_differences(part.schema, full.schema)
     if differences:
         field, left, right = differences[0]
         raise ModelError(
             f"the checkpoints are not of one model: {field} is {left} and {right}",
             "psyche-peer schema-diff shows every difference",
         )
-    if part.held_tier <= whole.held_tier:
+    if part.held_tier <= full.held_tier:
         raise ModelError(
-            f"{str(sliced)!r} (tier {part.held_tier}) is not a slice of {str(universal)!r} "
-            f"(tier {whole.held_tier})",
+            f"{str(part.folder)!r} (tier {part.held_tier}) is not a slice of {str(full.folder)!r} "
+            f"(tier {full.held_tier})",
             "give the smaller one first",
         )
-    state = merge_prefix(whole.read_state(), part.read_state())
-    _write_merged(out, whole, state, replace_old=replace_old)
-
-
-def _write_merged(
-    out: Path, whole: Checkpoint, state: Mapping[str, Tensor], *, replace_old: bool
-) -> None:
-    """All that is not in `state` is as in `whole`."""
-    options = WriteOptions(
-        whole.dtype,
-        replace=replace_old,
-        companions=read_companions(whole.folder),
-        suffix_gate=whole.suffix_gate,
-    )
-    _written(out, write_checkpoint(out, whole.config, state, whole.held_tier, options).param_root)
 
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint export --dtype bfloat16 nano nano-hf")
-@click.option("--tier", type=click.IntRange(min=0), help="Export only the prefix of this tier.")
+@click.option("--tier", type=click.IntRange(min=0), help="Export only the sub-model of this tier.")
 @click.argument("source", metavar="IN", type=PATH)
 @click.argument("out", metavar="OUT", type=PATH)
 @_dtype
@@ -151,24 +154,24 @@ def _write_merged(
 def export(
     tier: int | None, source: Path, out: Path, dtype: StoredDtype, replace_old: bool
 ) -> None:
-    """Write OUT as a plain Llama checkpoint for other tools: no tiers, no psyche.json.
+    """Export the checkpoint IN to OUT as a plain Hugging Face model: no tiers, no psyche.json.
 
-    A suffix gate that was partly open becomes part of the weights.
+    A partly open suffix gate is folded into the weights.
     """
-    whole = _open(source)
-    held = whole.held_tier if tier is None else Tier(tier)
-    state = fold_gate(whole.read_state(held), whole.suffix_gate)
+    full = _open(source)
+    held = full.held_tier if tier is None else Tier(tier)
+    state = fold_gate(full.read_state(held), full.suffix_gate)
     options = WriteOptions(
-        dtype=dtype, replace=replace_old, companions=read_companions(source), plain=True
+        dtype=dtype, replace=replace_old, tokenizer_files=read_tokenizer_files(source), plain=True
     )
-    _written(out, write_checkpoint(out, whole.config, state, held, options).param_root)
+    _print_written(out, write_checkpoint(out, full.config, state, held, options).param_root)
 
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint info nano --json")
 @click.argument("folder", metavar="DIR", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def info(folder: Path, as_json: bool) -> None:
-    """Show what DIR holds, without reading its weights."""
+    """Describe the checkpoint in DIR, without reading its weights."""
     opened = open_checkpoint(folder, verify_hashes=False)
     values = _describe(opened)
     if as_json:
@@ -180,12 +183,12 @@ def info(folder: Path, as_json: bool) -> None:
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint verify nano-t1 --against nano")
 @click.argument("folder", metavar="DIR", type=PATH)
-@click.option("--against", type=PATH, help="Also prove that DIR is a part of this checkpoint.")
+@click.option("--against", type=PATH, help="Also verify that DIR is a slice of this checkpoint.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def verify(folder: Path, against: Path | None, as_json: bool) -> int:
-    """Check every file, value and hash of DIR, and its param root.
+    """Verify the files, values, hashes and param root of the checkpoint in DIR.
 
-    Exit code 0: all is as it was written. 8: it is not, or it is no part of the other checkpoint.
+    Exit codes: 0: intact. 8: corrupted, or not a slice of the --against checkpoint.
     """
     opened = _open(folder)
     root = _tree(opened).root()
@@ -210,12 +213,19 @@ def verify(folder: Path, against: Path | None, as_json: bool) -> int:
 
 
 @click.command(epilog="Example: psyche-peer print-schema-hash --checkpoint nano --matformer-tier 1")
-@click.option("--checkpoint", "source", type=PATH, required=True, help="A checkpoint, or a TOML.")
-@click.option("--matformer-tier", "tier", type=click.IntRange(min=0), help="A tier it must hold.")
+@click.option(
+    "--checkpoint", "source", type=PATH, required=True, help="A checkpoint directory or a run file."
+)
+@click.option(
+    "--matformer-tier",
+    "tier",
+    type=click.IntRange(min=0),
+    help="Fail unless the model has this tier.",
+)
 def print_schema_hash(source: Path, tier: int | None) -> None:
-    """Print the schema hash of a checkpoint or a run's TOML file, alone on a line.
+    """Print the model schema hash of a checkpoint or run file.
 
-    It is that of the universal model, whatever the tier: peers at different tiers agree on it.
+    The hash describes the full model, so peers at different tiers agree on it.
     """
     click.echo(schema_hash(_read_schema(source, None if tier is None else Tier(tier))).hex())
 
@@ -225,9 +235,9 @@ def print_schema_hash(source: Path, tier: int | None) -> None:
 @click.argument("right", metavar="B", type=PATH)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def schema_diff(left: Path, right: Path, as_json: bool) -> int:
-    """Say which fields of two checkpoints (or runs' TOML files) differ.
+    """List the schema fields in which A and B differ. Each is a checkpoint or a run file.
 
-    Exit code 0: none, the schema hashes are equal. 11: some.
+    Exit codes: 0: the schemas are equal. 11: they differ.
     """
     differences = schema_differences(_read_schema(left), _read_schema(right))
     if as_json:
@@ -242,7 +252,7 @@ def schema_diff(left: Path, right: Path, as_json: bool) -> int:
 
 
 def _read_schema(source: Path, tier: Tier | None = None) -> Schema:
-    """The schema of a checkpoint's folder or of a run's TOML file, which must have the tier."""
+    """Read the schema of a checkpoint or run file, and require it to have `tier`."""
     if source.suffix == ".toml":
         config = load_run_config(source).model
         tier_width(config, tier or UNIVERSAL)
@@ -253,9 +263,9 @@ def _read_schema(source: Path, tier: Tier | None = None) -> Schema:
 
 
 def _require_part(part: Checkpoint, root: bytes, against: Path) -> str:
-    whole = _open(against)
-    whole.require_tier(part.held_tier)
-    tree = _tree(whole)
+    full = _open(against)
+    full.require_tier(part.held_tier)
+    tree = _tree(full)
     expected = tree.root(part.held_tier)
     if root != expected:
         raise ModelError(
@@ -277,7 +287,7 @@ def _describe(opened: Checkpoint) -> dict[str, Any]:
         "tensors": len(tensors),
         "suffix_gate": "open" if opened.suffix_gate is None else str(opened.suffix_gate),
         "dtypes": ", ".join(sorted({tensor.type.name for tensor in tensors})),
-        "size_bytes": sum(tensor.end - tensor.start for tensor in tensors),
+        "size_bytes": sum(tensor.size_bytes for tensor in tensors),
         "schema_hash": schema_hash(opened.schema).hex(),
         "param_root": opened.manifest.param_root.hex() if opened.manifest else None,
     }
@@ -289,22 +299,22 @@ def _describe(opened: Checkpoint) -> dict[str, Any]:
 
 
 def _tree(opened: Checkpoint) -> ParamTree:
-    _stage(f"reading {opened.folder}")
+    _print_stage(f"reading {opened.folder}")
     tree = ParamTree(opened.config, opened.held_tier)
     tree.update(opened.read_state())
     return tree
 
 
 def _open(folder: Path) -> Checkpoint:
-    _stage(f"checking {folder}")
+    _print_stage(f"checking {folder}")
     return open_checkpoint(folder)
 
 
-def _stage(text: str) -> None:
-    """Progress for people: these steps take seconds at most, but a silent second is long."""
+def _print_stage(text: str) -> None:
+    """Print a progress line if standard error is a terminal."""
     if sys.stderr.isatty():
         click.echo(f"{text} ...", err=True)
 
 
-def _written(folder: Path, root: bytes) -> None:
+def _print_written(folder: Path, root: bytes) -> None:
     click.echo(f"{folder}: param root {root.hex()}")

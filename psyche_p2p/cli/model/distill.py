@@ -1,4 +1,4 @@
-"""`psyche-peer distill`: a small model learns from a large one, in three stages."""
+"""`psyche-peer distill`: three-stage offline distillation on one machine."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, 
 from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.distill.teachers import Api
-from psyche_p2p.distill.token_losses import Lesson
-from psyche_p2p.errors import DataError, StorageError
+from psyche_p2p.distill.teachers import Api, require_plain_logits
+from psyche_p2p.distill.token_losses import DistillBatch
+from psyche_p2p.errors import DataError, ModelError, StorageError
 from psyche_p2p.events import Scored
 from psyche_p2p.files import new_folder
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import EventLog
-from psyche_p2p.offline_distill.batches import Lessons, plain_text
+from psyche_p2p.offline_distill.batches import BatchSource, plain_text
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rescoring import open_scores
 from psyche_p2p.offline_distill.stages import StagedDistiller
 from psyche_p2p.train.devices.select import DEVICE_HELP, choose_device
-from psyche_p2p.train.teacher import load_library_model, open_teacher
+from psyche_p2p.train.teacher import load_hf_model, open_teacher
 
 _CANARY_TEXTS, _CANARY_TOKENS = 1024, 128
 
@@ -42,22 +42,30 @@ _CANARY_TEXTS, _CANARY_TOKENS = 1024, 128
     "--student small --plan plan.toml --out distilled"
 )
 @click.argument("data", metavar="DATA", type=PATH)
-@click.option("--student", "first", type=PATH, required=True, help="The checkpoint to begin with.")
+@click.option(
+    "--student", "student_path", type=PATH, required=True, help="The student's initial checkpoint."
+)
 @click.option("--scores", type=PATH, help="From psyche-peer teacher score, for the second stage.")
 @click.option("--teacher", "place", metavar="PLACE", help=f"For the third stage. {TEACHER_HELP}")
-@click.option("--api", type=click.Choice(["vllm", "sglang"]), default="vllm", show_default=True)
-@click.option("--plan", "plan_path", type=PATH, help="A TOML file; see docs/guide.md.")
+@click.option(
+    "--api",
+    type=click.Choice(["vllm", "sglang"]),
+    default="vllm",
+    show_default=True,
+    help="The teacher server's API.",
+)
+@click.option("--plan", "plan_path", type=PATH, help="A TOML file; see docs/how-to/distill.md.")
 @click.option(
     "--canary",
     metavar="PLACE",
-    help="Other text, as for psyche-peer data prepare. It is never learned from: its loss is shown "
-    "beside the held-out one, and rises if the student forgets how to write.",
+    help="Out-of-domain text, as for psyche-peer data prepare. It is not trained on: its loss is "
+    "shown beside the held-out loss, and rises if the student forgets.",
 )
 @click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
-@click.option("--out", type=PATH, required=True, help="Where each stage leaves its model.")
+@click.option("--out", type=PATH, required=True, help="The directory for each stage's model.")
 def distill(
     data: Path,
-    first: Path,
+    student_path: Path,
     scores: Path | None,
     place: str | None,
     api: Api,
@@ -66,11 +74,12 @@ def distill(
     device: str,
     out: Path,
 ) -> None:
-    """Teach a small model what a large one knows, on this machine.
+    """Distill a large teacher into a small student, on this machine.
 
-    DATA is a folder from psyche-peer data prepare --format synth. The student learns from it; then
-    from the teacher's opinion of it; then from the teacher's opinion of its own answers. A stage
-    whose model is in OUT is not done again. How it goes is also in OUT/events.jsonl, as JSON lines.
+    DATA is a directory from psyche-peer data prepare --format synth. Stage 1 trains on it with
+    cross-entropy, stage 2 weights its tokens by the teacher's logprobs, and stage 3 is on-policy
+    distillation on the student's rollouts. A stage whose model is in OUT is skipped. Progress is
+    also written to OUT/events.jsonl.
     """
     plan = StagedPlan() if plan_path is None else load_section(plan_path, StagedPlan)
     if plan.rescored.tokens and scores is None:
@@ -80,46 +89,56 @@ def distill(
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     scored = open_scores(scores, conversations) if scores else None
-    lessons = Lessons(plan, conversations, scored)
+    source = BatchSource(plan, conversations, scored)
     stages: dict[str, tuple[int, Callable[[StagedDistiller], None]]] = {
         "warm-start": (plan.warm_start.tokens, StagedDistiller.warm_start),
-        "rescored": (plan.rescored.tokens, StagedDistiller.learn_rescored),
+        "rescored": (plan.rescored.tokens, StagedDistiller.train_rescored),
         "on-policy": (
             plan.on_policy.tokens,
-            lambda course: course.learn_from_answers(
+            lambda distiller: distiller.train_on_policy(
                 open_teacher(str(place), api, device, VOCAB_SIZE)
             ),
         ),
     }
-    other = None if canary is None else _read_canary(canary, data / TOKENIZER)
+    canary_batch = None if canary is None else _read_canary(canary, data / TOKENIZER)
     wanted = [name for name, (tokens, _) in stages.items() if tokens]
     done = list(takewhile(lambda name: (out / name).exists(), wanted))
     later = next((out / name for name in wanted[len(done) :] if (out / name).exists()), None)
     if later is not None:
-        cause = f"{str(later)!r} is there, and not the stage before, {wanted[len(done)]}"
+        cause = f"{str(later)!r} exists, but the earlier stage {wanted[len(done)]} does not"
         raise StorageError(cause, "move it away, or choose another --out")
-    student = load_library_model(out / done[-1] if done else first, VOCAB_SIZE)
-    student = student.to(choose_device(device), torch.float32)
+    student = _load_student(out / done[-1] if done else student_path, device)
     out.mkdir(parents=True, exist_ok=True)
     with EventLog.open(out / EVENTS) as log:
         if scored is not None:
-            about = scored.about
-            log.write(Scored(about.reasoning_mean or 0.0, about.answer_mean or 0.0))
+            scoring = scored.scoring
+            log.write(Scored(scoring.reasoning_mean or 0.0, scoring.answer_mean or 0.0))
         for name in wanted[len(done) :]:
-            stages[name][1](StagedDistiller(student, plan, lessons, other, log.write))
+            stages[name][1](StagedDistiller(student, plan, source, canary_batch, log.write))
             _save(student, data / TOKENIZER, out / name)
             click.echo(str(out / name))
 
 
-def _read_canary(place: str, tokenizer: Path) -> Lesson:
-    """The beginnings of the first texts there."""
+def _load_student(folder: Path, device: str) -> Any:
+    """Load the student in fp32, and refuse one whose loss `compute_loss` would get wrong."""
+    student = load_hf_model(folder, VOCAB_SIZE).to(choose_device(device), torch.float32)
+    cure = "choose a student of another architecture, such as Llama"
+    require_plain_logits(student, cure)
+    if student.get_output_embeddings().bias is not None:
+        cause = f"{type(student).__name__} has a bias in its LM head, which is not supported"
+        raise ModelError(cause, cure)
+    return student
+
+
+def _read_canary(place: str, tokenizer: Path) -> DistillBatch:
+    """Build a batch from the first tokens of the first documents at `place`."""
     encoder = load_encoder(tokenizer, None)
     pieces = read_pieces(find_sources([place]).sources, Cursor(0, 0), TEXT_FIELD)
     samples = (encoder.encode([piece])[:_CANARY_TOKENS] for piece in pieces)
-    found = list(islice((one for one in samples if len(one) > 1), _CANARY_TEXTS))
-    if not found:
-        raise DataError(f"there is no text in {place!r}", "give a file or folder of text")
-    return plain_text(found)
+    texts = list(islice((sample for sample in samples if len(sample) > 1), _CANARY_TEXTS))
+    if not texts:
+        raise DataError(f"there is no text in {place!r}", "give a file or directory of text")
+    return plain_text(texts)
 
 
 def _save(student: Any, tokenizer: Path, folder: Path) -> None:

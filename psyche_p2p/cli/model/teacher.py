@@ -1,4 +1,4 @@
-"""`psyche-peer teacher`: have a large model judge conversations that a small one is to learn."""
+"""`psyche-peer teacher`: score training data with a teacher model."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from psyche_p2p.offline_distill.rescoring import Scores, Scoring, score_conversa
 from psyche_p2p.train.devices.select import DEVICE_HELP
 from psyche_p2p.train.teacher import open_teacher
 
-TEACHER_HELP = "A model's folder, or the address of a server that runs one (http://...)."
+TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
 
 
 @click.group(epilog="Example: psyche-peer teacher score tokens --teacher gpt-oss-20b --out scores")
 def teacher() -> None:
-    """Have a large model judge what a small one is to learn."""
+    """Score training data with a teacher model, for distillation."""
 
 
 @teacher.command(
@@ -35,36 +35,38 @@ def teacher() -> None:
     type=click.Choice(["vllm", "sglang"]),
     default="vllm",
     show_default=True,
-    help="What kind of server it is.",
+    help="The server's API.",
 )
 @click.option(
     "--mode",
     type=click.Choice(list(MODES)),
     default="medium",
     show_default=True,
-    help="For how long the teacher is told to think.",
+    help="The reasoning effort in the teacher's prompt.",
 )
 @click.option(
     "--share",
     type=click.FloatRange(0, 1, min_open=True),
     default=0.2,
     show_default=True,
-    help="How much of the data, from its beginning.",
+    help="The fraction of the data to score, from its start.",
 )
 @click.option(
     "--longest",
     type=click.IntRange(min=2),
     default=8192,
     show_default=True,
-    help="Leave out conversations of more tokens.",
+    help="Skip conversations with more tokens than this.",
 )
-@click.option("--device", default="auto", show_default=True, help=f"{DEVICE_HELP}; for a folder.")
-@click.option("--out", type=PATH, required=True, help="The folder to make.")
+@click.option(
+    "--device", default="auto", show_default=True, help=f"{DEVICE_HELP}; for a local model."
+)
+@click.option("--out", type=PATH, required=True, help="The output directory.")
 @click.option(
     "--megatron",
     "for_megatron",
     is_flag=True,
-    help="Also make OUT/megatron, the scores as Megatron stores them: NaN where there are none.",
+    help="Also write the scores in Megatron's format to OUT/megatron, with NaN where unscored.",
 )
 def score(
     data: Path,
@@ -77,10 +79,11 @@ def score(
     out: Path,
     for_megatron: bool,
 ) -> None:
-    """Write down how likely a teacher finds every token of the conversations in DATA.
+    """Store a teacher's log-probability of every token of the conversations in DATA.
 
-    DATA is a folder from psyche-peer data prepare --format synth. Interrupted, even killed, the
-    same command goes on where it was. If the teacher does not answer, or oddly, it stops.
+    DATA is a directory from psyche-peer data prepare --format synth. After an interruption or a
+    kill, the same command resumes. It stops if the teacher is unavailable or its response is
+    invalid.
     """
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
@@ -91,21 +94,21 @@ def score(
         conversations=max(1, round(share * len(conversations))),
         longest=longest,
     )
-    judge = open_teacher(place, api, device, VOCAB_SIZE)
+    scorer = open_teacher(place, api, device, VOCAB_SIZE)
     size_bytes = 4 * int(conversations.starts[scoring.conversations])
     with show_progress("scoring", size_bytes) as on_done:
-        scores = score_conversations(conversations, judge, scoring, out, on_done)
+        scores = score_conversations(conversations, scorer, scoring, out, on_done)
     if for_megatron and not (out / MEGATRON).exists():
         _copy_for_megatron(scores, out / MEGATRON)
-    about = scores.about
+    scoring = scores.scoring
     click.echo(
-        f"{about.conversations} conversations; mean log-probability of reasoning "
-        f"{about.reasoning_mean:.3f}, of answers {about.answer_mean:.3f}"
+        f"{scoring.conversations} conversations; mean log-probability of reasoning "
+        f"{scoring.reasoning_mean:.3f}, of answers {scoring.answer_mean:.3f}"
     )
 
 
 def _copy_for_megatron(scores: Scores, folder: Path) -> None:
-    """For all conversations, so that they are numbered like the tokens'."""
+    """Export scores for all conversations, so that their indices match the token dataset's."""
     starts = scores.conversations.starts
     with show_progress("for Megatron", 4 * int(starts[-1])) as on_done:
         rows = (scores[number] for number in range(len(scores.conversations)))

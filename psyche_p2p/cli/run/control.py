@@ -1,4 +1,4 @@
-"""`psyche-peer run status|found|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
+"""`psyche-peer run status|genesis|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.sync.light_client import (
     Bookmarks,
+    DecidedOrder,
     Names,
-    Obeyed,
     find_names,
     give_order,
     require_owner,
@@ -63,7 +63,7 @@ from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire.messages import InviteCode, OwnerAction, Phase
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 _DAY_MS = 86_400_000
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 _wait = click.option(
@@ -73,11 +73,11 @@ _wait = click.option(
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait until it is done.",
+    help="The time to wait for the command to take effect.",
 )
 _home = home_option(
-    "The folder of this machine's peer, whose run is meant without --bootstrap. How much of a log "
-    "has been checked is kept there, too."
+    "The home directory of this machine's peer. Its run is the default without --bootstrap, and "
+    "it caches the last verified block."
 )
 _key = click.option(
     "--key",
@@ -90,7 +90,7 @@ _key = click.option(
 
 
 _owners_options = with_options(bootstrap_option, run_option, _key, _wait, _home, _json)
-"""What everything takes that a run's owner says from a machine of its choice."""
+"""The options of the owner's commands, which work from any machine."""
 _inviters_key = click.option(
     "--key", "key_path", type=PATH, metavar="FILE", help="The key of the run's owner (run.owner)."
 )
@@ -105,32 +105,33 @@ _inviters_options = with_options(bootstrap_option, run_option, _inviters_key, _w
 @_home
 @_json
 def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: bool) -> None:
-    """Show where a run stands: that of this machine's peer, or any other, without taking part.
+    """Show a run's progress and members, without joining it.
 
-    The log is fetched from the run's peers and checked from its first block, or from where it was
-    checked the last time, so that what is shown is what its members decided, whoever was asked.
-    Where nobody is left to ask, this machine's own copy of the log says how far the run was.
-    Exit code 6: no such network or run.
+    The default is the run of this machine's peer. The block log is fetched from the run's peers and
+    verified from genesis, or from the last verified block, so the report does not depend on
+    trusting them. If no peer is left, the report comes from this machine's copy of the log.
+
+    Exit codes: 6: no such network or run.
     """
     try:
-        place = find_run(bootstrap, run, home)
+        target = find_run(bootstrap, run, home)
     except Unavailable:
         folder = home.expanduser()
-        kept = Home(folder).newest_run()
-        if kept is None or run is not None:
+        run_folder = Home(folder).newest_run()
+        if run_folder is None or run is not None:
             raise
-        report = _recall(kept, folder / EVENTS)
+        report = _read_local_report(run_folder, folder / EVENTS)
     else:
-        report = asyncio.run(_look(*place, home))
+        report = asyncio.run(_fetch_report(*target, home))
     if as_json:
         click.echo(json.dumps(report))
     else:
         print_sheets(run_sheets(report), sys.stdout)
 
 
-@click.command(epilog="Example: psyche-peer run found --key owner.key --bootstrap /ip4/...")
+@click.command(epilog="Example: psyche-peer run genesis --key owner.key --bootstrap /ip4/...")
 @_owners_options
-def found(
+def genesis(
     bootstrap: tuple[str, ...],
     run: str | None,
     key_path: Path,
@@ -138,19 +139,19 @@ def found(
     home: Path,
     as_json: bool,
 ) -> None:
-    """Let a run begin, as its owner: sign the beginning that the peer at --bootstrap signs.
+    """Start a run as its owner, by co-signing the genesis of the peer at --bootstrap.
 
-    A run that has an owner begins only with the owner's signature, so that no stranger is
-    there first. A trainer that has owner.key beside its --run-file signs by itself; this is for a
-    key that is kept elsewhere. The peer at --bootstrap, or this machine's, has to be one that
-    trains and is trusted.
+    A run with an owner starts only with the owner's signature, so that no other peer can start it
+    first. A trainer with owner.key beside its --run-file signs automatically; use this command if
+    the key is kept elsewhere. The peer at --bootstrap, by default this machine's, must be a trainer
+    that you trust.
 
-    Exit code 6: no such run, or it has not begun in time. 7: the key is not the owner's.
+    Exit codes: 6: no such run, or it did not start in time. 7: the key is not the owner's.
     """
     key = _load_owner_key(key_path)
-    addresses, run = find_run(bootstrap, run, home, trusts_neighbours=False)
-    state = asyncio.run(_found(addresses, run, key, wait_s, home))
-    values = {"run_id": state.run_id.hex(), "founders": [one.peer for one in state.members]}
+    addresses, run = find_run(bootstrap, run, home, trust_lan=False)
+    state = asyncio.run(_sign_genesis(addresses, run, key, wait_s, home))
+    values = {"run_id": state.run_id.hex(), "founders": [member.peer for member in state.members]}
     click.echo(
         json.dumps(values)
         if as_json
@@ -158,7 +159,7 @@ def found(
     )
 
 
-async def _found(
+async def _sign_genesis(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, wait_s: float, home: Path
 ) -> State:
     trusted = [address.peer for address in addresses if address.peer is not None]
@@ -168,23 +169,27 @@ async def _found(
 
 @click.command(epilog="Example: psyche-peer run pause --key owner.key --bootstrap /ip4/...")
 @_owners_options
-def pause(**given: Any) -> None:
-    """Have a run pause, as its owner.
+def pause(**args: Any) -> None:
+    """Pause a run, as its owner.
 
-    Rounds that are open are settled first, and checkpoints are written. Exit code 6: no such run,
-    or nobody decided it in time. 7: the key is not the owner's, or there is nothing to pause.
+    Open rounds are settled and checkpoints are written first.
+
+    Exit codes: 6: no such run, or the command was not committed in time. 7: the key is not the
+    owner's, or there is nothing to pause.
     """
-    _order(OwnerAction.PAUSE, **given)
+    _submit_command(OwnerAction.PAUSE, **args)
 
 
 @click.command(epilog="Example: psyche-peer run resume --key owner.key --bootstrap /ip4/...")
 @_owners_options
-def resume(**given: Any) -> None:
-    """Have a paused run go on, as its owner; or take a pause back that has not come yet.
+def resume(**args: Any) -> None:
+    """Resume a paused run or cancel a pending pause, as the run's owner.
 
-    When no peer of the run is left, see `psyche-peer run continue`. Exit codes as for `run pause`.
+    If no peer of the run is left, use `psyche-peer run continue`.
+
+    Exit codes: as for `psyche-peer run pause`.
     """
-    _order(OwnerAction.RESUME, **given)
+    _submit_command(OwnerAction.RESUME, **args)
 
 
 @click.command(
@@ -192,14 +197,15 @@ def resume(**given: Any) -> None:
 )
 @click.argument("peer")
 @_owners_options
-def ban(peer: str, **given: Any) -> None:
-    """Turn PEER out of a run for good, as the run's owner, whether it has ever been there or not.
+def ban(peer: str, **args: Any) -> None:
+    """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
-    It loses its vote, its delegates and what it earned in this epoch, and the invite code that
-    admitted it is revoked. Only `psyche-peer run invite PEER` takes a ban back. Exit codes as
-    for `run pause`.
+    The peer loses its voting rights, its delegates and its points of this membership epoch, and the
+    invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
+
+    Exit codes: as for `psyche-peer run pause`.
     """
-    _order(OwnerAction.BAN, _parse_peer(peer), **given)
+    _submit_command(OwnerAction.BAN, _parse_peer(peer), **args)
 
 
 @click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")
@@ -214,41 +220,43 @@ def ban(peer: str, **given: Any) -> None:
     type=click.IntRange(1, MAX_USES),
     default=1,
     show_default=True,
-    help="How many machines the code admits.",
+    help="The number of machines that the code admits.",
 )
 @click.option(
     "--days",
     type=click.FloatRange(0, 3650, min_open=True),
     default=DEFAULT_LIFE_MS / _DAY_MS,
     show_default=True,
-    help="The code expires after this time; machines that it has admitted stay.",
+    help="Days until the code expires. Machines that it has admitted stay.",
 )
 @_inviters_options
 def invite(
-    peer: str | None, delegate: bool, uses: int, days: float, key_path: Path | None, **given: Any
+    peer: str | None, delegate: bool, uses: int, days: float, key_path: Path | None, **args: Any
 ) -> None:
     """Print an invite code, with which another machine runs `psyche-peer join CODE`.
 
-    With the owner's --key each use makes a full member, with a vote of its own. Treat the code like
-    a password, and give each person their own. With --delegate a full member invites further
-    machines of its own: together they have one vote and one slot in a round, and earn for it.
+    With the owner's --key, each use admits a full member with its own voting rights. Treat the code
+    like a password, and give each person their own. With --delegate, a full member invites further
+    machines of its own: they share its vote and its slot in a round, and earn points for it.
 
-    With PEER, the owner makes that key a full member without a code, also if it was banned or is in
-    `members.denylist`. Exit codes as for `run pause`.
+    With PEER, the owner admits that peer id as a full member without a code, even if it was banned
+    or is in members.denylist.
+
+    Exit codes: as for `psyche-peer run pause`.
     """
     if delegate == (key_path is not None) or (delegate and peer is not None):
         raise click.UsageError("give either the owner's --key, or --delegate without a PEER")
     if peer is not None and key_path is not None:
-        _order(OwnerAction.INVITE, _parse_peer(peer), key_path=key_path, **given)
+        _submit_command(OwnerAction.INVITE, _parse_peer(peer), key_path=key_path, **args)
         return
-    home: Path = given["home"]
+    home: Path = args["home"]
     key = _load_inviter_key(key_path, home)
-    addresses, run = find_run(given["bootstrap"], given["run"], home, trusts_neighbours=False)
+    addresses, run = find_run(args["bootstrap"], args["run"], home, trust_lan=False)
     code = asyncio.run(_locate_as_inviter(addresses, run, key, home, is_owner=not delegate))
     expires_ms = SystemClock().time_ms() + round(days * _DAY_MS)
     voucher = make_voucher(code.run_id, key, expires_ms, uses)
     text = format_invite_code(replace(code, voucher=voucher))
-    if given["as_json"]:
+    if args["as_json"]:
         values = {"run_id": code.run_id.hex(), "code": text, "uses": uses, "expires_ms": expires_ms}
         click.echo(json.dumps(values | {"is_for_delegates": delegate}))
         return
@@ -268,11 +276,13 @@ def revoke(
     home: Path,
     as_json: bool,
 ) -> None:
-    """Void the remaining uses of the invite code CODE.
+    """Revoke the remaining uses of the invite code CODE.
 
-    The owner can revoke any code with --key. Without it, this machine's peer revokes one that it
-    made for its delegates. Machines that the code has admitted stay, and are listed: `psyche-peer
-    run ban` removes them. Exit codes as for `run pause`.
+    The owner can revoke any code with --key. Without it, this machine's peer revokes a code that it
+    created for its delegates. Machines that the code has admitted stay, and are listed; remove them
+    with `psyche-peer run ban`.
+
+    Exit codes: as for `psyche-peer run pause`.
     """
     code = parse_invite_code(text)
     if code.voucher is None:
@@ -280,15 +290,15 @@ def revoke(
     key, (signed, _) = _load_inviter_key(key_path, home), open_voucher(code.run_id, code.voucher)
     addresses = parse_bootstrap(bootstrap) or addresses_of(code)
 
-    async def tell_run() -> Obeyed:
+    async def submit() -> DecidedOrder:
         clock = SystemClock()
         async with visit(addresses, code.run_id.hex(), clock, _bookmarks(home)) as visitor:
             return await revoke_invitation(visitor, key, signed, clock, wait_s)
 
-    obeyed = asyncio.run(tell_run())
-    admitted = obeyed.state.roster.find_record(signed.invitation).admitted
-    values = {"run_id": code.run_id.hex(), "height": obeyed.height, "admitted": admitted}
-    line = f"revoked at height {obeyed.height}; it has admitted {', '.join(admitted) or 'no peer'}"
+    result = asyncio.run(submit())
+    admitted = result.state.roster.find_record(signed.invitation).admitted
+    values = {"run_id": code.run_id.hex(), "height": result.height, "admitted": admitted}
+    line = f"revoked at height {result.height}; it has admitted {', '.join(admitted) or 'no peer'}"
     click.echo(json.dumps(values) if as_json else line)
 
 
@@ -305,8 +315,8 @@ async def _locate_as_inviter(
             f"this machine's peer is not a full member of run {visitor.config.run.name}",
             "only a peer that the owner invited can have delegates, once the run has begun",
         )
-    known = TrustedBlock(state.height, state.block_hash) if state and state.height else None
-    code = make_invite_code(visitor.run_id, addresses, known)
+    trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
+    code = make_invite_code(visitor.run_id, addresses, trusted_block)
     assert code is not None, "the run was found through these addresses"
     return code
 
@@ -323,55 +333,60 @@ def _load_inviter_key(key_path: Path | None, home: Path) -> Identity:
 
 
 @click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
-@home_option("The folder of the peer that is to leave.")
+@home_option("The home directory of the peer to stop.")
 @_wait
 def withdraw(home: Path, wait_s: float) -> None:
-    """Have the peer that runs on this machine in HOME leave its run in order.
+    """Make the peer that is running in --home leave its run gracefully, like Ctrl-C.
 
-    It says so to the others, who then wait for it no longer, and ends. Ctrl-C does the same. Exit
-    code 6: it has not ended in time. 10: no peer runs there.
+    The peer notifies the other members, so that they stop waiting for it, and exits.
+
+    Exit codes: 6: it did not exit in time. 10: no peer is running there.
     """
     folder = Home(home.expanduser())
     process = folder.runner()
     if process is None:
-        raise ResourceError(f"no peer is running in {str(home)!r}", "give its folder with --home")
-    with suppress(ProcessLookupError):  # it has just ended by itself
+        raise ResourceError(
+            f"no peer is running in {str(home)!r}", "give its directory with --home"
+        )
+    with suppress(ProcessLookupError):  # it has just exited
         os.kill(process, signal.SIGINT)
     give_up_at = time.monotonic() + wait_s
     while folder.runner() == process:
         if time.monotonic() > give_up_at:
             raise Unavailable(
-                f"process {process} was told to leave and has not ended after {wait_s:.0f} s",
+                f"process {process} was asked to leave and has not exited after {wait_s:.0f} s",
                 "wait longer, or press Ctrl-C twice where it runs",
             )
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     click.echo(f"the peer in {home} has left")
 
 
-async def _look(addresses: tuple[Multiaddr, ...], run: str | None, home: Path) -> dict[str, Any]:
+async def _fetch_report(
+    addresses: tuple[Multiaddr, ...], run: str | None, home: Path
+) -> dict[str, Any]:
     async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
         await visitor.look()
         report = report_run(visitor.config, visitor.state, visitor.heights, visitor.names)
-        return report | {"losses": [asdict(one) for one in visitor.losses]}
+        return report | {"losses": [asdict(loss) for loss in visitor.losses]}
 
 
-def _recall(kept: RunFolder, events: Path) -> dict[str, Any]:
-    """What a peer that has left knows of its last run."""
+def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
+    """Build the status report from a stopped peer's own block log and events."""
     names: Names = {}
-    with copied_log(kept.log) as log:
+    with copied_log(run_folder.log) as log:
         state = replay_own(log, lambda state: names.update(find_names(state)))
         report = report_run(log.head.config, state, {}, names)
-    chronicle = PeerHistory()
+    history = PeerHistory()
     for recorded in follow_events(events):
-        chronicle.on_event(recorded)
+        history.on_event(recorded)
     is_over = state.phase is Phase.FINISHED
     return report | {
-        "standstill": None if is_over else "nobody is there to ask: this is from this machine",
-        "losses": [asdict(one) for one in report_losses(chronicle.course)],
+        "standstill": None if is_over else "no peer is reachable: showing the local log",
+        "losses": [asdict(loss) for loss in report_losses(history.run_history)],
     }
 
 
-def _order(
+def _submit_command(
     action: OwnerAction,
     peer: PeerId | None = None,
     *,
@@ -382,29 +397,29 @@ def _order(
     home: Path,
     as_json: bool,
 ) -> None:
-    """Have the run decide an order of its owner, and say what came of it."""
+    """Submit an owner command, wait until it is committed, and print the result."""
     key, (addresses, run) = _load_owner_key(key_path), find_run(bootstrap, run, home)
 
-    async def give() -> dict[str, Any]:
+    async def submit() -> dict[str, Any]:
         clock = SystemClock()
         async with visit(addresses, run, clock, _bookmarks(home)) as visitor:
-            obeyed = await give_order(visitor, key, action, clock, wait_s, peer)
+            result = await give_order(visitor, key, action, clock, wait_s, peer)
         return {
-            "run_id": obeyed.state.run_id.hex(),
+            "run_id": result.state.run_id.hex(),
             "order": action.name.lower(),
             "peer": peer,
-            "height": obeyed.height,
-            "phase": obeyed.state.phase.name,
-            "is_pause_pending": obeyed.state.is_pause_pending,
+            "height": result.height,
+            "phase": result.state.phase.name,
+            "is_pause_pending": result.state.is_pause_pending,
         }
 
-    values = asyncio.run(give())
-    click.echo(json.dumps(values) if as_json else _obeyed_line(values))
+    values = asyncio.run(submit())
+    click.echo(json.dumps(values) if as_json else _format_result(values))
 
 
 def _load_owner_key(path: Path) -> Identity:
     if not path.exists():
-        cure = "give the one beside the run.toml of whoever made the run: my-run/owner.key"
+        cure = "use the one that run create wrote beside run.toml: my-run/owner.key"
         raise IdentityError(f"there is no key {str(path)!r}", cure)
     return load_key(path)
 
@@ -413,8 +428,8 @@ def _parse_peer(text: str) -> PeerId:
     try:
         public_key_from_peer_id(PeerId(text))
     except ValueError as error:
-        where = "`psyche-peer run status` shows whole ones"
-        raise click.BadParameter(f"no PeerId: {error}; {where}", param_hint="PEER") from None
+        where = "`psyche-peer run status` shows full PeerIds"
+        raise click.BadParameter(f"not a PeerId: {error}; {where}", param_hint="PEER") from None
     return PeerId(text)
 
 
@@ -422,9 +437,9 @@ def _bookmarks(home: Path) -> Bookmarks:
     return Bookmarks(Home(home.expanduser()).bookmarks)
 
 
-def _obeyed_line(values: Mapping[str, Any]) -> str:
-    whom = f" {values['peer']}" if values["peer"] else ""
-    line = f"{values['order']}{whom}: in the log at height {values['height']}; "
+def _format_result(values: Mapping[str, Any]) -> str:
+    target = f" {values['peer']}" if values["peer"] else ""
+    line = f"{values['order']}{target}: in the log at height {values['height']}; "
     if values["is_pause_pending"]:
         return line + f"the run is in {values['phase']} and pauses when this epoch is settled"
     return line + f"the run is in {values['phase']}"

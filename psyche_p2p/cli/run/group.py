@@ -1,4 +1,4 @@
-"""`psyche-peer run`: make a run, look at it, tell it something, and check its configuration."""
+"""`psyche-peer run`: the command group, and the commands that only read a run file."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ _file = click.argument("path", metavar="FILE", type=PATH)
 _LAZY = {
     "create": LazyCommand(
         "psyche_p2p.cli.run.create:create",
-        "Make a run: of a model and your text, or of a configuration.",
+        "Create a run from a model and a dataset, or from a run file.",
     ),
     "continue": LazyCommand(
         "psyche_p2p.cli.run.resume:continue_run",
-        "Make a run that goes on from another one's checkpoint.",
+        "Create a run that continues from another run's checkpoint.",
     ),
-    "status": LazyCommand("psyche_p2p.cli.run.control:status", "Show where a run stands."),
-    "found": LazyCommand(
-        "psyche_p2p.cli.run.control:found", "Let a run begin, as its owner, from another machine."
+    "status": LazyCommand(
+        "psyche_p2p.cli.run.control:status", "Show a run's progress and members."
     ),
-    "pause": LazyCommand("psyche_p2p.cli.run.control:pause", "Have a run pause, as its owner."),
-    "resume": LazyCommand(
-        "psyche_p2p.cli.run.control:resume", "Have a paused run go on, as its owner."
+    "genesis": LazyCommand(
+        "psyche_p2p.cli.run.control:genesis", "Sign a run's genesis from another machine (owner)."
     ),
-    "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Turn a peer out of a run, as its owner."),
+    "pause": LazyCommand("psyche_p2p.cli.run.control:pause", "Pause a run (owner)."),
+    "resume": LazyCommand("psyche_p2p.cli.run.control:resume", "Resume a paused run (owner)."),
+    "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run (owner)."),
     "invite": LazyCommand(
-        "psyche_p2p.cli.run.control:invite", "Make an invite code for a member or a delegate."
+        "psyche_p2p.cli.run.control:invite", "Create an invite code for a member or a delegate."
     ),
-    "revoke": LazyCommand("psyche_p2p.cli.run.control:revoke", "Void an invite code."),
+    "revoke": LazyCommand("psyche_p2p.cli.run.control:revoke", "Revoke an invite code."),
     "withdraw": LazyCommand(
-        "psyche_p2p.cli.run.control:withdraw", "Have the peer on this machine leave its run."
+        "psyche_p2p.cli.run.control:withdraw", "Stop this machine's peer gracefully."
     ),
 }
 
@@ -48,15 +48,15 @@ _LAZY = {
     cls=LazyGroup, lazy=_LAZY, epilog="Example: psyche-peer run validate configs/nano.toml"
 )
 def run() -> None:
-    """Make a run, look at it, and tell it something; check and show its configuration."""
+    """Create, inspect and administer runs, and validate their configuration."""
 
 
 @run.command(epilog="Example: psyche-peer run validate configs/nano.toml")
 @_file
 def validate(path: Path) -> int:
-    """Check FILE and say everything that is wrong with it.
+    """Validate the run file FILE and list every problem in it.
 
-    Exit code 0: the configuration is good. 3: it is not.
+    Exit codes: 0: valid. 3: invalid.
     """
     try:
         config = load_run_config(path)
@@ -71,7 +71,7 @@ def validate(path: Path) -> int:
 @run.command("id", epilog="Example: psyche-peer run id configs/nano.toml")
 @_file
 def show_id(path: Path) -> None:
-    """Print the id of the run that FILE describes, in hexadecimal, alone on a line."""
+    """Print the run id of the run file FILE, in hexadecimal."""
     click.echo(run_id(load_run_config(path)).hex())
 
 
@@ -79,7 +79,7 @@ def show_id(path: Path) -> None:
 @_file
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def show(path: Path, as_json: bool) -> None:
-    """Print every value of FILE's run; the ones left at their default are marked."""
+    """Print the complete configuration of the run file FILE, with default values marked."""
     config = load_run_config(path)
     if as_json:
         values = {"run_id": run_id(config).hex(), "config": config.model_dump(mode="json")}

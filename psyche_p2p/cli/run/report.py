@@ -1,4 +1,4 @@
-"""Where a run stands, for programs and for people."""
+"""The report of `psyche-peer run status`, as JSON values and as tables."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.node.reporting import what_is_missing
+from psyche_p2p.node.reporting import explain_stall
 from psyche_p2p.wire.messages import Join
 from psyche_p2p.wire.records import MemberStatus
 
@@ -22,7 +22,10 @@ def report_run(
     heights: Mapping[PeerId, Height],
     names: Mapping[PeerId, str],
 ) -> dict[str, Any]:
-    """Where a run stands; `state` is None before it has begun, and has no names of who left."""
+    """Build a run's status report. `state` is None before genesis.
+
+    `names` supplies the display names of departed peers, which the state no longer holds.
+    """
     report: dict[str, Any] = {
         "run_id": run_id(config).hex(),
         "name": config.run.name,
@@ -34,14 +37,14 @@ def report_run(
         "members": [],
     }
     if state is not None:
-        report |= _standing(state, names)
+        report |= _report_state(state, names)
     return report
 
 
-def _standing(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
+def _report_state(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
     return {
         "phase": state.phase.name,
-        "standstill": what_is_missing(state, ()),
+        "standstill": explain_stall(state, ()),
         "is_pause_pending": state.is_pause_pending,
         "height": state.height,
         "block_hash": state.block_hash.hex(),
@@ -53,27 +56,27 @@ def _standing(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
         "points_issued": state.points_issued,
         "audits": [
             {
-                "peer": one.peer,
-                "auditor": one.auditor,
-                "first_round": one.first_round,
-                "rounds": one.rounds,
+                "peer": audit.peer,
+                "auditor": audit.auditor,
+                "first_round": audit.first_round,
+                "rounds": audit.rounds,
             }
-            for one in state.audits
+            for audit in state.audits
         ],
         "members": _members(state, names),
     }
 
 
 def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
-    """Everyone who has a part in the run, wants one, or had one; the most points first."""
+    """List current, waiting and former members, sorted by descending points."""
     joins: dict[PeerId, tuple[Join, str]] = {}
-    for what, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
-        joins |= {one.peer: (one.join, what) for one in waiting}
+    for label, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
+        joins |= {applicant.peer: (applicant.join, label) for applicant in waiting}
     for member in state.members:
         if member.status is MemberStatus.ACTIVE or member.peer not in joins:
             joins[member.peer] = (member.join, member.status.name.lower())
-    accounts = {one.peer: one for one in state.accounts}
-    voters = frozenset(state.rules.authorities or (one.peer for one in state.voters))
+    accounts = {account.peer: account for account in state.accounts}
+    voters = frozenset(state.rules.authorities or (voter.peer for voter in state.voters))
     rows = []
     for peer in joins.keys() | accounts.keys():
         join, status = joins.get(peer, (None, "gone"))
@@ -90,7 +93,7 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
                 "roles": [] if join is None else [role.name.lower() for role in join.roles],
                 "points": 0 if account is None else account.points,
                 "epoch_points": 0 if account is None else account.epoch_points,
-                "did_other_work": account is not None and account.failed_round is not None,
+                "failed_audit": account is not None and account.failed_round is not None,
                 "false_accusations": 0 if account is None else account.false_accusations,
             }
         )
@@ -98,7 +101,7 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
 
 
 def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:
-    """The same for a person."""
+    """Format a status report as tables."""
     title = f"run {report['name']} ({report['run_id'][:16]})"
     return [Sheet(title, ("", ""), tuple(_facts(report))), _member_sheet(report)]
 
@@ -109,7 +112,7 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
         phase += ", to be paused"
     facts = [("phase", phase)]
     if report["standstill"]:
-        facts.append(("stands still", report["standstill"]))
+        facts.append(("stalled", report["standstill"]))
     if report["phase"] != _NOT_BEGUN:
         facts += [
             ("epoch", str(report["epoch"])),
@@ -118,21 +121,23 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
         ]
     if report.get("audits"):
-        facts.append(("audits", f"the work of {len(report['audits'])} trainers is done again"))
+        facts.append(("audits", f"{len(report['audits'])} trainers are being audited"))
     if report.get("stretch", 1) > 1:
-        facts.append(("round size", f"{report['stretch']} times the usual, for lines are slow"))
-    facts += [_loss_fact(one) for one in report.get("losses", ())]
+        facts.append(
+            ("round size", f"{report['stretch']} times the configured size, due to slow links")
+        )
+    facts += [_loss_fact(loss) for loss in report.get("losses", ())]
     answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())
-    facts.append(("answered (height)", answered or "nobody"))
+    facts.append(("answered (height)", answered or "none"))
     facts.append(("owner", report["owner"] or "none"))
     return facts
 
 
 def _loss_fact(loss: Mapping[str, Any]) -> tuple[str, str]:
-    """Nobody has checked it."""
+    """Format a loss, which peers report and consensus does not verify."""
     if loss["tier"] is None:
-        return "training loss", f"{loss['loss']:.3f} in round {loss['rounds']}, as its trainers say"
-    value = f"{loss['loss']:.3f} after {loss['rounds']} rounds, as its peers say"
+        return "training loss", f"{loss['loss']:.3f} in round {loss['rounds']}, as reported"
+    value = f"{loss['loss']:.3f} after {loss['rounds']} rounds, as reported"
     return f"held-out loss, tier {loss['tier']}", value
 
 
@@ -160,7 +165,7 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
         "roles",
         ">points",
         ">this epoch",
-        "audits found",
+        "audit result",
     )
     return Sheet("members", columns, tuple(rows))
 
@@ -171,6 +176,6 @@ def _describe_status(row: Mapping[str, Any]) -> str:
 
 
 def _describe_fault(row: Mapping[str, Any]) -> str:
-    if row["did_other_work"]:
+    if row["failed_audit"]:
         return "fail"
     return f"{row['false_accusations']} false accusations" if row["false_accusations"] else ""

@@ -1,0 +1,142 @@
+"""Create a run that continues from a checkpoint of an earlier run (`run continue`).
+
+No peer is left to extend the earlier run's block log, so the result is a new run with a new id.
+To unpause a live run, its owner uses `run resume`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.coordinator import State
+from psyche_p2p.errors import ConfigError, ModelError, VersionError
+from psyche_p2p.ids import PeerId
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
+from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.runs.folder import make_run_folder, write_run_file
+
+
+@dataclass(frozen=True, slots=True)
+class ResumedRun:
+    """A new run directory whose run starts from an earlier run's checkpoint."""
+
+    config: RunConfig
+    run_file: Path
+    origin: CheckpointOrigin
+    """The earlier run, and the block and round of the checkpoint."""
+    has_log: bool
+    """True if the earlier run's log was found, so that its bans and invitations carry over."""
+
+
+def resume_from_checkpoint(
+    checkpoint: Path, out: Path, *, total_rounds: int | None = None, name: str | None = None
+) -> ResumedRun:
+    """Create a run that continues an earlier run's weights, schedule and data position.
+
+    Args:
+        checkpoint: A checkpoint that a tier 0 peer wrote during the earlier run.
+        out: The run directory to create.
+        total_rounds: The new run length, including the rounds already trained.
+        name: The new run's name.
+
+    Returns:
+        The new configuration, the path of its file, and the checkpoint's origin.
+
+    Raises:
+        ConfigError: No rounds remain, or the name is invalid.
+        ModelError: The checkpoint has no origin, is a slice, or differs from the agreed weights.
+        StorageError: `out` exists, or a file cannot be read or written.
+        VersionError: The earlier run used another protocol version.
+    """
+    opened = open_checkpoint(checkpoint)
+    origin = _require_origin(opened)
+    _require_agreed(opened, origin)
+    state = _replay_earlier_run(checkpoint, origin)
+    config = _make_config(origin, state, total_rounds, name)
+    make_run_folder(out)
+    return ResumedRun(config, write_run_file(out, config), origin, has_log=state is not None)
+
+
+def _require_origin(checkpoint: Checkpoint) -> CheckpointOrigin:
+    manifest = checkpoint.manifest
+    if manifest is not None and manifest.version_mismatch:
+        raise VersionError(
+            f"{str(checkpoint.folder)!r}: {manifest.version_mismatch}",
+            "begin a new run from its weights: psyche-peer run create --from CHECKPOINT",
+        )
+    origin = None if manifest is None else manifest.origin
+    if origin is None:
+        raise ModelError(
+            f"{str(checkpoint.folder)!r} does not record the run that it came from",
+            f"use a checkpoint that a peer wrote, whose {MANIFEST_FILE} has an origin",
+        )
+    return origin
+
+
+def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> None:
+    """Require the checkpoint to be the full model, with the param roots that the log agreed on."""
+    if checkpoint.is_sliced:
+        raise ModelError(
+            f"{str(checkpoint.folder)!r} is the slice of tier {checkpoint.held_tier}: the rest of "
+            "the model is not in it",
+            "use the checkpoint of a peer at tier 0",
+        )
+    roots = checkpoint.compute_roots(origin.config.model)
+    if roots != origin.param_roots:
+        raise ModelError(
+            f"{str(checkpoint.folder)!r} holds param root {roots[-1].hex()}, the log of its run "
+            f"named {origin.param_roots[-1].hex()} at height {origin.height}",
+            "it was modified after it was written: use another checkpoint",
+        )
+
+
+def _replay_earlier_run(folder: Path, origin: CheckpointOrigin) -> State | None:
+    """Replay the earlier run's log to its final state, if the log is beside the checkpoint."""
+    path = RunFolder(folder.resolve().parent.parent).log
+    if not path.is_file():
+        return None
+    with copied_log(path) as log:
+        state = replay_own(log, lambda _: None)
+    return state if state.run_id == origin.run_id else None
+
+
+def _make_config(
+    origin: CheckpointOrigin, state: State | None, rounds: int | None, name: str | None
+) -> RunConfig:
+    values = origin.config.model_dump()
+    if state is not None:
+        values["members"] |= _carry_over_members(state)
+    values["resume"] = {
+        "param_root": origin.param_roots[-1].hex(),
+        "tier_roots": tuple(root.hex() for root in origin.param_roots[:-1]),
+        "round": origin.param_round,
+        "sample": origin.first_sample,
+    }
+    values["data"]["manifest"] = origin.data_manifest.hex()
+    if rounds is not None:
+        values["run"]["total_rounds"] = rounds
+    if name is not None:
+        values["run"]["name"] = name
+    total = values["run"]["total_rounds"]
+    if origin.param_round >= total:
+        raise ConfigError(
+            f"the checkpoint has had {origin.param_round} rounds, and the run has {total} in all",
+            "set a higher total with --rounds",
+        )
+    return check_run_config(values, "the continued run")
+
+
+def _carry_over_members(state: State) -> dict[str, tuple[PeerId, ...]]:
+    """Merge the log's bans and invitations into the member lists. Authorities stay admitted."""
+    rules = state.rules
+    banned = {account.peer for account in state.accounts if account.is_banned}
+    invited = {account.peer for account in state.accounts if account.is_invited}
+    allowlist = (rules.allowlist | invited) - banned
+    denylist = (rules.denylist | banned) - invited - allowlist - set(rules.authorities)
+    return {"allowlist": tuple(sorted(allowlist)), "denylist": tuple(sorted(denylist))}

@@ -1,0 +1,39 @@
+"""The Python API, used without the command line."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from psyche_p2p.config import load_run_config
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.runs.create import create_run
+from psyche_p2p.runs.infer import evaluate, generate, load_checkpoint
+from psyche_p2p.runs.progress import Progress
+
+
+def test_created_run_can_be_evaluated_and_sampled(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    messages: list[str] = []
+    run = create_run("nano", tmp_path / "run", progress=Progress(messages.append))
+    assert load_run_config(run.run_file) == run.config
+    assert messages == ["initializing weights"]
+
+    model = load_checkpoint(tmp_path / "run" / "checkpoint")
+    losses = evaluate(model, run.run_file, max_samples=2)
+    assert [result.tier for result in losses] == [0, 1, 2]
+    assert losses[0].loss == pytest.approx(math.log(256), abs=0.3)
+
+    sample = generate(model, "def ", max_new_tokens=5)
+    assert sample.text.startswith("def ")
+    assert len(sample.token_ids) == len("def ") + 5
+    assert capsys.readouterr() == ("", "")
+
+
+def test_lora_without_a_base_model_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="LoRA needs a base model"):
+        create_run("nano", tmp_path / "run", lora_rank=8)
+    assert not (tmp_path / "run").exists()
