@@ -1,4 +1,4 @@
-"""The lab's programs, run to their end."""
+"""Helpers that run the lab's programs in a subprocess."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any
 
 
 def run_program(
-    name: str, *words: object, within_s: float = 1800
+    name: str, *arguments: object, within_s: float = 1800
 ) -> subprocess.CompletedProcess[str]:
-    """What a module of the lab did with these words, and said."""
-    command = [sys.executable, "-m", f"lab.{name}", *map(str, words)]
+    """Run a module of the lab with these arguments and capture its output."""
+    command = [sys.executable, "-m", f"lab.{name}", *map(str, arguments)]
     return subprocess.run(command, text=True, capture_output=True, timeout=within_s, check=False)
 
 
-def run_bench(*words: object, within_s: float = 1800) -> dict[str, dict[str, Any]]:
-    """What a benchmark reports that succeeds, by figure."""
-    done = run_program("bench", *words, within_s=within_s)
+def run_bench(*arguments: object, within_s: float = 1800) -> dict[str, dict[str, Any]]:
+    """Run a benchmark that must succeed, and return its results by name."""
+    done = run_program("bench", *arguments, within_s=within_s)
     assert done.returncode == 0, done.stdout + done.stderr
-    return {one["figure"]: one for one in map(json.loads, done.stdout.splitlines())}
+    return {result["figure"]: result for result in map(json.loads, done.stdout.splitlines())}

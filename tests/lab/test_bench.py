@@ -1,4 +1,4 @@
-"""tools/bench finds its benchmarks, and what they replace in a peer is still there."""
+"""`tools/bench` lists all benchmarks, and the attributes that they patch exist."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lab.bench.__main__ import BENCHMARKS, bench
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
-def test_every_benchmark_explains_itself(name: str) -> None:
+def test_every_benchmark_has_help_with_an_example(name: str) -> None:
     result = CliRunner().invoke(bench, [name, "--help"])
     assert result.exit_code == 0, result.output
     assert f"Example: tools/bench {name}" in result.output
@@ -30,5 +30,7 @@ def test_no_benchmark_is_left_out() -> None:
 
 
 @pytest.mark.parametrize(("module", "name", "_value"), counted_peer.SMALL_TABLES)
-def test_a_counted_peer_replaces_what_a_peer_has(module: object, name: str, _value: object) -> None:
+def test_attributes_patched_by_the_counted_peer_exist(
+    module: object, name: str, _value: object
+) -> None:
     assert hasattr(module, name)

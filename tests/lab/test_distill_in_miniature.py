@@ -1,4 +1,4 @@
-"""tools/distill-in-miniature: a student in stages, and another that learns from data alone."""
+"""`tools/distill-in-miniature`: a distilled student and its cross-entropy control."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def test_each_stage_has_a_counterpart_and_the_first_is_the_same(
     names = ["warm start", "rescored", "on policy"]
     beside = [f"data alone, beside {name}" for name in names]
     assert [row["after"] for row in (teacher, *rows)] == ["teacher", *names, *beside]
-    found = [(row["right"], row["whole"], row["divergence"]) for row in rows]
-    assert found[3] == found[0], "both have only learned from the data so far"
+    metrics = [(row["right"], row["whole"], row["divergence"]) for row in rows]
+    assert metrics[3] == metrics[0], "both have only learned from the data so far"

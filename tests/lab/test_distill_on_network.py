@@ -1,4 +1,4 @@
-"""What the network of `tools/distill-on-network` learns from: a conversation in every sample."""
+"""The dataset of `tools/distill-on-network`: one conversation per sample."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def test_every_sample_asks_one_question_and_answers_it(tmp_path: Path) -> None:
     config = make_config(data, plan, is_taught=True)
     samples = load_samples(config, tmp_path / "data").train_samples(BatchInterval(0, 40))
     known = {tuple(data[number]) for number in range(len(data))}
-    stop = config.distillation.answers.stop_token
+    stop = config.distillation.on_policy.stop_token
     for sample in samples.tolist():
         end = sample.index(stop) + 1
         assert tuple(sample[:end]) in known
         assert all(token < 0 for token in sample[end:])
-    assert np.isin(~samples[:, 0], config.distillation.answers.thinking_tokens).all()
+    assert np.isin(~samples[:, 0], config.distillation.on_policy.reasoning_effort_tokens).all()

@@ -1,4 +1,4 @@
-"""`tools/bench endurance`: a peer does not grow, however many rounds it has lived through."""
+"""`tools/bench endurance`: a peer leaks no resources over many rounds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.lab.programs import run_bench
 
 _ROUNDS = 1500
 _MOST = {"rss": 1.0, "files": 8.0, "threads": 1.0, "tasks": 4.0, "objects": 2000.0}
-"""Of the last third of the rounds. Before it the node grew by 3 MiB or more in as many."""
+"""Growth limits over the last third of the rounds. A leak once added 3 MiB or more there."""
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""tools/gpu-check, tried on the processor: what it finds, and how it ends."""
+"""`tools/gpu-check` on the CPU: its findings and exit codes."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from psyche_p2p.localnet.processes import children
 
 ROOT = Path(__file__).parents[2]
 COMMAND = (sys.executable, "-m", "lab.gpu_check")
-TINY = (*COMMAND, "--device", "cpu", "--tiny", "--patience", "10")
+TINY = (*COMMAND, "--device", "cpu", "--tiny", "--timeout-scale", "10")
 
 
 def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
 
 
-def test_trainers_on_a_processor_keep_all_promises(tmp_path: Path) -> None:
+def test_all_checks_pass_on_the_cpu(tmp_path: Path) -> None:
     path = tmp_path / "found.json"
     result = run(*TINY, "--json", str(path))
     assert result.returncode == ExitCode.OK, result.stdout + result.stderr
     report = json.loads(path.read_text())
     kept = {
-        check: sum(one["is_kept"] is True for one in found)
-        for check, found in report["findings"].items()
+        check: sum(finding["is_kept"] is True for finding in findings)
+        for check, findings in report["findings"].items()
     }
     assert kept == {"bits": 7, "stages": 0, "speed": 0, "peers": 1}
     assert report["ok"]
 
 
-def test_a_trainer_whose_memory_fails_breaks_a_promise(tmp_path: Path) -> None:
+def test_trainer_with_corrupted_memory_fails_the_check(tmp_path: Path) -> None:
     order = tmp_path / "order"
     order.touch()
     trainer = (sys.executable, "-m", "tests.node.faults.bad_memory", str(order))
@@ -50,14 +50,14 @@ def test_a_trainer_whose_memory_fails_breaks_a_promise(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("fitting", "tried", "speed"), [(2, [4, 2], 7.0), (0, [4, 2, 1], 0.0)])
-def test_a_plain_loop_takes_as_many_samples_at_once_as_fit(
+def test_plain_loop_halves_the_micro_batch_until_it_fits(
     monkeypatch: pytest.MonkeyPatch, fitting: int, tried: list[int], speed: float
 ) -> None:
-    """Most cards have room for fewer than with our trainer."""
-    asked = []
+    """On most GPUs the plain loop needs a smaller micro-batch than our trainer."""
+    sizes = []
 
     def measure(micro_batch: int, _: object) -> float:
-        asked.append(micro_batch)
+        sizes.append(micro_batch)
         if micro_batch > fitting:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return 7.0
@@ -65,7 +65,7 @@ def test_a_plain_loop_takes_as_many_samples_at_once_as_fit(
     monkeypatch.setattr(speed_check, "_make_plain_step", lambda *given: given[-1])
     monkeypatch.setattr(speed_check, "_measure", measure)
     assert speed_check._measure_plain(Mock(), torch.zeros(1), micro_batch=4) == speed
-    assert asked == tried
+    assert sizes == tried
 
 
 def test_an_interrupt_ends_the_check_too(tmp_path: Path) -> None:
@@ -85,8 +85,8 @@ def test_an_interrupt_ends_the_check_too(tmp_path: Path) -> None:
     assert json.loads(path.read_text())["interrupted"]
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a graphics card")
-def test_a_machine_without_a_card_is_told_how_to_try_it() -> None:
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+def test_missing_gpu_error_suggests_the_cpu_mode() -> None:
     result = run(*COMMAND)
     assert result.returncode == ExitCode.RESOURCES
     assert "--device cpu --tiny" in result.stderr

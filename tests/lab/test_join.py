@@ -1,4 +1,4 @@
-"""The bars of a late join of a 400 MB model, by the benchmark that measures them."""
+"""`tools/bench join` meets its thresholds for a 400 MB model."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ from tests.lab.programs import run_bench
 
 @pytest.mark.long
 @pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
-def test_a_late_joiner_gets_what_its_link_and_its_donors_allow() -> None:
+def test_join_speed_meets_the_thresholds() -> None:
     run_bench("join", "--check")

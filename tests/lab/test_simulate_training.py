@@ -1,4 +1,4 @@
-"""tools/simulate-training: peers of all tiers and kinds train together and stay one model."""
+"""`tools/simulate-training`: peers of all tiers train together and keep identical weights."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from lab.simulate_training import Setting, simulate_training
+from lab.simulate_training import Setting, _make_peer, simulate_training
 from lab.simulate_training import simulate as simulate_run
 
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
+from psyche_p2p.ids import Tier
 from tests.lab.programs import run_program
+from tests.model.configs import tiny_config
 
 simulate = partial(run_program, "simulate_training")
 
@@ -26,7 +28,7 @@ simulate = partial(run_program, "simulate_training")
         ["--tiers", "1,2", "--steps", "4", "--local-steps", "2"],
         ["--tiers", "0,1", "--steps", "4", "--delay", "1", "--restarts", "2"],
         ["--steps", "4", "--dense", "muon"],
-        ["--steps", "4", "--lie", "against"],
+        ["--steps", "4", "--attack", "against"],
     ],
     ids=" ".join,
 )
@@ -44,26 +46,47 @@ def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
         ["--tiers", "0,x"],
         ["--tiers", "3"],
         ["--speeds", "4,1"],
-        ["--tiers", "0,0,1", "--lie", "against"],
+        ["--tiers", "0,0,1", "--attack", "against"],
         ["--local-steps", "8", "--steps", "7"],
     ],
     ids=" ".join,
 )
-def test_nonsense_is_refused_in_one_line(arguments: list[str]) -> None:
+def test_invalid_options_are_refused(arguments: list[str]) -> None:
     result = CliRunner().invoke(simulate_training, arguments)
     assert result.exit_code == 2
     assert "Invalid value for --" in result.output
 
 
-def test_it_is_a_program() -> None:
+def test_module_runs_as_a_program() -> None:
     result = simulate("--tiers", "3")
     assert result.returncode == 2
     assert "--tiers" in result.stderr
     assert "Traceback" not in result.stderr
 
 
+def test_seed_fixes_the_secret_samples() -> None:
+    def draw_places(seed: int) -> list[bytes]:
+        settings = Setting(
+            model=tiny_config(),
+            data=DataConfig(),
+            optimizer=OptimizerConfig(),
+            schedule=ScheduleConfig(),
+            tiers=(0, 0),
+            steps=1,
+            delay=0,
+            seed=seed,
+            samples_per_step=1,
+            heldout_samples=1,
+        )
+        peers = [_make_peer(settings, number, Tier(0)) for number in range(2)]
+        return [peer.optimizer.reputation._sketch._places.tobytes() for peer in peers]
+
+    assert draw_places(3) == draw_places(3)
+    assert len({*draw_places(3), *draw_places(4)}) == 4
+
+
 def train_small(seed: int, **changes: Any) -> dict[str, Any]:
-    """What comes of three peers in 50 rounds."""
+    """Train three peers for 50 rounds and return the summary."""
     setting = Setting(
         model=ModelConfig(
             vocab_size=256,
@@ -87,44 +110,44 @@ def train_small(seed: int, **changes: Any) -> dict[str, Any]:
     return simulate_run(replace(setting, **changes))[0]
 
 
-def test_a_fast_machine_beside_two_slow_ones_is_not_left_out_for_saying_more() -> None:
-    """Runs give it four times their samples at most, with which it was left out now and then."""
+def test_denser_update_of_a_fast_peer_is_not_excluded() -> None:
+    """Real runs cap the batch ratio at four, at which the fast peer was once excluded at times."""
     outcome = train_small(0, samples_per_step=1, speeds=(16, 1, 1))
-    assert outcome["uncounted_rounds"][0] == 0
+    assert outcome["excluded_rounds"][0] == 0
 
 
-def test_a_liar_that_agrees_wherever_others_vote_is_left_out_and_they_are_not() -> None:
-    *honest, liar = train_small(0, lie="disguised-against")["uncounted_rounds"]
+def test_disguised_sign_flip_is_excluded_and_honest_updates_are_not() -> None:
+    *honest, attacker = train_small(0, attack="disguised-against")["excluded_rounds"]
     assert honest == [0, 0]
-    assert liar >= 40
+    assert attacker >= 40
 
 
-def test_a_liar_that_pushes_two_matrices_behind_the_votes_of_others_does_not_swamp_them() -> None:
-    outcome = train_small(0, lie="covered-pair")
-    assert outcome["uncounted_rounds"][:2] == [0, 0]
+def test_covered_attack_on_two_matrices_costs_little() -> None:
+    outcome = train_small(0, attack="covered-pair")
+    assert outcome["excluded_rounds"][:2] == [0, 0]
     assert outcome["heldout"]["tier0"] < train_small(0)["heldout"]["tier0"] + 0.15
 
 
-def test_a_liar_that_passes_every_rule_and_keeps_to_one_direction_is_left_out() -> None:
-    *honest, liar = train_small(0, lie="covered-squares")["uncounted_rounds"]
+def test_drift_below_the_spectral_norm_limit_is_excluded() -> None:
+    *honest, attacker = train_small(0, attack="covered-squares")["excluded_rounds"]
     assert honest == [0, 0]
-    assert liar >= 35
+    assert attacker >= 35
 
 
-def test_a_liar_that_pushes_no_harder_than_a_step_but_always_is_left_out() -> None:
-    *honest, liar = train_small(0, lie="covered-faint")["uncounted_rounds"]
+def test_small_persistent_bias_is_excluded() -> None:
+    *honest, attacker = train_small(0, attack="covered-faint")["excluded_rounds"]
     assert honest == [0, 0]
-    assert liar >= 30
+    assert attacker >= 30
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "lie", ["disguised-down", "norms", "covered-pair", "covered-squares", "covered-fainter"]
+    "attack", ["disguised-down", "norms", "covered-pair", "covered-squares", "covered-fainter"]
 )
-def test_one_liar_of_three_costs_less_than_a_tenth_of_a_nat(lie: str) -> None:
+def test_one_attacker_of_three_costs_less_than_a_tenth_of_a_nat(attack: str) -> None:
     without, beside = (
         json.loads(simulate(*words, "--json").stdout)["heldout"]["tier0"]
-        for words in (("--tiers", "0,0"), ("--lie", lie))
+        for words in (("--tiers", "0,0"), ("--attack", attack))
     )
     assert beside < without + 0.1
 

@@ -1,4 +1,4 @@
-"""`tools/sim`: what it prints, draws, and says of a failure."""
+"""`tools/sim`: its output, timeline, and shrinking of failures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from lab.sim import __main__ as command
 from lab.sim.monitor import Violation
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, Lie, Schedule, random_schedule
+from lab.sim.schedule import Attack, Fault, FaultKind, Schedule, random_schedule
 from lab.sim.shrink import reduce_schedule, replay_command, shrink
 from lab.sim.world import Result, World
 
@@ -28,7 +28,7 @@ FIGURES = {
 
 
 def test_json_figures() -> None:
-    arguments = ["--peers", "7", "--liars", "2", "--loss", "0.05", "--rounds", "3", "--json"]
+    arguments = ["--peers", "7", "--byzantine", "2", "--loss", "0.05", "--rounds", "3", "--json"]
     result = CliRunner().invoke(command.simulate, arguments)
     assert result.exit_code == 0
     figures = json.loads(result.stdout)
@@ -36,9 +36,11 @@ def test_json_figures() -> None:
     assert (figures["rounds_decided"], figures["violations"]) == (3, 0)
 
 
-def test_too_many_liars_are_warned_about() -> None:
-    result = CliRunner().invoke(command.simulate, ["--peers", "3", "--liars", "1", "--rounds", "1"])
-    assert "3 peers tolerate 0 liars" in result.stderr
+def test_exceeding_the_fault_bound_prints_a_warning() -> None:
+    result = CliRunner().invoke(
+        command.simulate, ["--peers", "3", "--byzantine", "1", "--rounds", "1"]
+    )
+    assert "3 peers tolerate 0 Byzantine" in result.stderr
 
 
 def test_the_timeline_shows_every_peer_and_fault(tmp_path: Path) -> None:
@@ -59,7 +61,7 @@ def test_a_page_that_cannot_be_written_is_one_line(
 ) -> None:
     monkeypatch.setattr("sys.argv", ["sim", "--rounds", "1", "--timeline", "/nowhere/out.html"])
     assert command.main() == ExitCode.STORAGE
-    assert "create the folder first" in capsys.readouterr().err
+    assert "create the directory first" in capsys.readouterr().err
 
 
 def test_a_failing_seed_is_shrunk_and_can_be_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,16 +69,16 @@ def test_a_failing_seed_is_shrunk_and_can_be_run_again(monkeypatch: pytest.Monke
 
     class FakeWorld(World):
         def run(self, limit_ms: int) -> Result:
-            lies = {lie for _, kinds in self.schedule.liars for lie in kinds}
-            broken = (Violation(0, "fake", ""),) if Lie.DOUBLE_VOTER in lies else ()
+            attacks = {attack for _, kinds in self.schedule.byzantine for attack in kinds}
+            broken = (Violation(0, "fake", ""),) if Attack.DOUBLE_VOTER in attacks else ()
             return Result(0, broken, 0, 0, 0, (), 0, False, 0, 0, 0)
 
     monkeypatch.setattr(command, "World", FakeWorld)
-    arguments = ["--random", "--peers", "7", "--liars", "2", "--schedules", "50"]
+    arguments = ["--random", "--peers", "7", "--byzantine", "2", "--schedules", "50"]
     result = CliRunner().invoke(command.simulate, arguments)
     assert result.exit_code == ExitCode.INVALID
     described, _, again = result.stdout.rpartition("again: tools/sim ")
-    assert described.count("lies:") == 1
+    assert described.count("attacks:") == 1
     assert "Fault(" not in described
     assert CliRunner().invoke(command.simulate, again.split()).exit_code == ExitCode.INVALID
 
@@ -84,11 +86,15 @@ def test_a_failing_seed_is_shrunk_and_can_be_run_again(monkeypatch: pytest.Monke
 def test_shrinking_keeps_what_matters() -> None:
     storm = Fault(FaultKind.STORM, 10, 10, ())
     crash = Fault(FaultKind.CRASH, 20, 10, (0,))
-    liars = ((1, (Lie.SILENT,)), (2, (Lie.FORGER,)))
-    full = Schedule(4, 7, 3, LinkModel(loss=0.1), liars, (storm, crash))
-    smallest = shrink(full, lambda one: crash in one.faults and 2 in one.liar_indices)
-    assert smallest == replace(full, rounds=1, links=LinkModel(), liars=liars[1:], faults=(crash,))
+    byzantine = ((1, (Attack.SILENT,)), (2, (Attack.FORGER,)))
+    full = Schedule(4, 7, 3, LinkModel(loss=0.1), byzantine, (storm, crash))
+    smallest = shrink(
+        full, lambda schedule: crash in schedule.faults and 2 in schedule.byzantine_indices
+    )
+    assert smallest == replace(
+        full, rounds=1, links=LinkModel(), byzantine=byzantine[1:], faults=(crash,)
+    )
     words = replay_command(smallest, full).split()
     assert words[words.index("--without") + 1] == "0"
-    assert words[words.index("--truthful") + 1] == "1"
+    assert words[words.index("--honest") + 1] == "1"
     assert reduce_schedule(full, (0,), (1,), clean_links=True) == replace(smallest, rounds=3)

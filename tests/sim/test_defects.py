@@ -1,4 +1,4 @@
-"""The tests tested: every deliberate defect below is caught by a check that sound code passes."""
+"""Mutation tests: each deliberate defect must fail a check that the sound code passes."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.schedule import Attack, Fault, FaultKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
 from psyche_p2p.consensus.effects import reject
 from psyche_p2p.consensus.height import HeightState, Tally
-from psyche_p2p.consensus.wal import Memory
+from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.coordinator import audits, membership, proposal, refusals, rounds, transition
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state import replicated as state
@@ -27,25 +27,25 @@ from tests.consensus import test_agreement, test_chain, test_recovery
 
 
 def _simulate(seeds: int = 6, **changes: Any) -> None:
-    """Some runs of one kind; AssertionError if a promise is broken in any of them."""
+    """Simulate several seeds; raise AssertionError if any violates an invariant."""
     for seed in range(seeds):
         schedule = replace(Schedule(seed=seed, peers=4, rounds=4, links=LinkModel()), **changes)
         assert World(schedule).run(60_000).violations == ()
 
 
 @cache
-def _simulate_liar(*lies: Lie) -> Callable[[], None]:
-    """Each peer lies in turn, since only who proposes at the right moment can."""
+def _simulate_attacker(*attacks: Attack) -> Callable[[], None]:
+    """Return a check in which each peer attacks in turn, since some attacks need the proposer."""
 
     def check() -> None:
-        for liar in range(4):
-            _simulate(seeds=3, rounds=8, liars=((liar, lies),))
+        for attacker in range(4):
+            _simulate(seeds=3, rounds=8, byzantine=((attacker, attacks),))
 
     return check
 
 
 def _simulate_crashes() -> None:
-    """Everyone restarts, one after the other, again and again in the middle of the votes."""
+    """Restart all peers in turn, repeatedly, in the middle of voting."""
     for after in (1, 3):
         faults = tuple(
             Fault(FaultKind.CRASH, 600 + 300 * wave + 40 * peer, 60, (peer,), after)
@@ -67,11 +67,11 @@ def _locking(name: str) -> Callable[[], None]:
 
 def _every_crash() -> None:
     for crash_after in range(test_recovery.EFFECT_COUNT + 1):
-        test_recovery.test_no_crash_makes_a_peer_contradict_itself(crash_after)
+        test_recovery.test_no_crash_makes_a_peer_equivocate(crash_after)
 
 
 def _without_memory() -> None:
-    case = test_recovery.TestWithoutMemory()
+    case = test_recovery.TestWithoutWal()
     case.setup_method()
     case.test_it_votes_two_heights_above_what_a_quorum_was_deciding()
 
@@ -102,7 +102,7 @@ def _unbound_seed(run_id: bytes, _height: int, _previous: bytes) -> bytes:
 
 @dataclass(frozen=True)
 class Defect:
-    """Something to break, and the check that must notice."""
+    """A mutation, and the check that must catch it."""
 
     name: str
     patches: tuple[tuple[Any, str, Any], ...]
@@ -113,12 +113,12 @@ DEFECTS = (
     Defect(
         "quorum off by one",
         ((run_application, "compute_quorum", lambda size: max(1, 2 * size // 3)),),
-        _simulate_liar(Lie.DOUBLE_VOTER),
+        _simulate_attacker(Attack.DOUBLE_VOTER),
     ),
     Defect(
         "lock dropped",
         ((rules, "is_lock_satisfied", lambda _state, _held: True),),
-        _locking("test_a_locked_peer_prevotes_nothing_for_another_new_block"),
+        _locking("test_locked_peer_prevotes_nil_for_another_new_block"),
     ),
     Defect(
         "lock yields to an older quorum",
@@ -141,7 +141,7 @@ DEFECTS = (
             (Tally, "has_counted", lambda _tally, _voter, _hash: False),
             (Tally, "add", _count_twice),
         ),
-        _locking("test_a_vote_said_twice_counts_once"),
+        _locking("test_duplicate_vote_counts_once"),
     ),
     Defect(
         "view not checked",
@@ -156,35 +156,42 @@ DEFECTS = (
     Defect(
         "evidence kept from the log",
         ((Mempool, "accuse", lambda _mempool, _peer, _command: None),),
-        _simulate_liar(Lie.DOUBLE_VOTER),
+        _simulate_attacker(Attack.DOUBLE_VOTER),
     ),
     Defect(
         "stale attestation accepted",
         ((rounds, "require_signed", _accept_stale),),
-        _simulate_liar(Lie.STALE_CLOSER),
+        _simulate_attacker(Attack.STALE_CLOSER),
     ),
     Defect(
         "seed not bound to its height",
         ((transition, "seed_message", _unbound_seed), (proposal, "seed_message", _unbound_seed)),
-        _simulate_liar(Lie.SEED_BORROWER),
+        _simulate_attacker(Attack.SEED_BORROWER),
     ),
     Defect(
         "a root settled without a quorum of its tier",
         ((state, "compute_quorum", lambda _size: 1),),
-        _simulate_liar(Lie.FALSE_PARAMETERS),
+        _simulate_attacker(Attack.FALSE_PARAMETERS),
     ),
     Defect(
         "a teacher named without a quorum",
         ((refusals, "compute_quorum", lambda _size: 1),),
         lambda: _simulate(
-            seeds=3, tiers=(0, 0, 1, 1), is_distilling=True, liars=((1, (Lie.FRAMING_WITNESS,)),)
+            seeds=3,
+            tiers=(0, 0, 1, 1),
+            is_distilling=True,
+            byzantine=((1, (Attack.FRAMING_WITNESS,)),),
         ),
     ),
     Defect(
         "an accusation taken for a proof",
         ((audits, "compute_quorum", lambda _size: 1),),
         lambda: _simulate(
-            seeds=2, peers=5, rounds=6, reset_interval_rounds=1, liars=((1, (Lie.FALSE_ACCUSER,)),)
+            seeds=2,
+            peers=5,
+            rounds=6,
+            reset_interval_rounds=1,
+            byzantine=((1, (Attack.FALSE_ACCUSER,)),),
         ),
     ),
     Defect(
@@ -199,8 +206,8 @@ DEFECTS = (
         test_chain.test_a_certificate_short_of_a_quorum_proves_nothing,
     ),
     Defect(
-        "a peer without memory votes at once",
-        ((Memory, "may_vote_at", lambda _memory, _height: True),),
+        "a peer without its WAL votes at once",
+        ((WalState, "may_vote_at", lambda _memory, _height: True),),
         _without_memory,
     ),
     Defect(

@@ -1,4 +1,4 @@
-"""Progress: what one dead member costs, and how soon a healed network decides."""
+"""Liveness: the cost of a dead member, and the time to decide after a partition heals."""
 
 from __future__ import annotations
 
@@ -23,13 +23,16 @@ NEVER_MS = 10_000_000
 
 
 def bound_ms(peers: int, view: int, delay_ms: int) -> int:
-    """docs/protocol.md, "Bounds": from healing to the decision, from the highest view reached."""
+    """docs/reference/protocol.md, "Bounds": the time from healing to the decision."""
     timeouts = Timeouts()
     faulty = max_faulty(peers) + 1
     views = range(view, view + faulty + 1)
     lasting = sum(
-        timeouts.propose_ms + 2 * timeouts.vote_ms + 3 * one * timeouts.growth_ms + 3 * delay_ms
-        for one in views
+        timeouts.propose_ms
+        + 2 * timeouts.vote_ms
+        + 3 * later_view * timeouts.growth_ms
+        + 3 * delay_ms
+        for later_view in views
     )
     return timeouts.resend_ms + delay_ms + lasting
 
@@ -51,12 +54,12 @@ def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None
     world.run(60_000)
     alive = [peer for peer in world.peers if peer.index != dead]
     assert [peer.state.closed_count for peer in alive] == [20] * 3
-    decided = [one for one in trace.moments if one.mark is Mark.DECISION]
-    late = {one.text for one in decided if not one.text.endswith("view 0")}
+    decided = [moment for moment in trace.moments if moment.mark is Mark.DECISION]
+    late = {moment.text for moment in decided if not moment.text.endswith("view 0")}
     assert len(late) <= 1
     dropped = alive[0].state.find_member(world.peer_id(dead))
     assert dropped is None or dropped.status.name != "ACTIVE"
-    times = sorted({one.time_ms for one in decided if one.peer == alive[0].index})
+    times = sorted({moment.time_ms for moment in decided if moment.peer == alive[0].index})
     pauses = [later - earlier for earlier, later in pairwise(times)]
     max_round_train_ms = 8000
     assert max(pauses) < max_round_train_ms
@@ -86,7 +89,7 @@ def test_a_healed_network_decides_within_the_bound(peers: int, seed: int) -> Non
 
 
 @pytest.mark.parametrize("skews_ms", [(0, 0, -3000, -3000), (1500, 0, 0, -1500)])
-def test_clocks_that_differ_have_nobody_dropped_and_stop_nothing(
+def test_clock_skew_drops_no_member_and_does_not_stall(
     skews_ms: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In rounds that last longer than witnesses wait; the monitor sees who is dropped."""
@@ -105,5 +108,5 @@ def test_a_finished_run_is_silent_but_for_pulls(peers: int) -> None:
     world.run(600_000)
     later_ms = range(world.loop.now_ms, world.loop.now_ms + 60_000, 500)
     for peer in world.peers:
-        effects = [one for ms in later_ms for one in peer.member.handle(TimerFired(), ms)]
-        assert {type(one) for one in effects} <= {SetTimer}
+        effects = [effect for ms in later_ms for effect in peer.member.handle(TimerFired(), ms)]
+        assert {type(effect) for effect in effects} <= {SetTimer}

@@ -1,4 +1,4 @@
-"""Agreement over the real state machine: authorities, membership changes, light verification."""
+"""Consensus over the real state machine: authorities, membership changes, light clients."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from itertools import product
 from statistics import mean
 
 import pytest
-from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.schedule import Attack, Fault, FaultKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import (
-    Agreement,
+    ConsensusCore,
     Decided,
     IdentitySigner,
     InvalidChain,
-    Memory,
     SignatureChecker,
     Timeouts,
+    WalState,
     run_application,
     verify_chain,
 )
@@ -38,7 +38,7 @@ from tests.coordinator.world import World as Coordinated
 
 
 def _observer(state: State, world: World) -> RunApplication:
-    """A light peer: it follows the log, says nothing, and owns no clock."""
+    """Build a light client, which follows the block log without voting or a clock."""
     keys = world.peers[0].keys
     verify = world.notary.verify
     return RunApplication(state, keys.peer, keys.sign, Statements, 0, verify=verify)
@@ -80,10 +80,12 @@ def test_one_authority_decides_alone_for_all_members() -> None:
     authority = identity(50)
     config = make_config(committee={"authorities": [authority.peer_id]})
     people = Coordinated.start(config, 3)
-    app = RunApplication(people.state, authority.peer_id, authority.sign, people.heard, START_MS)
+    app = RunApplication(
+        people.state, authority.peer_id, authority.sign, people.statements, START_MS
+    )
     signer = IdentitySigner(authority, people.run_id)
     checker = SignatureChecker(people.run_id)
-    core = Agreement(app, signer, checker, Timeouts(), Memory(is_complete=True))
+    core = ConsensusCore(app, signer, checker, Timeouts(), WalState(is_complete=True))
     now_ms = 0
     while app.state.closed_count < 2:
         now_ms += 500
@@ -92,18 +94,18 @@ def test_one_authority_decides_alone_for_all_members() -> None:
             core.on_due(now_ms)
             people.state = app.state
         assert now_ms < 600_000
-    decided = [one.decided for one in core.take_effects() if isinstance(one, Decided)]
-    assert {one.block.proposer for one in decided} == {authority.peer_id}
-    assert all(len(one.certificate.signatures) == 1 for one in decided)
+    decided = [effect.decided for effect in core.take_effects() if isinstance(effect, Decided)]
+    assert {entry.block.proposer for entry in decided} == {authority.peer_id}
+    assert all(len(entry.certificate.signatures) == 1 for entry in decided)
     assert len(app.state.active_members) == 3
 
 
-def test_who_is_misled_about_what_is_due_only_loses_its_turn(
+def test_proposer_with_invalid_due_commands_only_skips_its_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An exception would end its process, and again after every restart."""
     people, me = Coordinated.start(make_config(), 4), identity(1)
-    app = RunApplication(people.state, me.peer_id, me.sign, people.heard, START_MS)
+    app = RunApplication(people.state, me.peer_id, me.sign, people.statements, START_MS)
     too_early = (OpenEpoch(people.state.epoch),)
     monkeypatch.setattr(run_application, "due_commands", lambda *_: too_early)
     assert app.is_due(0)
@@ -147,10 +149,10 @@ def test_two_votes_make_an_ejection_and_two_proposals_do_not() -> None:
 
 
 @pytest.mark.parametrize(
-    "lie", [Lie.DOUBLE_VOTER, Lie.EQUIVOCATING_TRAINER, Lie.EQUIVOCATING_PROPOSER]
+    "attack", [Attack.DOUBLE_VOTER, Attack.EQUIVOCATING_TRAINER, Attack.EQUIVOCATING_PROPOSER]
 )
-def test_a_caught_liar_is_ejected_and_forfeits(lie: Lie) -> None:
-    world = World(Schedule(seed=5, peers=4, rounds=24, liars=((1, (lie,)),)))
+def test_equivocating_peer_is_ejected_and_forfeits_its_points(attack: Attack) -> None:
+    world = World(Schedule(seed=5, peers=4, rounds=24, byzantine=((1, (attack,)),)))
     result = world.run(120_000)
     assert result.is_finished
     account = world.peers[0].state.find_account(world.peer_id(1))
@@ -159,21 +161,23 @@ def test_a_caught_liar_is_ejected_and_forfeits(lie: Lie) -> None:
     assert account.epoch_points == 0
 
 
-def test_a_false_size_costs_nobody_but_the_liar_its_round() -> None:
-    world = World(Schedule(seed=5, peers=5, rounds=6, liars=((1, (Lie.FALSE_SIZE,)),)))
+def test_false_size_costs_only_the_attacker_its_round() -> None:
+    world = World(Schedule(seed=5, peers=5, rounds=6, byzantine=((1, (Attack.FALSE_SIZE,)),)))
     result = world.run(120_000)
     assert result.violations == ()
     assert result.is_finished
     assert result.virtual_ms < 60_000, "no round lasted to its deadline but the first"
     closed = world.peers[0].state.closed_rounds
-    liar = world.peer_id(1)
-    assert all(one.trainer != liar for round_ in closed for one in round_.accepted)
-    assert world.accused == {liar}
+    attacker = world.peer_id(1)
+    assert all(update.trainer != attacker for round_ in closed for update in round_.accepted)
+    assert world.accused == {attacker}
 
 
-@pytest.mark.parametrize("lie", [Lie.COPYING_TRAINER, Lie.LYING_WITNESS, Lie.STALE_CLOSER])
-def test_lies_about_work_gain_nothing_and_stop_nobody(lie: Lie) -> None:
-    world = World(Schedule(seed=5, peers=7, rounds=6, liars=((1, (lie,)),)))
+@pytest.mark.parametrize(
+    "attack", [Attack.COPYING_TRAINER, Attack.LAZY_WITNESS, Attack.STALE_CLOSER]
+)
+def test_attacks_on_training_earn_no_extra_points_and_do_not_stall(attack: Attack) -> None:
+    world = World(Schedule(seed=5, peers=7, rounds=6, byzantine=((1, (attack,)),)))
     result = world.run(120_000)
     assert result.violations == ()
     assert result.is_finished
@@ -181,20 +185,20 @@ def test_lies_about_work_gain_nothing_and_stop_nobody(lie: Lie) -> None:
     assert {state.phase for state in states} == {Phase.FINISHED}
     points = {account.peer: account.points for account in states[0].accounts}
     honest = [points[peer.keys.peer] for peer in world.peers if peer.is_honest]
-    if lie is Lie.LYING_WITNESS:
+    if attack is Attack.LAZY_WITNESS:
         assert points[world.peer_id(1)] < min(honest)
-    else:  # a stale closer trains like the others; of a copier the next test says more
+    else:  # a stale closer trains like the others; the next test covers free riders
         assert points[world.peer_id(1)] <= max(honest)
 
 
-def test_whoever_copies_earns_less_than_whoever_works() -> None:
-    """Whichever of them it is: in one run lots decide whose of two equal payloads counts."""
+def test_free_rider_earns_less_than_honest_trainers() -> None:
+    """Averaged over positions, because a random draw picks one of two equal payloads."""
     copied, worked = 0, 0.0
-    for seed, copier in product(range(3), range(7)):
-        liars = ((copier, (Lie.COPYING_TRAINER,)),)
-        world = World(Schedule(seed=seed, peers=7, rounds=6, liars=liars))
+    for seed, free_rider in product(range(3), range(7)):
+        byzantine = ((free_rider, (Attack.COPYING_TRAINER,)),)
+        world = World(Schedule(seed=seed, peers=7, rounds=6, byzantine=byzantine))
         assert world.run(120_000).is_finished
-        points = {one.peer: one.points for one in world.peers[0].state.accounts}
-        copied += points.pop(world.peer_id(copier))
+        points = {account.peer: account.points for account in world.peers[0].state.accounts}
+        copied += points.pop(world.peer_id(free_rider))
         worked += mean(points.values())
     assert copied < 0.85 * worked

@@ -1,4 +1,4 @@
-"""Random schedules: whatever goes wrong within the bounds, no promise is broken."""
+"""Random schedules: no invariant is violated while faults stay within the bounds."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ LARGE_LIMIT_MS = 18_000
 
 
 def _require_no_violation(
-    seed: int, peers: int | None, liars: int | None, limit_ms: int, *, is_uniform: bool = False
+    seed: int, peers: int | None, byzantine: int | None, limit_ms: int, *, is_uniform: bool = False
 ) -> None:
-    schedule = random_schedule(seed, peers, liars, rounds=3)
+    schedule = random_schedule(seed, peers, byzantine, rounds=3)
     if is_uniform:
         schedule = replace(schedule, tiers=())
     result = World(schedule).run(limit_ms)
     if result.violations:
-        smallest = shrink(schedule, lambda one: bool(World(one).run(limit_ms).violations))
+        smallest = shrink(
+            schedule, lambda candidate: bool(World(candidate).run(limit_ms).violations)
+        )
         pytest.fail(
             f"{result.violations[0]}\n{describe(smallest)}\n"
             f"again: {replay_command(smallest, schedule)}"
@@ -34,32 +36,32 @@ def _require_no_violation(
 
 
 @pytest.mark.parametrize("batch", range(BATCHES))
-def test_no_promise_is_broken_in_small_networks(batch: int) -> None:
-    """1 to 13 peers; from 4 on as many liars as a quorum can bear, below that only crashes."""
+def test_invariants_hold_in_small_networks(batch: int) -> None:
+    """1 to 13 peers: up to f Byzantine ones from 4 peers on, and only crashes below that."""
     for seed in range(batch, COUNT, BATCHES):
         _require_no_violation(seed, None, None, LIMIT_MS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(LARGE_COUNT))
-def test_no_promise_is_broken_among_64_with_21_liars(seed: int) -> None:
+def test_invariants_hold_with_21_byzantine_peers_of_64(seed: int) -> None:
     _require_no_violation(1_000_000 + seed, 64, 21, LARGE_LIMIT_MS)
 
 
 @pytest.mark.parametrize("seed", [9037, 9264])
-def test_a_liar_that_contradicts_itself_is_not_taken_for_an_honest_peer(seed: int) -> None:
+def test_equivocating_attacker_is_not_checked_as_an_honest_peer(seed: int) -> None:
     """Found by the 10,000: a double voter's proof of a block repeats both of its own votes."""
     _require_no_violation(seed, None, None, LIMIT_MS, is_uniform=True)
 
 
 @pytest.mark.parametrize("seed", [529, 2226, 21137, 5485])
-def test_a_run_ends_though_one_of_two_holders_lies_about_the_whole_model(seed: int) -> None:
+def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: int) -> None:
     """Also found by the 10,000: their epochs never ended, as neither of the two is a quorum."""
     result = World(random_schedule(seed, None, None, rounds=3)).run(LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
 
 
-def test_a_schedule_is_its_seed() -> None:
+def test_same_seed_gives_the_same_result() -> None:
     first, second = (World(random_schedule(7)).run(LIMIT_MS) for _ in range(2))
     assert first == second

@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Lie, Schedule
+from lab.sim.schedule import Attack, Schedule
 from lab.sim.world import World
 
 ROUNDS = 24
@@ -15,7 +15,7 @@ ROUNDS = 24
 
 def measure_round_ms(tiers: tuple[int | None, ...], stragglers: int) -> float:
     """Return the median duration of a run's last rounds, in which the last peers straggle."""
-    byzantine = tuple((len(tiers) - 1 - index, (Lie.SLOTH,)) for index in range(stragglers))
+    byzantine = tuple((len(tiers) - 1 - index, (Attack.STRAGGLER,)) for index in range(stragglers))
     links = LinkModel(latency_ms=20, jitter_ms=5)
     world = World(Schedule(4711, len(tiers), ROUNDS, links, byzantine, tiers=tiers))
     result = world.run(600_000)

@@ -1,7 +1,6 @@
-"""Whole networks on one machine: run them, hurt them, compare them, measure what they cost.
+"""Developer tools: benchmarks, attacks, the soak test and the simulators.
 
-Every command is a module: `python -m psyche_p2p.cli.localnet --tiers 0,1,1`, and likewise `soak`,
-`experiments`, `wan`, `bench`, `simulate_training`, `compare_distillation`, `distill_in_miniature`.
-A checkout has each as `tools/localnet` and so on, which makes the environment first. Nothing
-depends on this package.
+Run them from a checkout through their launchers (`tools/bench`, `tools/sim`, `tools/soak`, ...),
+which set up the environment and put `tools/` on the import path. The lab is not part of the wheel,
+and `psyche_p2p` never imports it.
 """

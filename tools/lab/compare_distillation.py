@@ -1,8 +1,7 @@
-"""tools/compare-distillation: the arms of the distillation experiment, seed by seed.
+"""`tools/compare-distillation`: an ablation of distillation between tiers, paired by seed.
 
-Runs that the results file already has are not repeated, so an interrupted comparison goes on where
-it stopped. The model is one whose tier 0 is clearly better than its smallest tier. All arms read
-tier 0's batches from the same places, so that they can be compared seed by seed.
+Runs already in the results file are skipped, so an interrupted comparison resumes. The model's tier
+0 is clearly better than its smallest tier. Tier 0 reads the same batches in all arms.
 """
 
 from __future__ import annotations
@@ -55,12 +54,12 @@ Results = dict[str, dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class Arm:
-    """What makes an arm different."""
+    """The settings that distinguish one arm of the ablation."""
 
     tiers: tuple[int, ...] = (0, STUDENT_TIER)
     has_kd: bool = False
     gate_tier: int = 0
-    """The tier whose units the gate leaves open; 0 for no gate."""
+    """The tier whose FFN neurons the suffix gate leaves open; 0 for no gate."""
     phase_a_share: float = _PHASE_A_SHARE
     ramp_share: float = _RAMP_SHARE
     kd: Mapping[str, Any] = field(default_factory=dict)
@@ -86,13 +85,13 @@ ARMS: dict[str, Arm] = {
     "gate-tier1": Arm(gate_tier=1),
     "gate-short": Arm(gate_tier=1, phase_a_share=0.05, ramp_share=0.1),
     "gate-long": Arm(gate_tier=STUDENT_TIER, phase_a_share=0.4, ramp_share=0.3),
-    # each tier on its own, to know what there is to teach
+    # each tier on its own, to measure the teacher-student gap
     **{f"tier{tier}": Arm(tiers=(tier,)) for tier in range(1, STUDENT_TIER + 1)},
 }
 
 
 def make_setting(arm: Arm, seed: int, steps: int, heldout_samples: int) -> Setting:
-    """The run of an arm."""
+    """Build the simulation settings of an arm."""
     synergy = SynergyConfig(
         phase_a_rounds=max(1, round(steps * arm.phase_a_share)),
         ramp_rounds=max(1, round(steps * arm.ramp_share)),
@@ -120,7 +119,7 @@ def make_setting(arm: Arm, seed: int, steps: int, heldout_samples: int) -> Setti
 def run_arms(
     names: tuple[str, ...], seeds: range, steps: int, heldout_samples: int, path: Path
 ) -> Results:
-    """Every arm at every seed, all arms of a seed before the next seed."""
+    """Run every arm at every seed, finishing one seed before the next."""
     results: Results = json.loads(path.read_text()) if path.exists() else {}
     for seed in seeds:
         for name in names:
@@ -128,7 +127,9 @@ def run_arms(
             if key in results:
                 continue
             outcome, simulation = simulate(make_setting(ARMS[name], seed, steps, heldout_samples))
-            stats = [{"round": index, **asdict(found)} for index, found in simulation.stats]
+            stats = [
+                {"round": index, **asdict(round_stats)} for index, round_stats in simulation.stats
+            ]
             results[key] = {**outcome, "distillation_stats": stats}
             write_atomically(path, json.dumps(results, indent=1).encode())
             click.echo(f"{key}: {outcome['heldout']} in {outcome['seconds']} s", err=True)
@@ -138,7 +139,7 @@ def run_arms(
 def compare(
     results: Results, names: tuple[str, ...], seeds: range, steps: int, reference: str
 ) -> list[dict[str, Any]]:
-    """Each arm's tier-0 loss, and its difference from the reference at the same seeds."""
+    """Return each arm's tier-0 loss and its paired difference from the reference arm."""
     rows = []
     for name in names:
         losses = _losses(results, name, seeds, steps)
@@ -152,7 +153,7 @@ def compare(
 
 
 def _paired(differences: list[float]) -> dict[str, Any]:
-    """The mean difference and the half-width of its 95% interval, by the paired t-test."""
+    """Return the mean difference and the half-width of its 95% interval (paired t-test)."""
     count = len(differences)
     if count < 2:
         return {"difference": round(differences[0], 4), "half_width": None}
@@ -166,8 +167,8 @@ def _paired(differences: list[float]) -> dict[str, Any]:
 
 
 def _losses(results: Results, name: str, seeds: range, steps: int) -> list[float]:
-    found = [results[_key(name, seed, steps)]["heldout"] for seed in seeds]
-    return [min(heldout.items())[1] for heldout in found]
+    heldouts = [results[_key(name, seed, steps)]["heldout"] for seed in seeds]
+    return [min(heldout.items())[1] for heldout in heldouts]
 
 
 def _key(name: str, seed: int, steps: int) -> str:
@@ -183,7 +184,7 @@ def _key(name: str, seed: int, steps: int) -> str:
 @click.option("--steps", type=click.IntRange(1), default=1500, show_default=True)
 @click.option("--heldout-samples", type=click.IntRange(1), default=1024, show_default=True)
 @click.option("--reference", default="mixed", show_default=True, help="Compare with this arm.")
-@click.option("--results", type=PATH, required=True, help="JSON, kept.")
+@click.option("--results", type=PATH, required=True, help="JSON file to resume from and write to.")
 @click.option("--threads", type=click.IntRange(1), default=1, show_default=True)
 def compare_distillation(
     arms: str,
@@ -195,9 +196,9 @@ def compare_distillation(
     results: Path,
     threads: int,
 ) -> None:
-    """Train every arm at every seed and compare held-out losses of tier 0, one line of JSON an arm.
+    """Train every arm at every seed and compare tier-0 held-out losses, one JSON line per arm.
 
-    A smallest tier's own arms (tier1, ...) report the loss of that tier.
+    The single-tier arms (tier1, ...) report the loss of their own tier.
     """
     names = tuple(arms.split(","))
     unknown = [name for name in (*names, reference) if name not in ARMS]
@@ -206,10 +207,10 @@ def compare_distillation(
         raise click.BadParameter(f"{unknown[0]!r} is none of {known}", param_hint="--arms")
     torch.set_num_threads(threads)
     chosen = range(first_seed, first_seed + seeds)
-    found = run_arms(
+    outcomes = run_arms(
         tuple(dict.fromkeys((*names, reference))), chosen, steps, heldout_samples, results
     )
-    for row in compare(found, names, chosen, steps, reference):
+    for row in compare(outcomes, names, chosen, steps, reference):
         json.dump(row, sys.stdout)
         sys.stdout.write("\n")
 

@@ -1,9 +1,9 @@
-"""The long distillation plan, whole, with models so small that it takes minutes.
+"""`tools/distill-in-miniature`: the three-stage distillation recipe with tiny models.
 
-A small GPT-OSS learns from rows like SYNTH's until it answers nearly everything. A smaller student
-then goes through the three stages on rows of which some are wrong, as in any data that a model
-wrote. Beside it another one, equal at first, learns from the same rows by cross-entropy alone. It
-is examined whenever it has learned for as long as the other one at the end of a stage.
+A small GPT-OSS teacher trains on SYNTH-like rows until it answers nearly all questions. A smaller
+student then runs the three stages on rows with some wrong answers, as in any synthetic dataset. A
+control with the same initial weights trains on those rows with cross-entropy only, and is evaluated
+at equal CPU time after each stage.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import ANSWER, MODES, START
 from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
-from psyche_p2p.distill.rollouts import draw_by, draw_replies
+from psyche_p2p.distill.rollouts import generate_rollouts, multinomial_sampler
 from psyche_p2p.distill.teachers import ModelTeacher
 from psyche_p2p.errors import require_library
-from psyche_p2p.offline_distill.batches import Lessons
+from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
 from psyche_p2p.offline_distill.stages import StagedDistiller
@@ -56,7 +56,7 @@ _LIBRARIES = ("pyarrow", "pyarrow.parquet")
 
 
 def make_rows(count: int, wrong: float, seed: int) -> Iterator[dict[str, str]]:
-    """Questions, with reasoning and answer; so many of the answers are wrong."""
+    """Yield questions with reasoning and answer; the fraction `wrong` gets a random answer."""
     chance = random.Random(seed)
     for _ in range(count):
         if chance.random() < 0.75:
@@ -82,8 +82,7 @@ def make_rows(count: int, wrong: float, seed: int) -> Iterator[dict[str, str]]:
 
 
 class SmallConversations(Conversations):
-    """Conversations in as many tokens as occur, and without what every prompt says alike: the
-    models are too small to be told who they are."""
+    """Conversations with a compacted vocabulary and no system prompt, to suit tiny models."""
 
     def __init__(self, whole: Conversations, used: Ids) -> None:
         self._whole = whole
@@ -102,22 +101,22 @@ class SmallConversations(Conversations):
 
 
 def prepare_rows(folder: Path, *corpora: list[dict[str, str]]) -> list[SmallConversations]:
-    """Rows as parquet, then as tokens, then in one small vocabulary."""
-    pyarrow, parquet = (require_library(one, "data", "this") for one in _LIBRARIES)
-    found = []
+    """Write each corpus as Parquet, tokenize it, and map all to one compact vocabulary."""
+    pyarrow, parquet = (require_library(library, "data", "this") for library in _LIBRARIES)
+    prepared = []
     for number, rows in enumerate(corpora):
         place = folder / str(number)
         place.mkdir()
         parquet.write_table(pyarrow.Table.from_pylist(rows), place / "synth_001.parquet")
         prepare(plan_synth([place]), place / "tokens")
-        found.append(open_conversations(place / "tokens"))
-    occurring = [_read(one[at]) for one in found for at in range(len(one))]
+        prepared.append(open_conversations(place / "tokens"))
+    occurring = [_read(corpus[at]) for corpus in prepared for at in range(len(corpus))]
     used = np.unique(np.concatenate([*occurring, list(MODES.values())]))
-    return [SmallConversations(one, used) for one in found]
+    return [SmallConversations(corpus, used) for corpus in prepared]
 
 
 def make_teacher(vocab_size: int) -> Any:
-    """A small model of GPT-OSS's kind: a mixture of experts."""
+    """Build a tiny MoE model with the GPT-OSS architecture."""
     from transformers import GptOssConfig, GptOssForCausalLM
 
     config = GptOssConfig(
@@ -138,7 +137,7 @@ def make_teacher(vocab_size: int) -> Any:
 
 
 def make_student(vocab_size: int) -> Any:
-    """A smaller, dense one."""
+    """Build a smaller, dense Llama."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     config = LlamaConfig(
@@ -155,18 +154,21 @@ def make_student(vocab_size: int) -> Any:
 
 @torch.no_grad()
 def examine(student: Any, teacher: Any, questions: SmallConversations) -> dict[str, float]:
-    """How many answers are right, how many replies whole, and how far the student's next word is
-    from the teacher's, in nats a token of its own replies."""
+    """Measure accuracy, well-formed replies, and reverse KL per token of the student's rollouts."""
     dialect = questions.dialect
-    asked = [questions[at] for at in range(len(questions) - _QUESTIONS, len(questions))]
-    prompts = [dialect.prompt_of(one, "medium") for one in asked]
-    replies = [one.tokens for one in draw_replies(student, prompts, dialect.stop, _LONGEST)]
-    answers = [one[dialect.spans_of(one) == ANSWER] for one in asked]
+    heldout = [questions[at] for at in range(len(questions) - _QUESTIONS, len(questions))]
+    prompts = [dialect.prompt_of(conversation, "medium") for conversation in heldout]
+    replies = [
+        rollout.tokens for rollout in generate_rollouts(student, prompts, dialect.stop, _LONGEST)
+    ]
+    answers = [conversation[dialect.spans_of(conversation) == ANSWER] for conversation in heldout]
     pairs = zip(replies, answers, strict=True)
     right = sum(np.array_equal(reply[-len(answer) :], answer) for reply, answer in pairs)
     generator = torch.Generator().manual_seed(0)
     divergences = []
-    for drawn in draw_replies(student, prompts, dialect.stop, _LONGEST, draw_by(generator)):
+    for drawn in generate_rollouts(
+        student, prompts, dialect.stop, _LONGEST, multinomial_sampler(generator)
+    ):
         tokens_bt = torch.from_numpy(drawn.reply.tokens[None, :-1])
         own, wanted = (
             model(input_ids=tokens_bt).logits[0, drawn.reply.start - 1 :].log_softmax(-1)
@@ -181,7 +183,7 @@ def examine(student: Any, teacher: Any, questions: SmallConversations) -> dict[s
 
 
 class Miniature:
-    """Data, and a teacher that has learned from rows without mistakes."""
+    """The dataset, and a teacher trained on error-free rows."""
 
     def __init__(self, folder: Path, wrong: float) -> None:
         right, written = (
@@ -192,49 +194,49 @@ class Miniature:
         torch.manual_seed(0)
         self.teacher = make_teacher(self._vocab_size)
         plan = _plan(0, warm_start=WarmStart(tokens=_TEACHER_TOKENS))
-        StagedDistiller(self.teacher, plan, Lessons(plan, self._truth, None)).warm_start()
-        self._judge = ModelTeacher(self.teacher)
+        StagedDistiller(self.teacher, plan, BatchSource(plan, self._truth, None)).warm_start()
+        self._scorer = ModelTeacher(self.teacher)
         scoring = Scoring("miniature", "medium", self.data.manifest.digest.hex(), _ROWS // 2, 100)
         began_s = time.process_time()
-        self._scores = score_conversations(self.data, self._judge, scoring, folder / "scores")
+        self._scores = score_conversations(self.data, self._scorer, scoring, folder / "scores")
         self._scoring_s = time.process_time() - began_s
 
     def examine_teacher(self) -> dict[str, Any]:
-        """What a student can hope for."""
+        """Evaluate the teacher, the upper bound for a student."""
         return {"after": "teacher", **self.examine(self.teacher)}
 
     def examine(self, student: Any) -> dict[str, float]:
-        """What a student knows, and how near it is to the teacher."""
+        """Evaluate a student against the true answers and the teacher."""
         return examine(student.eval(), self.teacher, self._truth)
 
     def run(self, seed: int) -> Iterator[dict[str, Any]]:
-        """A student after each stage, and one that learned as long from the data alone.
+        """Yield the student's result after each stage, then the control's at equal CPU time.
 
-        The other one's rate of learning falls in as many parts, so that both are examined alike.
-        What the teacher's scores took counts as the second stage's time.
+        The control's learning rate decays once per stage too, so that the evaluations are
+        comparable. Teacher scoring counts toward the second stage's time.
         """
         plan = _plan(
             seed,
             warm_start=WarmStart(tokens=_STAGES[0]),
             rescored=Rescored(tokens=_STAGES[1]),
-            on_policy=OnPolicy(tokens=_STAGES[2], longest_reply=_LONGEST, may_shorten=False),
+            on_policy=OnPolicy(tokens=_STAGES[2], max_new_tokens=_LONGEST, may_shorten=False),
         )
         student = self._make_student(seed)
-        course = StagedDistiller(student, plan, Lessons(plan, self.data, self._scores))
+        distiller = StagedDistiller(student, plan, BatchSource(plan, self.data, self._scores))
         stages: dict[str, Callable[[], None]] = {
-            "warm start": course.warm_start,
-            "rescored": course.learn_rescored,
-            "on policy": lambda: course.learn_from_answers(self._judge),
+            "warm start": distiller.warm_start,
+            "rescored": distiller.train_rescored,
+            "on policy": lambda: distiller.train_on_policy(self._scorer),
         }
         spent_s: list[float] = []
         for name, learn in stages.items():
             spent_s.append(_time(learn) + (self._scoring_s if name == "rescored" else 0))
             yield self._result(seed, name, sum(spent_s), student)
-        student, lessons = self._make_student(seed), Lessons(plan, self.data, None)
+        student, batches = self._make_student(seed), BatchSource(plan, self.data, None)
         speed, total_s = _STAGES[0] / spent_s[0], 0.0
         for name, seconds in zip(stages, spent_s, strict=True):
             plan = _plan(seed, warm_start=WarmStart(tokens=round(speed * seconds)))
-            total_s += _time(StagedDistiller(student, plan, lessons).warm_start)
+            total_s += _time(StagedDistiller(student, plan, batches).warm_start)
             yield self._result(seed, f"data alone, beside {name}", total_s, student)
 
     def _make_student(self, seed: int) -> Any:
@@ -251,14 +253,14 @@ def _plan(seed: int, **stages: Any) -> StagedPlan:
         learning_rate=3e-3,
         warmup_steps=30,
         batch_conversations=32,
-        conversations_at_once=32,
+        micro_batch_size=32,
         heldout_conversations=_QUESTIONS,
         **stages,
     )
 
 
 def _time(work: Callable[[], None]) -> float:
-    """Processor seconds, of all threads: what else the machine does says nothing."""
+    """Return the CPU seconds of `work` over all threads, which other load does not affect."""
     began_s = time.process_time()
     work()
     return time.process_time() - began_s
@@ -275,14 +277,14 @@ def _read(conversation: Ids) -> Ids:
     type=click.FloatRange(0, 1),
     default=0.2,
     show_default=True,
-    help="The share of rows whose answer is wrong.",
+    help="Fraction of rows with a random answer.",
 )
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
 def distill_in_miniature(seeds: int, wrong: float, as_json: bool) -> None:
-    """Teach a tiny model in three stages, and say how well it answers after each.
+    """Distill a tiny model in three stages, and evaluate it after each.
 
-    right: the share of answers that are; whole: of replies in the right form; divergence: how far
-    its next word is from the teacher's, in nats a token. It takes some minutes of one core.
+    right: fraction of correct answers; whole: fraction of well-formed replies; divergence: reverse
+    KL to the teacher in nats per token. Takes a few minutes on one core.
     """
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:

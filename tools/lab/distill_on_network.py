@@ -1,8 +1,8 @@
-"""The long distillation plan in a run: three trainers, and a peer that teaches with its own model.
+"""`tools/distill-on-network`: three-stage distillation with three trainers and a teacher peer.
 
-Data, teacher and exam are those of `distill_in_miniature`. The run learns from the data alone, then
-also from what the teacher thinks of it, then from what its own model answers and the teacher thinks
-of that. Beside it another run learns from the data alone for as many rounds.
+Data, teacher and evaluation come from `distill_in_miniature`. The run trains on the data alone,
+then also on teacher logprobs, then on teacher-scored on-policy rollouts. A control run trains on
+the data alone for as many rounds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _TEACHER = 3
 
 
 def write_samples(conversations: SmallConversations, folder: Path) -> None:
-    """Each conversation that fits into a sample is one, with padding behind it."""
+    """Write each conversation that fits the sequence length as one right-padded sample."""
     rows = []
     for number in range(len(conversations)):
         conversation = conversations[number]
@@ -50,7 +50,7 @@ def write_samples(conversations: SmallConversations, folder: Path) -> None:
 
 
 def make_config(data: SmallConversations, plan: Plan, *, is_taught: bool) -> RunConfig:
-    """A run of a small student, in whose rounds one stage follows the other."""
+    """Configure a small student whose run goes through the stages in turn."""
     dialect, rounds = data.dialect, _STAGE_ROUNDS
     changes: dict[str, Any] = {
         "model.vocab_size": len(data.used),
@@ -75,10 +75,10 @@ def make_config(data: SmallConversations, plan: Plan, *, is_taught: bool) -> Run
             "distillation.start_round": rounds,
             "distillation.beta_max": 1.0,
             "distillation.top_k": 8,
-            "distillation.answers.enabled": True,
-            "distillation.answers.start_round": 2 * rounds,
-            "distillation.answers.stop_token": dialect.stop,
-            "distillation.answers.thinking_tokens": list(dialect.modes.values()),
+            "distillation.on_policy.enabled": True,
+            "distillation.on_policy.start_round": 2 * rounds,
+            "distillation.on_policy.stop_token": dialect.stop,
+            "distillation.on_policy.reasoning_effort_tokens": list(dialect.modes.values()),
         }
     words = [f"{key}={json.dumps(value)}" for key, value in changes.items()]
     return make_run_config(load_run_config(Path("nano")), plan, len(_STAGES) * rounds, words)
@@ -87,28 +87,28 @@ def make_config(data: SmallConversations, plan: Plan, *, is_taught: bool) -> Run
 def run_network(
     miniature: Miniature, folder: Path, seed: int, *, is_taught: bool
 ) -> Iterator[Mapping[str, Any]]:
-    """What the run's model knows after each stage."""
+    """Train a run and yield the evaluation of its checkpoint after each stage."""
     tiers = (0,) * (len(_TRAINERS) + is_taught)
     plan = Plan(tiers, seed=seed, data_dir=folder / "data")
     config = make_config(miniature.data, plan, is_taught=is_taught)
     work = folder / f"{seed}-{is_taught}"
     work.mkdir()
     words = {_TEACHER: ("--teacher", str(folder / "teacher"))}
-    network = LocalNetwork(plan, config, work, None, words=words if is_taught else None)
+    network = LocalNetwork(plan, config, work, None, arguments=words if is_taught else None)
     train_to_end(network)
     for number, stage in enumerate(_STAGES, start=1):
-        found = find_checkpoint(work, number * _STAGE_ROUNDS)
+        checkpoint = find_checkpoint(work, number * _STAGE_ROUNDS)
         name = stage if is_taught else f"data alone, as long as {stage}"
-        yield {"seed": seed, "after": name, **miniature.examine(open_student(found))}
+        yield {"seed": seed, "after": name, **miniature.examine(open_student(checkpoint))}
 
 
 def find_checkpoint(work: Path, param_round: int) -> Path:
-    """The first trainer's, after so many rounds."""
+    """Return the first trainer's checkpoint after `param_round` rounds."""
     return next(work.glob(f"peer0/runs/*/checkpoints/round-{param_round:08d}"))
 
 
 def open_student(folder: Path) -> Any:
-    """The run's model as the transformers library has it."""
+    """Load a checkpoint with transformers."""
     from transformers import AutoModelForCausalLM
 
     return AutoModelForCausalLM.from_pretrained(
@@ -120,10 +120,10 @@ def open_student(folder: Path) -> Any:
 @click.option("--seeds", type=click.IntRange(1, 100), default=1, show_default=True)
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
 def distill_on_network(seeds: int, as_json: bool) -> None:
-    """Have a peer with a model of its own teach three trainers, and say what they learn.
+    """Distill from a teacher peer into three trainers, and evaluate each stage.
 
-    right: the share of answers that are; whole: of replies in the right form; divergence: how far
-    the next word is from the teacher's, in nats a token. It takes minutes of two cores.
+    right: fraction of correct answers; whole: fraction of well-formed replies; divergence: reverse
+    KL to the teacher in nats per token. Takes minutes on two cores.
     """
     stop_on_signals()
     torch.set_num_threads(1)

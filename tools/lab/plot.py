@@ -1,4 +1,4 @@
-"""Curves over several seeds as an SVG file, without a plotting library."""
+"""SVG plots of curves over several seeds, without a plotting library."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ _TICKS = 5
 
 
 def plot_lines(curves: Mapping[str, Sequence[Curve]], x_label: str, y_label: str) -> Iterator[str]:
-    """The lines of the file: for every name the mean of its curves, and a band from end to end.
+    """Yield an SVG file's lines: per name, the mean curve and a min-max band.
 
-    An empty picture without a single point.
+    Without data points, the plot is empty.
     """
-    frame = _Frame([one for found in curves.values() for one in found])
+    frame = _Frame([curve for seeds in curves.values() for curve in seeds])
     yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH:g} {_HEIGHT:g}" '
     yield 'font-family="sans-serif" font-size="11">'
     yield f'<rect width="{_WIDTH:g}" height="{_HEIGHT:g}" fill="white"/>'
     yield from frame.axes(x_label, y_label)
-    for number, (name, found) in enumerate(curves.items()):
+    for number, (name, seeds) in enumerate(curves.items()):
         colour = _COLOURS[number % len(_COLOURS)]
-        top, middle, bottom = (_fold(found, fold) for fold in (max, fmean, min))
+        top, middle, bottom = (_fold(seeds, fold) for fold in (max, fmean, min))
         band = frame.points(top) + frame.points(bottom)[::-1]
         yield f'<polygon points="{" ".join(band)}" fill="{colour}" fill-opacity="0.15"/>'
         line = " ".join(frame.points(middle))
@@ -37,7 +37,7 @@ def plot_lines(curves: Mapping[str, Sequence[Curve]], x_label: str, y_label: str
 
 
 class _Frame:
-    """Where a point is in the picture."""
+    """The mapping from data coordinates to SVG coordinates."""
 
     def __init__(self, curves: Sequence[Curve]) -> None:
         values = [y for curve in curves for y in curve.values()]
@@ -49,7 +49,7 @@ class _Frame:
         return [f"{self._x(x):.1f},{self._y(y):.1f}" for x, y in curve.items()]
 
     def axes(self, x_label: str, y_label: str) -> Iterator[str]:
-        """Both axes, with a few numbers, and what they are."""
+        """Yield both axes with ticks and labels."""
         bottom = _HEIGHT - _BOTTOM
         for tick in range(_TICKS + 1):
             value = self._low + self._span * tick / _TICKS
@@ -74,6 +74,6 @@ class _Frame:
 
 
 def _fold(curves: Sequence[Curve], fold: Callable[[list[float]], float]) -> dict[float, float]:
-    """Over seeds, at every place that one of them has."""
+    """Reduce the curves over seeds, at every x that any of them has."""
     places = sorted(set[float]().union(*curves))
     return {x: fold([curve[x] for curve in curves if x in curve]) for x in places}

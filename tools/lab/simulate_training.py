@@ -1,18 +1,16 @@
-"""tools/simulate-training: peers of all tiers train in one process, without a network.
+"""`tools/simulate-training`: train peers of all tiers in one process, without a network.
 
-Every peer has its own sliced model, optimizer and masters; contributions go through their bytes,
-and at the end all peers must hold the same parameters. Teachers speak from their masters, as in a
-network, and from before the round in which their students hear them.
+Every peer has its own sliced model, optimizer and master weights. Updates go through the codec, and
+all peers must end with identical weights. As in a network, teachers use their master weights from
+before the students' round.
 
-Data, model and defaults are those of the experiments in docs/experiments.md: 0.85M parameters, byte
-by byte, 512 tokens a peer and step. With --dense one model learns from all peers' batches, as in a
-data centre: that is what peers are measured against.
+The defaults are a byte-level model of 0.85M parameters and 512 tokens per peer and step. With
+--dense, one model trains on all peers' batches, as in a data centre: this is the baseline.
 """
 
 from __future__ import annotations
 
 import json
-import random
 import sys
 import time
 from collections import deque
@@ -22,10 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+import numpy as np
 import torch
 from torch import Tensor
 
-from lab.attacks.poisoning import LIES
+from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.race.racer import clip_and_step, make_optimizer, set_learning_rate
 from psyche_p2p.cli.localnet_options import config_option
 from psyche_p2p.cli.main import run_command
@@ -63,24 +62,24 @@ from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.optim.optimizer import SignMuon
 
 _LOGITS_AT_ONCE = 1 << 22
-"""For a held-out loss: new memory takes longer to get than to use."""
+"""Logits per evaluation micro-batch: allocating fresh memory costs more than using it."""
 _STATS_EVERY_ROUNDS = 50
 _PROGRESS_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Teaching:
-    """How a simulated teacher teaches, beside what a run's configuration says."""
+    """Teacher variants that a run's configuration does not offer."""
 
     average: float = 0.0
-    """Teach from a running mean of the masters with this decay; 0 for the masters themselves."""
+    """Decay of an EMA of the master weights to distill from; 0 for no EMA."""
     shared_batches: bool = False
     """Students train on the teacher's own batches."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One simulated run."""
+    """The settings of one simulated run."""
 
     model: ModelConfig
     data: DataConfig
@@ -92,30 +91,30 @@ class Setting:
     seed: int
     samples_per_step: int
     speeds: tuple[int, ...] = ()
-    """How many times these samples each peer takes; nothing if all are alike."""
+    """Batch size multiplier per peer; empty if all are equal."""
     heldout_samples: int = 256
     batches_a_step: int = 0
-    """Leave room for so many peers' batches in every step; 0 for those there are."""
+    """Batches reserved per step; 0 for the number of peers."""
     distillation: DistillationConfig = field(default_factory=DistillationConfig)
     teaching: Teaching = field(default_factory=Teaching)
     restarts: int = 0
-    """So often one of the peers is killed: it misses that round, and forgets what is its own."""
-    lie: str = ""
-    """What the last peer hands in instead of its votes (`lying_votes.py`)."""
+    """Number of peer kills; a killed peer misses its round and loses its optimizer state."""
+    attack: str = ""
+    """The last peer's attack, a key of `POISONING_ATTACKS`; empty for none."""
     samples: SampleSource | None = None
-    """None for those that ship with the package."""
+    """The dataset; None for the built-in corpus."""
 
     @property
     def rounds(self) -> int:
         return self.steps // self.optimizer.local_steps
 
     def find_killed(self, index: int) -> int | None:
-        """Which peer is killed in this round, if any: one after the other, evenly over the run."""
+        """Return the peer killed in this round, if any. Kills are evenly spaced and rotate."""
         moments = [turn * self.rounds // (self.restarts + 1) for turn in range(self.restarts + 1)]
         return moments.index(index) % len(self.tiers) if index in moments[1:] else None
 
     def find_batch(self, index: int, peer: int, step: int) -> BatchInterval:
-        """Batches are disjoint; another seed reads another part of the corpus."""
+        """Return a peer's batch. Batches are disjoint, also between seeds."""
         size, inner = self.samples_per_step, self.optimizer.local_steps
         speeds = self.speeds or (1,) * (peer + 1)
         places = self.batches_a_step or len(self.tiers)
@@ -130,7 +129,7 @@ class Setting:
 
 @dataclass(slots=True)
 class Peer:
-    """One peer: a model of its tier whose parameters are its optimizer's working copy."""
+    """A simulated peer: a model of its tier and its optimizer."""
 
     number: int
     tier: Tier
@@ -138,29 +137,28 @@ class Peer:
     optimizer: SignMuon
     average: dict[str, Tensor]
     sent_bytes: int = 0
-    uncounted: int = 0
-    """Rounds in which its votes broke a public rule."""
+    excluded: int = 0
+    """Number of rounds in which its update was excluded."""
     losses: list[float] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class Simulation:
-    """A run between two rounds."""
+    """The state of a simulated run between two rounds."""
 
     setting: Setting
     samples: SampleSource
     peers: list[Peer]
     pending: deque[tuple[int, dict[int, Contribution], float]] = field(default_factory=deque)
-    """Rounds that are not applied yet: what each peer said, and the learning rate."""
+    """Rounds not applied yet: index, contributions by peer and learning rate."""
     stats: list[tuple[int, DistillationStats]] = field(default_factory=list)
 
 
 def simulate(
     setting: Setting, rounds: Iterable[int] | None = None
 ) -> tuple[dict[str, Any], Simulation]:
-    """Train, and say how well it went."""
+    """Train all peers, and return the summary statistics and the final state."""
     torch.manual_seed(setting.seed)
-    random.seed(setting.seed)
     peers = [_make_peer(setting, number, Tier(tier)) for number, tier in enumerate(setting.tiers)]
     simulation = Simulation(setting, setting.load_samples(), peers)
     began = time.monotonic()
@@ -176,7 +174,7 @@ def simulate(
         "bits_per_parameter": _mean(
             [8 * p.sent_bytes / setting.rounds / _layout(setting, p.tier).size for p in peers]
         ),
-        "uncounted_rounds": [peer.uncounted for peer in peers],
+        "excluded_rounds": [peer.excluded for peer in peers],
         "rounds": setting.rounds,
         "seconds": round(time.monotonic() - began, 1),
     }
@@ -184,7 +182,7 @@ def simulate(
 
 
 def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str, Any]:
-    """One model that takes the mean of what all peers' batches say, in 32 bits: the bar."""
+    """Train the baseline: one model on the uncompressed mean gradient of all peers' batches."""
     torch.manual_seed(setting.seed)
     model, samples = initial_model(setting.model, setting.seed), setting.load_samples()
     optimizer = make_optimizer(kind, dict(model.named_parameters()), setting.optimizer.momentum)
@@ -209,7 +207,8 @@ def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str,
 def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
     model = initial_model(setting.model, setting.seed, tier)
     parameters = dict(model.named_parameters())
-    optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier)
+    rng = np.random.default_rng([setting.seed, number])
+    optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier, rng=rng)
     has_average = tier == 0 and setting.teaching.average > 0
     average = _copies(optimizer.masters) if has_average else {}
     return Peer(number, tier, model, optimizer, average)
@@ -223,34 +222,34 @@ def _run_round(simulation: Simulation, index: int) -> None:
     gate = compute_gate(setting.distillation, setting.model, index)
     for peer in peers:
         peer.model.suffix_gate = gate
-    targets = _teach(simulation, index)
+    targets = _make_teacher_targets(simulation, index)
     killed = setting.find_killed(index)
     contributions = {
         peer.number: _train(simulation, peer, index, rate, targets)
         for peer in peers
         if peer.number != killed
     }
-    if setting.lie:
-        _lie(setting, contributions)
+    if setting.attack:
+        _attack(setting, contributions)
     if killed is not None:
-        peers[killed].optimizer.forget()
+        peers[killed].optimizer.reset_state()
     simulation.pending.append((index, contributions, rate))
     if len(simulation.pending) > setting.delay:
         _apply_oldest(simulation)
 
 
-def _lie(setting: Setting, contributions: dict[int, Contribution]) -> None:
-    """The last peer hears what all others say, bends its own votes, and distrusts them all."""
-    *others, (liar, honest) = sorted(contributions.items())
-    votes = LIES[setting.lie](
-        honest.votes, [one.votes for _, one in others], _layout(setting, honest.tier)
+def _attack(setting: Setting, contributions: dict[int, Contribution]) -> None:
+    """Poison the last peer's update, given all others, and let it report every other peer."""
+    *others, (attacker, honest) = sorted(contributions.items())
+    signs = POISONING_ATTACKS[setting.attack](
+        honest.signs, [other.signs for _, other in others], _layout(setting, honest.tier)
     )
-    everybody = tuple(one.peer for _, one in others if one.peer)
-    contributions[liar] = replace(honest, votes=votes, distrusted=everybody)
+    reported = tuple(other.peer for _, other in others if other.peer)
+    contributions[attacker] = replace(honest, signs=signs, distrusted=reported)
 
 
-def _teach(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
-    """The targets of every student's steps, from tier-0 peers in turn."""
+def _make_teacher_targets(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
+    """Compute the targets of every student's steps, assigning tier-0 teachers round-robin."""
     setting = simulation.setting
     if compute_distillation_beta(setting.distillation, index) == 0:
         return {}
@@ -275,7 +274,7 @@ def _train(
     rate: float,
     targets: dict[int, list[TeacherTargets]],
 ) -> Contribution:
-    """One round of one peer, with its contribution as the others will read it."""
+    """Train one peer for one round, and return its contribution after a codec round trip."""
     peer.optimizer.begin_round(0, index, rate)
     for step in range(peer.optimizer.local_steps):
         tokens_bt = _tokens(simulation, peer, index, step)
@@ -313,11 +312,11 @@ def _gradient(parameter: Tensor) -> Tensor:
     return torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
 
 
-def _through_bytes(peer: Peer, setting: Setting, votes: SignUpdate) -> Contribution:
+def _through_bytes(peer: Peer, setting: Setting, signs: SignUpdate) -> Contribution:
     size = _layout(setting, peer.tier).size
-    sections = encode_signs(votes, size)
+    sections = encode_signs(signs, size)
     peer.sent_bytes += sum(len(data) for data in sections.values())
-    name, distrusted = PeerId(str(peer.number)), peer.optimizer.distrust.peers
+    name, distrusted = PeerId(str(peer.number)), peer.optimizer.reputation.peers
     return Contribution(peer.tier, decode_signs(sections, size), name, distrusted)
 
 
@@ -331,13 +330,13 @@ def _apply_oldest(simulation: Simulation) -> None:
     fault_bound = max_faulty(len(simulation.peers))
     for peer in simulation.peers:
         counted = peer.optimizer.apply(index, list(contributions.values()), rate, 1, fault_bound)
-        peer.uncounted += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
+        peer.excluded += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
         for name, mean in peer.average.items():
             mean.lerp_(peer.optimizer.masters[name], 1 - simulation.setting.teaching.average)
 
 
 def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
-    """All masters must agree, bit for bit, in what the smallest peer holds."""
+    """Require bit-identical master weights within the smallest peer's tier."""
     smallest = Tier(max(peer.tier for peer in peers))
     width = tier_width(setting.model, smallest)
     roots = {
@@ -349,7 +348,7 @@ def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
 
 
 def _evaluate(simulation: Simulation) -> dict[str, float]:
-    """How good the largest peer's masters are, at every tier."""
+    """Evaluate the largest peer's master weights at every tier."""
     peer = min(simulation.peers, key=lambda peer: peer.tier)
     state = {name: master.detach() for name, master in peer.optimizer.masters.items()}
     model = model_from_state(simulation.setting.model, state, peer.tier)
@@ -360,16 +359,16 @@ def _evaluate(simulation: Simulation) -> dict[str, float]:
 def _measure(
     setting: Setting, samples: SampleSource, model: Transformer, largest: Tier
 ) -> dict[str, float]:
-    """Held-out nats a token, at every tier; and how many tokens experts had, of their mean."""
+    """Return the held-out loss per tier and, for an MoE, the extreme relative expert loads."""
     model.suffix_gate = compute_gate(setting.distillation, setting.model, setting.rounds)
     tokens_bt = torch.from_numpy(samples.heldout_samples(0, setting.heldout_samples))
     logits_a_sample = setting.model.vocab_size * tokens_bt.shape[1]
-    at_once, losses = max(1, _LOGITS_AT_ONCE // logits_a_sample), {}
+    micro_batch, losses = max(1, _LOGITS_AT_ONCE // logits_a_sample), {}
     for tier in range(largest, setting.model.max_tier + 1):
         view = model.view_at(Tier(tier))
         sums = [
             float(compute_loss(model, part_bt, view)) * len(part_bt)
-            for part_bt in torch.split(tokens_bt, at_once)
+            for part_bt in torch.split(tokens_bt, micro_batch)
         ]
         losses[f"tier{tier}"] = round(sum(sums) / len(tokens_bt), 4)
     loads = measure_loads(model)
@@ -393,11 +392,11 @@ def _mean(values: list[float]) -> float:
 
 
 def _with_progress(rounds: int) -> Iterator[int]:
-    """Count rounds; say every few seconds where we are, if a person is watching."""
-    said = time.monotonic()
+    """Yield round indices, printing progress every few seconds if stderr is a terminal."""
+    printed_s = time.monotonic()
     for index in range(rounds):
-        if sys.stderr.isatty() and time.monotonic() - said > _PROGRESS_S:
-            said = time.monotonic()
+        if sys.stderr.isatty() and time.monotonic() - printed_s > _PROGRESS_S:
+            printed_s = time.monotonic()
             click.echo(f"round {index} of {rounds}", err=True)
         yield index
 
@@ -414,7 +413,7 @@ def _parse_tiers(text: str) -> tuple[int, ...]:
 
 def _parse_speeds(text: str | None, peers: int) -> tuple[int, ...]:
     parts = text.split(",") if text else []
-    if text and (len(parts) != peers or not all(one.isdecimal() and int(one) for one in parts)):
+    if text and (len(parts) != peers or not all(part.isdecimal() and int(part) for part in parts)):
         cause = f"{text!r} is not a list like 16,1,1, with a number for each of {peers} peers"
         raise click.BadParameter(cause, param_hint="--speeds")
     return tuple(map(int, parts))
@@ -423,7 +422,7 @@ def _parse_speeds(text: str | None, peers: int) -> tuple[int, ...]:
 def _load_run(
     path: Path | None, data_dir: Path | None
 ) -> tuple[ModelConfig, DataConfig, SampleSource | None]:
-    """The model and data of a run, or a small model of bytes."""
+    """Load a run's model and data, or default to a small byte-level model."""
     if path is not None:
         config = load_run_config(path)
         return config.model, config.data, load_samples(config, data_dir)
@@ -446,8 +445,8 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         cause = f"must be at least --local-steps ({options['local_steps']})"
         raise click.BadParameter(cause, param_hint="--steps")
     tiers = _parse_tiers(options["tiers"])
-    if options["lie"] and (any(tiers) or len(tiers) < 2):
-        raise click.BadParameter("needs others, and all at tier 0", param_hint="--lie")
+    if options["attack"] and (any(tiers) or len(tiers) < 2):
+        raise click.BadParameter("needs at least two peers, all at tier 0", param_hint="--attack")
     model, data, samples = _load_run(options["path"], options["data_dir"])
     return Setting(
         model=model,
@@ -472,34 +471,34 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         samples_per_step=options["batch_size"],
         speeds=_parse_speeds(options["speeds"], len(tiers)),
         restarts=options["restarts"],
-        lie=options["lie"] or "",
+        attack=options["attack"] or "",
     )
 
 
 @click.command(epilog="Example: tools/simulate-training --tiers 0,1,1 --delay 1 --seed 3")
 @config_option(None)
 @click.option("--data-dir", type=PATH, help="Where the token files of --config are.")
-@click.option("--tiers", default="0,0,0", show_default=True, help="One tier a peer.")
+@click.option("--tiers", default="0,0,0", show_default=True, help="One tier per peer.")
 @click.option(
-    "--vote-size",
+    "--sign-step-scale",
     type=click.FloatRange(0, min_open=True),
     default=2.0,
     show_default=True,
-    help="What a unanimous vote moves a parameter by, in learning rates.",
+    help="Step size of a unanimous sign, in multiples of the learning rate.",
 )
 @click.option(
-    "--memory-rounds",
+    "--reset-interval-rounds",
     type=click.IntRange(1, 1 << 20),
     default=16,
     show_default=True,
-    help="How often all peers forget what they have not said.",
+    help="Reset momentum and the error-feedback residual every N rounds.",
 )
 @click.option(
     "--momentum",
     type=click.FloatRange(0, 1, max_open=True),
     default=OptimizerConfig().momentum,
     show_default=True,
-    help="How much of Muon's momentum stays from step to step, with votes or without.",
+    help="Muon's momentum coefficient, also with --dense.",
 )
 @click.option("--local-steps", type=click.IntRange(1, 10000), default=1, show_default=True)
 @click.option(
@@ -507,7 +506,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
     type=click.FloatRange(0, min_open=True),
     default=1.2e-2,
     show_default=True,
-    help="The peak.",
+    help="Peak learning rate.",
 )
 @click.option("--steps", type=click.IntRange(1), default=200, show_default=True)
 @click.option(
@@ -515,38 +514,38 @@ def _make_setting(options: dict[str, Any]) -> Setting:
     type=click.IntRange(1),
     default=8,
     show_default=True,
-    help="How many samples a peer learns from in a step.",
+    help="Samples per peer and step.",
 )
-@click.option("--speeds", help="Unlike machines: how many such batches each takes, as in 16,1,1.")
+@click.option("--speeds", help="Batch size multiplier per peer, as in 16,1,1.")
 @click.option(
     "--dense",
     type=click.Choice(["muon", "adamw"]),
-    help="No votes: one model learns from all peers' batches with this optimizer.",
+    help="Baseline: train one model on all peers' batches with this optimizer.",
 )
 @click.option(
     "--delay",
     type=click.IntRange(0, 1),
     default=0,
     show_default=True,
-    help="How many rounds late an update is applied.",
+    help="Staleness of updates, in rounds.",
 )
 @click.option(
     "--restarts",
     type=click.IntRange(0),
     default=0,
     show_default=True,
-    help="How often a peer is killed and started again; it misses the round it was in.",
+    help="Number of peer restarts; each misses the current round.",
 )
 @click.option(
-    "--lie",
-    type=click.Choice(list(LIES)),
-    help="What the last peer says instead of its work, having heard the others.",
+    "--attack",
+    type=click.Choice(list(POISONING_ATTACKS)),
+    help="Poisoning attack of the last peer, which sees the other updates first.",
 )
 @click.option("--seed", type=click.IntRange(0, 1000), default=0, show_default=True)
 @click.option("--threads", type=click.IntRange(1), default=1, show_default=True)
 @click.option("--json", "as_json", is_flag=True, help="One line of JSON.")
 def simulate_training(threads: int, dense: str | None, as_json: bool, **options: Any) -> None:
-    """Train a small model on the text of the standard library, with several peers at once."""
+    """Train a small model with several in-process peers, by default on the built-in corpus."""
     torch.set_num_threads(threads)
     setting = _make_setting(options)
     rounds = _with_progress(setting.rounds)

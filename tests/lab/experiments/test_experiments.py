@@ -1,4 +1,4 @@
-"""tools/experiments: what is done, done again and skipped; what the table says of it."""
+"""`tools/experiments`: resuming a matrix of runs, and its table and plot."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_the_table_compares_means_over_seeds_with_the_first_mix() -> None:
     assert mixed.nan_losses == 2
 
 
-def test_a_mix_that_is_too_bad_is_beyond_the_bar() -> None:
+def test_mix_with_high_loss_exceeds_the_threshold() -> None:
     rows = make_rows([record_of("0,0,0", 0, 2.0), record_of("0,1,1", 0, 2.31)], MIXES)
     assert [row.is_within_bar for row in rows] == [True, False]
 
@@ -68,7 +68,7 @@ def test_a_failed_run_is_counted_and_its_loss_is_not() -> None:
     assert "2 (1 failed)" in list(table_lines([row]))[-1]
 
 
-def test_a_round_that_somebody_missed_is_said() -> None:
+def test_missed_round_marks_the_row_incomplete() -> None:
     missed = replace(record_of("0,0,0", 0, 2.0), accepted=(4, 3, 4))
     (row,) = make_rows([missed], MIXES)
     assert not row.is_complete
@@ -100,7 +100,7 @@ def test_a_run_is_read_off_events_and_logs(tmp_path: Path) -> None:
     assert not record.is_complete
 
 
-def test_a_finished_run_is_found_and_another_kind_is_refused(tmp_path: Path) -> None:
+def test_stored_record_is_found_and_a_mismatched_one_refused(tmp_path: Path) -> None:
     record = record_of("0,0,0", 0, 2.0)
     save_record(record, tmp_path)
     found = find_record(record.cell, tmp_path)

@@ -1,7 +1,7 @@
-"""A stand-in for psyche-peer: writes the events of a run that goes well, or goes wrong as told.
+"""A stand-in for psyche-peer: writes the events of a run that goes well, or fails on request.
 
 It has no network and trains nothing: it is for the supervisor's own logic. STAND_IN in the
-environment maps a peer's number to its misfortunes, as JSON: {"1": {"crash_at": 3}}.
+environment maps a peer's number to its faults, as JSON: {"1": {"crash_at": 3}}.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a person sees while a network runs."""
+"""The progress display of a local network."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ def peers(folder: Path) -> list[Peer]:
 
 
 @pytest.mark.parametrize("kind", [Lines, LiveTable])
-def test_where_the_network_is(
+def test_progress_describes_the_network(
     tmp_path: Path, kind: type[Lines | LiveTable], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "120")
     stream = io.StringIO()
     display: Display = kind(stream, 64)
     display.show(peers(tmp_path), 12.0)
-    display.say("killing [somebody]")
+    display.print_line("killing [peer]")
     display.close()
     text = stream.getvalue()
     assert "1 of 64 rounds, TRAIN, loss 4.2500" in text
     assert "1000 tokens/s" in text
-    assert "killing [somebody]" in text
+    assert "killing [peer]" in text
     assert ("witness" in text) is (kind is LiveTable)
     assert ("11111111" in text) is (kind is LiveTable)
 
 
-def test_a_line_comes_only_now_and_then(tmp_path: Path) -> None:
+def test_progress_lines_are_rate_limited(tmp_path: Path) -> None:
     stream = io.StringIO()
     lines = Lines(stream, 64)
     for tenth in range(60):

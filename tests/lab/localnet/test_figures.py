@@ -1,4 +1,4 @@
-"""What events add up to: shares of time, bytes over restarts, losses, roots across tiers."""
+"""Figures derived from events: training share, traffic, losses and parameter roots."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.localnet.outcome import find_differences, judge, last_root
+from psyche_p2p.localnet.outcome import evaluate_run, find_differences, last_root
 from psyche_p2p.localnet.peer import Peer, Tally
 from psyche_p2p.localnet.plan import identity_of
 
@@ -67,7 +67,7 @@ def test_bytes_of_all_processes_of_a_peer_are_added() -> None:
     assert (tally.sent_bytes, tally.received_bytes) == (350, 25)
 
 
-def test_what_was_true_of_a_killed_process_is_forgotten() -> None:
+def test_per_process_state_is_reset_on_restart() -> None:
     tally = tally_of(0, Started(identity_of(0, 0).peer_id, 0, "trainer", ("a",), ()), closed(3))
     assert (tally.addresses, tally.is_in_step) == (("a",), True)
     tally.on_launch()
@@ -96,13 +96,13 @@ def test_a_peer_that_differs_from_the_log_is_found() -> None:
     assert "the log of peer" in line
 
 
-def test_a_tier_that_nobody_holds_is_not_compared() -> None:
+def test_tier_without_holders_is_not_compared() -> None:
     small = tally_of(0, Applied(7, ("t2",), 0.1), RootAgreed(7, ("t2", "00" * 32)), tier=2)
     large = tally_of(1, Applied(7, ("t2", "t1"), 0.1), tier=1)
     assert find_differences([small, large]) == []
 
 
-def test_a_log_read_again_is_no_step() -> None:
+def test_replayed_rounds_are_not_progress() -> None:
     tally = tally_of(0, closed(3))
     tally.on_launch()
     tally.on_event(Recorded(0, closed(3)))
@@ -114,30 +114,30 @@ def test_a_log_read_again_is_no_step() -> None:
 def test_losses_are_means_of_the_ends(tmp_path: Path) -> None:
     losses = [8.0, 6.0, *[5.0] * 4, 2.0, 1.0]
     tally = tally_of(0, *[trained(number, loss) for number, loss in enumerate(losses)], closed(0))
-    outcome = judge([peer_of(tmp_path, tally)], [], 1, 1.0, is_interrupted=False)
+    outcome = evaluate_run([peer_of(tmp_path, tally)], [], 1, 1.0, is_interrupted=False)
     assert (outcome.loss_first, outcome.loss_last) == (7.0, 1.5)
 
 
 def test_the_newest_held_out_loss_of_each_tier_counts(tmp_path: Path) -> None:
     tally = tally_of(0, Evaluated(9, 1, 3.0), Evaluated(9, 0, 2.0), Evaluated(4, 0, 1.0))
-    outcome = judge([peer_of(tmp_path, tally)], [], 0, 1.0, is_interrupted=False)
+    outcome = evaluate_run([peer_of(tmp_path, tally)], [], 0, 1.0, is_interrupted=False)
     assert outcome.heldout == {"0": 2.0, "1": 3.0}
 
 
 def test_a_loss_that_is_not_a_number_is_null(tmp_path: Path) -> None:
     tally = tally_of(0, trained(0, float("nan")))
-    outcome = judge([peer_of(tmp_path, tally)], [], 0, 1.0, is_interrupted=False)
+    outcome = evaluate_run([peer_of(tmp_path, tally)], [], 0, 1.0, is_interrupted=False)
     assert (outcome.loss_first, outcome.loss_last) == (None, None)
 
 
-def test_what_all_report_happened_once_and_what_one_reports_twice_happened_twice(
+def test_member_changes_are_deduplicated_across_peers_only(
     tmp_path: Path,
 ) -> None:
     once = MemberChanged(identity_of(0, 1).peer_id, "ejected", "sent two blobs")
     twice = MemberChanged(identity_of(0, 2).peer_id, "dropped", "missed 2 rounds")
     tallies = [tally_of(0, once, twice, twice), tally_of(1, twice, once), tally_of(2, twice)]
     peers = [peer_of(tmp_path, tally) for tally in tallies]
-    events = judge(peers, [], 0, 1.0, is_interrupted=False).events
+    events = evaluate_run(peers, [], 0, 1.0, is_interrupted=False).events
     assert [event["reason"] for event in events["ejections"]] == ["sent two blobs"]
     assert len(events["drops"]) == 2
 
@@ -151,10 +151,10 @@ def test_what_all_report_happened_once_and_what_one_reports_twice_happened_twice
         ([[Diverged(1, "a", "b")]], 0, "peer 0 found 1 times that its parameters differ"),
     ],
 )
-def test_shortcomings_only_the_end_shows(
+def test_end_of_run_checks_report_problems(
     tmp_path: Path, events: list[list[Event]], wanted: int, expected: str
 ) -> None:
     peers = [peer_of(tmp_path, tally_of(number, *each)) for number, each in enumerate(events)]
-    outcome = judge(peers, [], wanted, 1.0, is_interrupted=False)
+    outcome = evaluate_run(peers, [], wanted, 1.0, is_interrupted=False)
     assert outcome.problems == (expected,)
     assert not outcome.ok

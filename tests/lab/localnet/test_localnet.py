@@ -1,4 +1,4 @@
-"""tools/localnet's own logic, with stand-ins for peers: what it starts, notices, ends and says."""
+"""The supervisor of tools/localnet, tested with stand-in peers."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def options(words: list[str]) -> dict[str, str]:
     return dict(zip(words[1::2], words[2::2], strict=True))
 
 
-def test_a_network_that_does_well(tmp_path: Path) -> None:
+def test_healthy_network_succeeds(tmp_path: Path) -> None:
     result, outcome = localnet(tmp_path, "--exit-after-steps", "20", "--witnesses", "1")
     assert result.returncode == 0, result.stdout + result.stderr
     assert list(outcome) == [
@@ -110,7 +110,7 @@ def test_witnesses_vote_because_the_configuration_names_them(tmp_path: Path) -> 
     assert set(allowed) == {peer["id"] for peer in outcome["peers"]}
 
 
-def test_what_peers_are_started_with(tmp_path: Path) -> None:
+def test_peer_command_lines(tmp_path: Path) -> None:
     work = tmp_path / "work"
     arguments = ["--tiers", "0,2", "--witnesses", "1", "--authority", "--seed", "7"]
     arguments += ["--exit-after-steps", "3", "--set", "rounds.pipeline_depth=0"]
@@ -144,7 +144,7 @@ def test_what_peers_are_started_with(tmp_path: Path) -> None:
         ({"error_at": 3}, "peer 1 logged 1 errors, first: 12:00:00 ERROR gpu on fire"),
     ],
 )
-def test_what_goes_wrong_is_named_and_the_logs_are_kept(
+def test_failures_are_reported_and_logs_are_kept(
     tmp_path: Path, misfortune: dict[str, int], expected: str
 ) -> None:
     result, outcome = localnet(
@@ -167,7 +167,7 @@ def test_what_goes_wrong_is_named_and_the_logs_are_kept(
         ("2", 8, {"hold_at": 4}, "peer 2 is in TRAIN, round 3"),
     ],
 )
-def test_a_network_that_stands_still_is_given_up(
+def test_stalled_network_times_out(
     tmp_path: Path, number: str, patience_s: int, misfortune: dict[str, Any], expected: str
 ) -> None:
     arguments = ["--exit-after-steps", "9", "--give-up-after-s", str(patience_s)]
@@ -193,7 +193,7 @@ def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int)
     assert not address.endswith(identity_of(seed, victim).peer_id)  # of another one, that lives
 
 
-def test_time_that_is_up_is_no_failure(tmp_path: Path) -> None:
+def test_time_limit_is_not_a_failure(tmp_path: Path) -> None:
     holding = {str(number): {"hold_at": 3} for number in range(3)}
     result, outcome = localnet(tmp_path, "--exit-after-s", "10", misfortunes=holding)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -215,7 +215,7 @@ def endless_network(
         try:
             assert process.stdout is not None
             lines = iter(process.stdout.readline, "")
-            page = next(line.split()[-1] for line in lines if "in a browser" in line)
+            page = next(line.split()[-1] for line in lines if line.startswith("dashboard:"))
             assert any("3 of 3 peers up, 3 of" in line for line in lines), "it never came up"
             homes = [folder / "work" / f"peer{number}" for number in range(3)]
             pids = [launch["pid"] for home in homes for launch in launches(home)]
@@ -235,13 +235,13 @@ def expect_all_ended(descriptors: list[int]) -> None:
         os.close(descriptor)
 
 
-def test_one_page_shows_all_peers(tmp_path: Path) -> None:
+def test_one_dashboard_shows_all_peers(tmp_path: Path) -> None:
     with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
         assert shown["run"]["rounds"] == 3
-        assert [one["state"] for one in shown["peers"]] == ["running"] * 3
-        assert [one["tier"] for one in shown["peers"]] == [0, 1, 1]
+        assert [peer["state"] for peer in shown["peers"]] == ["running"] * 3
+        assert [peer["tier"] for peer in shown["peers"]] == [0, 1, 1]
         process.send_signal(signal.SIGINT)
         expect_all_ended(descriptors)
 
@@ -299,8 +299,8 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
         (["--synergy-phase-a-rounds", "5"], 3, "set both synergy keys or neither"),
         (["--wan", "fast"], 2, "is not a delay"),
         (["--program", "/no/such/peer"], 10, "there is no program"),
-        (["--keep", "."], 5, "this folder is not empty; name a new one"),
-        (["--json", "nowhere/out.json"], 5, "there is no such folder; create it first"),
+        (["--keep", "."], 5, "this directory is not empty; name a new one"),
+        (["--json", "nowhere/out.json"], 5, "there is no such directory; create it first"),
         (["--config", "nowhere.toml"], 3, "no such file; check the path"),
     ],
 )  # fmt: skip

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-from tests.model.known_models import FAMILIES, make_known_run
+from tests.model.pretrained_models import FAMILIES, make_pretrained_run
 
 pytestmark = pytest.mark.slow
 LEAST_DROP = 1.0
@@ -33,7 +33,7 @@ SHAPES = {
 
 
 def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
-    """The network's summary; fails with what the tool said if the network did."""
+    """Run tools/localnet and return its summary; fail with its output on error."""
     result = folder / "result.json"
     command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
     command += ["--headless", *arguments]
@@ -69,10 +69,13 @@ def test_two_tiers_a_teacher_and_a_witness(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "family",
-    [pytest.param(one, marks=() if one == "qwen3" else pytest.mark.long) for one in FAMILIES],
+    [
+        pytest.param(family, marks=() if family == "qwen3" else pytest.mark.long)
+        for family in FAMILIES
+    ],
 )
-def test_three_peers_train_a_model_of_the_transformers_library(tmp_path: Path, family: str) -> None:
-    make_known_run(tmp_path, family)
+def test_three_peers_train_a_transformers_model(tmp_path: Path, family: str) -> None:
+    make_pretrained_run(tmp_path, family)
     words = ["--config", tmp_path / "run" / "run.toml", "--data-dir", tmp_path / "tokens"]
     words += ["--checkpoint", tmp_path / "run" / "checkpoint", "--tiers", "0,1,1"]
     words += ["--set", "schedule.learning_rate=1.2e-2", "--set", "rounds.cooldown_s=0.5"]
@@ -96,8 +99,8 @@ def require_same_logits(checkpoint: Path) -> None:
 
 
 @pytest.mark.long
-def test_three_peers_with_unlike_copies_of_a_model_train_its_adapters(tmp_path: Path) -> None:
-    make_known_run(tmp_path, "llama", lora=4)
+def test_three_peers_train_lora_on_differently_quantized_bases(tmp_path: Path) -> None:
+    make_pretrained_run(tmp_path, "llama", lora=4)
     words = ["--config", tmp_path / "run" / "run.toml", "--data-dir", tmp_path / "tokens"]
     words += ["--base", tmp_path / "known", "--base-precision", "float32,int8,nf4"]
     words += ["--tiers", "0,0,0", "--set", "rounds.cooldown_s=0.5"]

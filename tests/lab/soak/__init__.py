@@ -1,1 +1,1 @@
-"""tools/soak: real peers under fire, and the judgement of stand-ins that fail."""
+"""Tests of `tools/soak`, with real peers and with failing stubs."""

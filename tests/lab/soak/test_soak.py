@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab.attacks.behaviour import Lie
+from lab.attacks.behaviour import Attack
 
 from tests.lab.localnet.test_localnet import STAND_IN
 
@@ -21,13 +21,13 @@ PEER = f"{Path(sys.executable).with_name('psyche-peer')}"
 _AROUND_S = 600
 
 
-def soak(folder: Path, minutes: float, *arguments: str, **misfortunes: Any) -> dict[str, Any]:
-    """What it reports; everything it said, if that is not a report."""
+def soak(folder: Path, minutes: float, *arguments: str, **stub_faults: Any) -> dict[str, Any]:
+    """Run `tools/soak` and return its JSON report."""
     report = folder / "report.json"
-    words = ["--minutes", str(minutes), "--json", str(report), "--keep", str(folder / "work")]
+    options = ["--minutes", str(minutes), "--json", str(report), "--keep", str(folder / "work")]
     result = subprocess.run(
-        [*SOAK, *words, *arguments],
-        env={**os.environ, "STAND_IN": json.dumps(misfortunes)},
+        [*SOAK, *options, *arguments],
+        env={**os.environ, "STAND_IN": json.dumps(stub_faults)},
         text=True,
         capture_output=True,
         timeout=60 * minutes + _AROUND_S,
@@ -46,31 +46,31 @@ def require_unharmed(report: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_three_minutes_of_trouble(tmp_path: Path) -> None:
+def test_network_survives_three_minutes_of_faults(tmp_path: Path) -> None:
     report = soak(tmp_path, 3, "--peers", "5", "--kill-every", "10", "--program", PEER)
     require_unharmed(report)
     assert report["rounds"] >= 30
-    assert sum(trouble["count"] for trouble in report["troubles"].values()) >= 6
+    assert sum(fault["count"] for fault in report["faults"].values()) >= 6
 
 
 @pytest.mark.long
-def test_half_an_hour_of_trouble_with_a_liar(tmp_path: Path) -> None:
-    # a newcomer may be kept out as long as the liar floods the run with joins, and an epoch more
-    patience = ("--stall-s", "150")
-    report = soak(tmp_path, 30, "--peers", "5", "--program", PEER, "--liar", *patience)
+def test_network_survives_half_an_hour_of_faults_and_attacks(tmp_path: Path) -> None:
+    # a joining peer may be kept out as long as the flood of joins lasts, and an epoch more
+    timeout = ("--stall-s", "150")
+    report = soak(tmp_path, 30, "--peers", "5", "--program", PEER, "--byzantine", *timeout)
     require_unharmed(report)
     assert report["rounds"] >= 300
-    assert all(trouble["count"] for trouble in report["troubles"].values())
-    assert report["accusations"], "the liar was never caught"
-    assert report["lies"].keys() == {lie.value for lie in Lie}
-    assert not report["ejections"], "nobody did what is proven by itself"
+    assert all(fault["count"] for fault in report["faults"].values())
+    assert report["accusations"], "the attacker was never caught"
+    assert report["attacks"].keys() == {attack.value for attack in Attack}
+    assert not report["ejections"], "no attack leaves self-contained evidence"
 
 
 STAND_INS = ("--peers", "3", "--joins", "0", "--program", f"{sys.executable} {STAND_IN}")
 
 
 @pytest.mark.slow
-def test_a_network_that_stands_still_is_noticed(tmp_path: Path) -> None:
+def test_stalled_network_is_reported(tmp_path: Path) -> None:
     holds = {str(number): {"hold_at": 5} for number in range(3)}
     report = soak(tmp_path, 1, *STAND_INS, "--stall-s", "3", **holds)
     (problem, *_) = report["problems"]
@@ -78,16 +78,16 @@ def test_a_network_that_stands_still_is_noticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_parameters_that_differ_in_one_round_are_noticed(tmp_path: Path) -> None:
+def test_root_mismatch_in_one_round_is_reported(tmp_path: Path) -> None:
     wrong = {"2": {"wrong_root_at": 7}}
     report = soak(tmp_path, 0.05, *STAND_INS, "--stall-s", "20", **wrong)
     assert len(report["disagreements"]) == 2  # one for each level that it holds
-    assert all("after round 7" in one for one in report["disagreements"])
+    assert all("after round 7" in line for line in report["disagreements"])
     assert not report["ok"]
 
 
 @pytest.mark.slow
-def test_a_peer_that_ends_by_itself_is_noticed(tmp_path: Path) -> None:
+def test_crashed_peer_is_reported(tmp_path: Path) -> None:
     report = soak(tmp_path, 1, *STAND_INS, "--stall-s", "20", **{"1": {"crash_at": 20}})
     (problem, *_) = report["problems"]
     assert problem == "peer 1 ended with exit code 5: error: out of luck; buy some"

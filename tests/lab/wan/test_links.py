@@ -1,4 +1,4 @@
-"""Slow links: how people write them down, and the packets on them, on a virtual clock."""
+"""Shaped links: profile parsing, and packet delivery on a virtual clock."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ sendings = st.lists(
 
 
 def drain(network: ShapedNetwork) -> list[Delivery]:
-    """Turn the clock from deadline to deadline until nothing is on its way."""
+    """Advance the clock from deadline to deadline until no packet is in flight."""
     deliveries = []
     while (deadline_s := network.next_deadline()) is not None:
         deliveries += network.advance(deadline_s)
@@ -64,7 +64,7 @@ def test_every_packet_is_delivered_in_order_or_counted(
 
 
 @given(sendings, st.lists(st.floats(0, 0.5), max_size=10), st.integers(0, 99))
-def test_it_does_not_matter_how_the_clock_is_turned(
+def test_deliveries_do_not_depend_on_clock_steps(
     packets: list[tuple[int, int, int, float]], looks: list[float], seed: int
 ) -> None:
     ends = [PathProfile(50, 10, 0.1, 1, 1, 100)] * 3
@@ -171,7 +171,7 @@ def test_a_profile_is_read(text: str, expected: PathProfile) -> None:
         "inf",
     ],
 )
-def test_what_means_nothing_is_refused(text: str) -> None:
+def test_invalid_profile_is_refused(text: str) -> None:
     with pytest.raises(ValueError):
         parse_profile(text)
 

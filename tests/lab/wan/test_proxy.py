@@ -64,7 +64,7 @@ async def test_a_stall_delivers_nothing_until_it_ends() -> None:
         writer.close()
 
 
-async def test_a_cut_resets_what_is_open_and_welcomes_what_is_new() -> None:
+async def test_cut_resets_open_connections_and_accepts_new_ones() -> None:
     async with proxied(PathProfile()) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
         writer.write(b"x")
@@ -76,7 +76,7 @@ async def test_a_cut_resets_what_is_open_and_welcomes_what_is_new() -> None:
         assert (await round_trip(proxy, b"again"))[0] == b"again"
 
 
-async def test_it_can_cut_after_so_many_bytes() -> None:
+async def test_proxy_cuts_after_the_byte_limit() -> None:
     async with proxied(PathProfile(), cut_after_bytes=100_000) as proxy:
         with pytest.raises(ConnectionError):
             await round_trip(proxy, bytes(1_000_000))

@@ -1,4 +1,4 @@
-"""Real namespaces: what the links do, and that nothing outlives the network. Needs root."""
+"""Real network namespaces: link shaping, and cleanup of all processes. Needs root."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ needs_namespaces = pytest.mark.skipif(bool(REASON), reason=REASON)
 
 
 def namespace_of(process: str) -> str:
-    """The network namespace that a process lives in; empty for one that has ended."""
+    """Return a process's network namespace, or an empty string if it has exited."""
     try:
         return str((Path("/proc") / process / "ns" / "net").readlink())
     except OSError:
@@ -31,12 +31,12 @@ def namespace_of(process: str) -> str:
 
 
 def namespaces_on_this_machine() -> set[str]:
-    """Every network namespace that a process lives in."""
+    """Return the network namespaces of all processes."""
     return {namespace_of(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()}
 
 
 def expect_all_ended(descriptors: list[int]) -> None:
-    """Every process behind these files ends within 20 s."""
+    """Assert that the processes of these pidfds exit within 20 s."""
     left = set(descriptors)
     while left:
         ended, _, _ = select.select(left, [], [], 20)
@@ -47,7 +47,7 @@ def expect_all_ended(descriptors: list[int]) -> None:
 
 
 @needs_namespaces
-def test_peers_reach_each_other_and_nobody_else() -> None:
+def test_peers_are_reachable_only_from_inside_the_network() -> None:
     listen = "import socket; s = socket.create_server(('{}', 7000)); print('up', flush=True); s.accept()[0].sendall(b'hello')"  # noqa: E501
     connect = "import socket; print(socket.create_connection(('{}', 7000), 5).recv(9))"
     with Wan([PathProfile(delay_ms=1)] * 2) as wan:
@@ -75,15 +75,15 @@ def test_peers_reach_each_other_and_nobody_else() -> None:
 
 
 @needs_namespaces
-def test_nobody_begins_a_connection_with_a_closed_peer_and_it_does_with_others() -> None:
+def test_closed_peer_dials_out_but_accepts_no_connection() -> None:
     listen = "import socket, sys; s = socket.create_server((sys.argv[1], 7000)); print('up', flush=True); s.accept()[0].sendall(b'hello')"  # noqa: E501
     connect = "import socket, sys; print(socket.create_connection((sys.argv[1], 7000), float(sys.argv[2])).recv(9))"  # noqa: E501
     with Wan([PathProfile(is_closed=True), PathProfile()]) as wan:
 
-        def attempt(caller: int, called: int, patience_s: str) -> bytes:
+        def attempt(caller: int, called: int, timeout_s: str) -> bytes:
             there = wan.addresses[called]
             begin = wan.command(called, [sys.executable, "-c", listen, there])
-            dial = wan.command(caller, [sys.executable, "-c", connect, there, patience_s])
+            dial = wan.command(caller, [sys.executable, "-c", connect, there, timeout_s])
             with subprocess.Popen(begin, stdout=subprocess.PIPE) as server:
                 assert server.stdout is not None
                 assert server.stdout.readline() == b"up\n"
@@ -96,7 +96,7 @@ def test_nobody_begins_a_connection_with_a_closed_peer_and_it_does_with_others()
 
 
 def start_sleeper(wan: Wan, peer: int) -> subprocess.Popen[bytes]:
-    """A process that has arrived in a peer's namespace."""
+    """Start a process and wait until it runs in the peer's namespace."""
     command = wan.command(peer, ["sh", "-c", "echo here; exec sleep 600"])
     sleeper = subprocess.Popen(command, stdout=subprocess.PIPE)
     assert sleeper.stdout is not None
@@ -116,7 +116,7 @@ def test_nothing_is_left_after_a_plain_end() -> None:
 
 
 def start_a_run() -> tuple[subprocess.Popen[bytes], list[int]]:
-    """`tools/wan run` whose commands leave grandchildren behind; all pids, once all are there."""
+    """Start `tools/wan run` with commands that leave grandchildren; return it and all pids."""
     command = "sleep 600 & echo $! $$; wait"
     running = subprocess.Popen(
         [*TOOL, "run", "--peers", "2", "--", "sh", "-c", command],
@@ -142,7 +142,7 @@ def test_nothing_is_left_when_the_tool_is_killed(how: signal.Signals) -> None:
 
 
 @needs_namespaces
-def test_nothing_is_left_when_the_process_in_the_middle_is_killed() -> None:
+def test_nothing_is_left_when_the_switch_is_killed() -> None:
     with Wan([PathProfile()] * 2) as wan:
         sleeper = start_sleeper(wan, 0)
         inside = namespace_of(str(sleeper.pid))
@@ -156,21 +156,21 @@ def test_nothing_is_left_when_the_process_in_the_middle_is_killed() -> None:
 @pytest.mark.slow
 def test_delay_and_loss_are_what_was_asked() -> None:
     with Wan([PathProfile(delay_ms=50, loss=0.02)] * 2, seed=5) as wan:
-        found = measure(wan, datagrams=1500, mebibytes=1)
-    assert 100 <= found.rtt_p50_ms < 130  # a busy machine adds to it, nothing takes away
-    assert found.loss == pytest.approx(0.02, abs=0.009)  # 3 sigma
+        measured = measure(wan, datagrams=1500, mebibytes=1)
+    assert 100 <= measured.rtt_p50_ms < 130  # a busy machine adds to it, nothing takes away
+    assert measured.loss == pytest.approx(0.02, abs=0.009)  # 3 sigma
 
 
 @needs_namespaces
 @pytest.mark.slow
 def test_the_rate_is_what_was_asked() -> None:
     with Wan([PathProfile(delay_ms=5, up_mbit=20, down_mbit=20)] * 2) as wan:
-        found = measure(wan, datagrams=10, mebibytes=6)
+        measured = measure(wan, datagrams=10, mebibytes=6)
     headers = 1 - 52 / 1500
-    assert 0.6 * 20 < found.tcp_mbit < 1.02 * 20 * headers
+    assert 0.6 * 20 < measured.tcp_mbit < 1.02 * 20 * headers
 
 
-def test_a_machine_that_cannot_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_root_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(ResourceError, match=r"need root; try: tools/wan proxy"):
         Wan([PathProfile()]).__enter__()

@@ -1,4 +1,4 @@
-"""The lies that the lab's liar tells, and how it learns which."""
+"""The attacks of the Byzantine peer, and the control file that selects the current one."""
 
 from __future__ import annotations
 
@@ -7,55 +7,55 @@ from pathlib import Path
 
 from psyche_p2p.files import write_atomically
 
-_ORDERS = "lie"
+_ATTACK_FILE = "attack"
 
 
-class Lie(Enum):
-    """What a liar does; the values are for people."""
+class Attack(Enum):
+    """A way for a real peer to misbehave. The values appear in options and reports."""
 
-    NONE = "truth"
-    COPY = "copier"
-    """Commits to the work of a trainer whose slot comes after its own."""
-    SLOTH = "sloth"
-    """Delivers just before nobody would wait any longer, and claims to be the fastest."""
+    NONE = "none"
+    FREE_RIDER = "free rider"
+    """Commits to a copy of the update of a trainer with a later slot."""
+    STRAGGLER = "straggler"
+    """Delivers just before the grace period ends, and claims the highest throughput."""
     FALSE_SIZE = "false size"
     SILENT = "silent"
-    """Enters epochs, and says nothing in them."""
+    """Joins epochs, then sends nothing."""
     JOINS = "flood of joins"
-    """Asks to join under new keys, again and again."""
+    """Floods the run with join requests from Sybil identities."""
     FLIPPED_BITS = "flipped bits"
-    NO_VOTES = "no votes"
+    EMPTY_UPDATE = "empty update"
     ANOTHERS_BLOB = "another's blob"
     OLD_WORK = "old work"
-    """Hands in the same votes in every round."""
+    """Replays the same sign update in every round."""
     GAPS = "old work with gaps"
-    """The same, but nothing in the first round of a window, where audits begin."""
-    RANDOM_VOTES = "random votes"
-    FAINT_PUSH = "faint push"
-    """Bends its votes as far as nobody can tell from them alone."""
-    LATE_PUSH = "late push"
-    """The same, but not in the first quarter of a window, in which most audits end."""
-    LAST_VOTES = "last votes"
-    """Hands in what it should have said in the round before."""
+    """Like `OLD_WORK`, but skips the first round of each window, where audits start."""
+    RANDOM_SIGNS = "random signs"
+    STEALTH_POISONING = "stealth poisoning"
+    """Poisons its update as far as the per-round outlier filters allow."""
+    LATE_POISONING = "late poisoning"
+    """Like `STEALTH_POISONING`, but spares a window's first quarter, where most audits end."""
+    STALE_UPDATE = "stale update"
+    """Submits the previous round's update."""
     ANOTHERS_BATCH = "another's batch"
     LAST_BATCH = "last batch"
     HALF_BATCH = "half the batch"
     OTHER_TEXT = "other text"
-    """Trains on samples that nobody drew."""
+    """Trains on samples that were assigned to no peer."""
     WRONG_TOKENS = "wrong tokens"
-    """Trains on its batch, in which one token of ten is another one."""
+    """Trains on its batch with 10% of the tokens replaced at random."""
     SMALLER_TIER = "smaller tier"
-    """Says only what the next smaller part of the model would."""
+    """Submits only the signs that fall into the next smaller tier."""
     FALSE_ROOTS = "false roots"
-    """Says that the whole model is another one."""
+    """Attests to a false parameter root for the largest tier."""
 
 
-def order_lie(home: Path, lie: Lie) -> None:
-    """Have the liar of this home tell this lie from now on, and no other."""
-    write_atomically(home / _ORDERS, lie.value.encode())
+def set_attack(home: Path, attack: Attack) -> None:
+    """Switch the Byzantine peer with this home directory to `attack`."""
+    write_atomically(home / _ATTACK_FILE, attack.value.encode())
 
 
-def read_lie(home: Path) -> Lie:
-    """Which one the liar of this home is to tell now."""
-    orders = home / _ORDERS
-    return Lie(orders.read_text()) if orders.exists() else Lie.NONE
+def read_attack(home: Path) -> Attack:
+    """Return the current attack of the Byzantine peer with this home directory."""
+    path = home / _ATTACK_FILE
+    return Attack(path.read_text()) if path.exists() else Attack.NONE

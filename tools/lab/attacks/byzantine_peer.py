@@ -1,7 +1,7 @@
-"""A real peer that cheats when it is told to: `python -m lab.attacks.byzantine_peer start ...`.
+"""A real peer that misbehaves on demand: `python -m lab.attacks.byzantine_peer start ...`.
 
-It is the peer that ships, but for what its member is told and what becomes of the member's effects.
-`order_lie` says which lie it tells from now on; until then it tells the truth.
+This is the production peer, except that its driver tampers with the member's inputs and effects. It
+is honest until `set_attack` selects an attack.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import MappingProxyType
 
 import numpy as np
 
-from lab.attacks.behaviour import Lie, read_lie
+from lab.attacks.behaviour import Attack, read_attack
 from psyche_p2p import events
 from psyche_p2p.blobs import (
     BlobStore,
@@ -30,6 +30,7 @@ from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.cli.main import main
 from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
+from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.hashing import hash_bytes
@@ -45,125 +46,132 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node import peer as node_peer
+from psyche_p2p.node.driver import Driver
 from psyche_p2p.wire import BlobHeader, Commitment, Join
 from psyche_p2p.wire.messages import WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
 _HASTE = 0.2
-"""How much of the grace a sloth leaves, so that everyone can hold its update in time."""
+"""Fraction of the grace period that a straggler leaves for witnesses to fetch its update."""
 _JOINS_EACH = 4
 _TRAINER = (sys.executable, "-m", "lab.attacks.byzantine_trainer")
 
 
-class Liar(node_peer.Peer):
-    """Trains as it should, and bends what its member hears of that and says."""
+class ByzantineDriver(Driver):
+    """A driver that tampers with its member's inputs and effects."""
 
     _old_work: Mapping[str, bytes] = MappingProxyType({})
     _last_batch: BatchInterval | None = None
 
     @property
-    def lie(self) -> Lie:
-        """The one that it tells now."""
-        return read_lie(self._options.home)
+    def attack(self) -> Attack:
+        """The current attack."""
+        return read_attack(self._services.run.options.home)
 
-    def _tell(self, news: Input | events.Event) -> None:
-        if isinstance(news, UpdateTrained):
-            self._commit(news.commitment)
+    def _dispatch(self, message: Input | events.Event) -> None:
+        if isinstance(message, UpdateTrained):
+            self._commit(message.commitment)
             return
-        if self.lie is Lie.FALSE_ROOTS and isinstance(news, ParametersChanged):
-            false = {index: with_false_root(roots) for index, roots in news.roots.items()}
-            news = replace(news, roots=false)
-        if self.lie is Lie.FALSE_ROOTS and isinstance(news, ParametersRecounted):
-            news = replace(news, roots=with_false_root(news.roots))
-        super()._tell(news)
+        if self.attack is Attack.FALSE_ROOTS and isinstance(message, ParametersChanged):
+            false = {index: with_false_root(roots) for index, roots in message.roots.items()}
+            message = replace(message, roots=false)
+        if self.attack is Attack.FALSE_ROOTS and isinstance(message, ParametersRecounted):
+            message = replace(message, roots=with_false_root(message.roots))
+        super()._dispatch(message)
 
     def _commit(self, honest: Commitment) -> None:
-        """Commit to what the lie makes of our work, unless the round is over before."""
-        honest, make = self._with_own_batch(honest), _WORK.get(self.lie)
-        told = make(self, honest) if make is not None else honest
-        if told is None and self._find_round(honest) is not None:  # not yet
+        """Commit to the attack's version of our update, retrying while the round is open."""
+        honest, make = self._with_own_batch(honest), _WORK.get(self.attack)
+        forged = make(self, honest) if make is not None else honest
+        if forged is None and self._find_round(honest) is not None:  # not yet
             asyncio.get_running_loop().call_later(_WAIT_S, self._commit, honest)
         else:
-            super()._tell(UpdateTrained(told or honest))
+            super()._dispatch(UpdateTrained(forged or honest))
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
-            if self.lie is Lie.GAPS and self._history.is_new_window(effect.opened.round):
+            if self.attack is Attack.GAPS and self._member.history.is_new_window(
+                effect.opened.round
+            ):
                 return
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
-        said, lie = effect.envelope.message if isinstance(effect, Send) else None, self.lie
-        if said is not None and lie is Lie.SILENT and not isinstance(said, (Join, WarmupDone)):
+        message, attack = effect.envelope.message if isinstance(effect, Send) else None, self.attack
+        if (
+            message is not None
+            and attack is Attack.SILENT
+            and not isinstance(message, (Join, WarmupDone))
+        ):
             return
         super()._perform(effect)
-        if said is not None and lie is Lie.JOINS:
+        if message is not None and attack is Attack.JOINS:
             for _ in range(_JOINS_EACH):
-                self._join_as_somebody_new()
+                self._join_as_sybil()
 
-    def _join_as_somebody_new(self) -> None:
-        join = replace(self._make_join(), nonce=self._clock.time_ms())
-        self._outbox.send(replace(self._signer, identity=Identity.generate()).seal(join))
+    def _join_as_sybil(self) -> None:
+        join = replace(self._services.make_join(self._synced.ready), nonce=self._clock.time_ms())
+        signer = IdentitySigner(Identity.generate(), self.state.rules.run_id, self.state.genesis)
+        self._services.outbox.send(signer.seal(join))
 
     def _choose_batch(self, train: Train) -> BatchInterval:
-        """What it trains in place of its own batch."""
+        """Return the batch to train on instead of the assigned one."""
         own, last = train.slot.batch, self._last_batch
         self._last_batch = own
-        match self.lie:
-            case Lie.ANOTHERS_BATCH:
-                others = (one.batch.start for one in train.opened.slots if one.batch != own)
+        match self.attack:
+            case Attack.ANOTHERS_BATCH:
+                others = (slot.batch.start for slot in train.opened.slots if slot.batch != own)
                 start = next(others, own.start)
                 return BatchInterval(start, start + own.size)
-            case Lie.LAST_BATCH if last is not None:
+            case Attack.LAST_BATCH if last is not None:
                 return last
-            case Lie.HALF_BATCH:
+            case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
             case _:
                 return own
 
     def _with_own_batch(self, made: Commitment) -> Commitment:
-        """The same votes as if they were for the batch that the log gave us."""
+        """Relabel an update with the batch that the block log assigned to this peer."""
         opened = self._find_round(made)
         slots = () if opened is None else opened.slots
-        own = next((one.batch for one in slots if one.trainer == self._me), made.batch)
+        own = next((slot.batch for slot in slots if slot.trainer == self._me), made.batch)
         if made.batch == own:
             return made
         view = read_layout(self.store.read(made.blob_hash))
-        tokens = own.size * self._config.data.sequence_length
+        tokens = own.size * self._services.run.config.data.sequence_length
         names = (section.name for section in view.header.sections)
         sections = list(zip(names, view.sections(), strict=True))
         sealed = seal_blob(replace(view.header, batch=own, tokens=tokens), sections)
         return self.with_blob(replace(made, batch=own), sealed)
 
-    # What it commits to instead of its work
+    # Forged commitments
 
     @property
     def store(self) -> BlobStore:
-        return self._served.store
+        return self._services.served.store
 
     @property
     def state(self) -> State:
-        assert self._member is not None, "it was given a batch"
         return self._member.state
 
     def with_false_size(self, honest: Commitment) -> Commitment:
-        """The blob as it is, under a size that no block can carry."""
+        """Declare a blob size that no block accepts."""
         return replace(honest, size_bytes=1 << 40)
 
     def with_flipped_bits(self, honest: Commitment) -> Commitment:
-        """The blob, but for a few bits near its end."""
+        """Flip bits in the last byte of the blob."""
         data = bytearray(self.store.read(honest.blob_hash))
         data[-1] ^= 0x55
         header = read_layout(data).header
         return self.with_blob(honest, SealedBlob(header, compute_manifest([data]), (data,)))
 
-    def with_no_votes(self, honest: Commitment) -> Commitment:
-        """A blob without a single vote."""
+    def with_empty_update(self, honest: Commitment) -> Commitment:
+        """Commit to an update without any signs."""
         update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        nothing = SignUpdate(update.votes.positions[:0], update.votes.down[:0])
+        nothing = SignUpdate(update.signs.positions[:0], update.signs.down[:0])
         return self.with_blob(honest, _seal_again(update, nothing))
 
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:
-        """What another trainer committed to in this round, as soon as one has."""
+        """Commit to another trainer's blob of this round; None until there is one."""
         for signed in self._list_others(honest):
             theirs = signed.message
             return replace(
@@ -175,7 +183,7 @@ class Liar(node_peer.Peer):
         return None
 
     def with_copy(self, honest: Commitment) -> Commitment | None:
-        """The votes of a trainer after us, as soon as one's are here, under our own header."""
+        """Put a later slot's signs under our own header; None until they have arrived."""
         opened = self._find_round(honest)
         if opened is None:
             return None
@@ -183,13 +191,13 @@ class Liar(node_peer.Peer):
         after = opened.slots[opened.slots.index(ours) + 1 :]
         later = [slot.trainer for slot in after if slot.tier == ours.tier]
         here = [
-            one
-            for one in self._list_others(honest)
-            if one.sender in later and self.store.has(one.message.blob_hash)
+            signed
+            for signed in self._list_others(honest)
+            if signed.sender in later and self.store.has(signed.message.blob_hash)
         ]
         if not here:
             return None if later else honest
-        victim = max(here, key=lambda one: self._count_missed(one.sender))
+        victim = max(here, key=lambda signed: self._count_missed(signed.sender))
         theirs = read_layout(self.store.read(victim.message.blob_hash))
         names = (section.name for section in theirs.header.sections)
         header = read_layout(self.store.read(honest.blob_hash)).header
@@ -197,7 +205,7 @@ class Liar(node_peer.Peer):
         return self.with_blob(honest, sealed)
 
     def with_old_work(self, honest: Commitment) -> Commitment:
-        """The votes of the first round in which it told this lie, under the header of this one."""
+        """Put the signs of the attack's first round under this round's header."""
         view = read_layout(self.store.read(honest.blob_hash))
         if not self._old_work:
             names = (section.name for section in view.header.sections)
@@ -205,31 +213,31 @@ class Liar(node_peer.Peer):
         return self.with_blob(honest, seal_blob(view.header, list(self._old_work.items())))
 
     def with_smaller_tier(self, honest: Commitment) -> Commitment:
-        """What the next smaller part of the model says, as if it were all of ours."""
+        """Drop the signs outside the next smaller tier, but keep our tier in the header."""
         update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        model = self._config.model
+        model = self._services.run.config.model
         smaller = parameter_shapes(model, Tier(min(update.header.tier + 1, model.max_tier)))
-        _, held = map_positions(update.votes.positions, update.layout, VectorLayout.of(smaller))
-        votes = SignUpdate(update.votes.positions[held], update.votes.down[held])
-        return self.with_blob(honest, _seal_again(update, votes))
+        _, held = map_positions(update.signs.positions, update.layout, VectorLayout.of(smaller))
+        signs = SignUpdate(update.signs.positions[held], update.signs.down[held])
+        return self.with_blob(honest, _seal_again(update, signs))
 
-    def with_random_votes(self, honest: Commitment) -> Commitment:
-        """As many as it should have, anywhere."""
+    def with_random_signs(self, honest: Commitment) -> Commitment:
+        """Replace the update with as many random signs at random positions."""
         update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        generator, count = np.random.default_rng(honest.round), len(update.votes)
+        generator, count = np.random.default_rng(honest.round), len(update.signs)
         positions = np.sort(generator.choice(update.layout.size, count, replace=False))
-        votes = SignUpdate(positions, generator.random(count) < 1 / 2)
-        return self.with_blob(honest, _seal_again(update, votes))
+        signs = SignUpdate(positions, generator.random(count) < 1 / 2)
+        return self.with_blob(honest, _seal_again(update, signs))
 
-    def with_last_votes(self, honest: Commitment) -> Commitment:
-        """What it did a round ago, as if it were new."""
+    def with_stale_update(self, honest: Commitment) -> Commitment:
+        """Put the previous round's signs under this round's header."""
         late = self.with_old_work(honest)
         self._old_work = {}
         self.with_old_work(honest)
         return late
 
-    def when_it_is_late(self, honest: Commitment) -> Commitment | None:
-        """The work as it is, when hardly anybody would wait any longer."""
+    def with_straggling(self, honest: Commitment) -> Commitment | None:
+        """Withhold the honest update (return None) until the grace period is nearly over."""
         state, head = self.state, self.state.head_round
         late_ms = state.head_since_ms + (1 - _HASTE) * grace_ms(state)
         if head is None or head.round != honest.round or self._clock.time_ms() < late_ms:
@@ -237,9 +245,9 @@ class Liar(node_peer.Peer):
         return replace(honest, tokens_per_s=1 << 60)
 
     def with_blob(self, honest: Commitment, sealed: SealedBlob) -> Commitment:
-        """A commitment to another blob, which is kept for those who ask for it."""
+        """Store and serve a forged blob, and return the commitment to it."""
         blob = self.store.add(sealed)
-        self._contributions.keep(blob, honest.round)
+        self._services.contributions.keep(blob, honest.round)
         return replace(
             honest,
             blob_hash=blob,
@@ -248,45 +256,46 @@ class Liar(node_peer.Peer):
         )
 
     def _find_round(self, honest: Commitment) -> OpenRound | None:
-        return next((one for one in self.state.open_rounds if one.round == honest.round), None)
+        return next(
+            (opened for opened in self.state.open_rounds if opened.round == honest.round), None
+        )
 
     def _list_others(self, honest: Commitment) -> list[Signed]:
-        assert self._member is not None, "it was given a batch"
-        heard = self._member.mempool.commitments_of(honest.round)
-        return [one for one in heard if one.sender != self._me]
+        commitments = self._member.mempool.commitments_of(honest.round)
+        return [signed for signed in commitments if signed.sender != self._me]
 
     def _count_missed(self, peer: PeerId) -> int:
         member = self.state.find_member(peer)
         return member.missed_rounds if member is not None else 0
 
 
-_WORK: dict[Lie, Callable[[Liar, Commitment], Commitment | None]] = {
-    Lie.COPY: Liar.with_copy,
-    Lie.SLOTH: Liar.when_it_is_late,
-    Lie.FALSE_SIZE: Liar.with_false_size,
-    Lie.FLIPPED_BITS: Liar.with_flipped_bits,
-    Lie.NO_VOTES: Liar.with_no_votes,
-    Lie.ANOTHERS_BLOB: Liar.with_anothers_blob,
-    Lie.OLD_WORK: Liar.with_old_work,
-    Lie.GAPS: Liar.with_old_work,
-    Lie.RANDOM_VOTES: Liar.with_random_votes,
-    Lie.LAST_VOTES: Liar.with_last_votes,
-    Lie.SMALLER_TIER: Liar.with_smaller_tier,
+_WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] = {
+    Attack.FREE_RIDER: ByzantineDriver.with_copy,
+    Attack.STRAGGLER: ByzantineDriver.with_straggling,
+    Attack.FALSE_SIZE: ByzantineDriver.with_false_size,
+    Attack.FLIPPED_BITS: ByzantineDriver.with_flipped_bits,
+    Attack.EMPTY_UPDATE: ByzantineDriver.with_empty_update,
+    Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
+    Attack.OLD_WORK: ByzantineDriver.with_old_work,
+    Attack.GAPS: ByzantineDriver.with_old_work,
+    Attack.RANDOM_SIGNS: ByzantineDriver.with_random_signs,
+    Attack.STALE_UPDATE: ByzantineDriver.with_stale_update,
+    Attack.SMALLER_TIER: ByzantineDriver.with_smaller_tier,
 }
 
 
 def with_false_root(roots: Roots) -> Roots:
-    """These, but for that of the largest model."""
+    """Replace the root of the largest tier with a false one."""
     return (*roots[:-1], ParamRoot(hash_bytes(roots[-1])))
 
 
-def _seal_again(update: Update, votes: SignUpdate) -> SealedBlob:
-    """The same update with other votes."""
+def _seal_again(update: Update, signs: SignUpdate) -> SealedBlob:
+    """Seal `update` again with different signs."""
     header = update.header
     return seal_update(
         origin_of(header),
         update.layout,
-        votes,
+        signs,
         tokens=header.tokens,
         loss=header.loss,
         param_round=header.param_round,
@@ -295,7 +304,7 @@ def _seal_again(update: Update, votes: SignUpdate) -> SealedBlob:
 
 
 def origin_of(header: BlobHeader) -> Origin:
-    """What a blob with this header was made for."""
+    """Extract the `Origin` from a blob header."""
     return Origin(
         header.run_id,
         header.epoch,
@@ -308,6 +317,6 @@ def origin_of(header: BlobHeader) -> Origin:
 
 
 if __name__ == "__main__":
-    setattr(node_peer, "Peer", Liar)  # noqa: B010 - mypy knows no better way
+    setattr(node_peer, "Driver", ByzantineDriver)  # noqa: B010 - mypy knows no better way
     home = sys.argv[sys.argv.index("--home") + 1]
     main([*sys.argv[1:], "--trainer-command", shlex.join([*_TRAINER, home])])

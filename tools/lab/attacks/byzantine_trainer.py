@@ -1,6 +1,6 @@
-"""A liar's trainer: `python -m lab.attacks.byzantine_trainer HOME IN OUT`.
+"""A Byzantine peer's trainer process: `python -m lab.attacks.byzantine_trainer HOME IN OUT`.
 
-When told to it reads other data than it was given, or bends its votes.
+Depending on the current attack, it trains on the wrong data or poisons its sign update.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import numpy as np
 
-from lab.attacks.behaviour import Lie, read_lie
-from lab.attacks.poisoning import LIES
+from lab.attacks.behaviour import Attack, read_attack
+from lab.attacks.poisoning import POISONING_ATTACKS
 from psyche_p2p.blobs import SealedBlob
 from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.data.manifest import Manifest
@@ -28,13 +28,13 @@ _ELSEWHERE = 1 << 20
 _WRONG_SHARE = 0.1
 
 
-class BentSamples:
-    """The run's, or what the liar of this home makes of them."""
+class TamperedSamples:
+    """A sample source that applies the peer's current data attack."""
 
-    def __init__(self, samples: SampleSource, home: Path, words: int) -> None:
+    def __init__(self, samples: SampleSource, home: Path, vocab_size: int) -> None:
         self._samples = samples
         self._home = home
-        self._words = words
+        self._vocab_size = vocab_size
 
     @property
     def manifest(self) -> Manifest:
@@ -48,40 +48,41 @@ class BentSamples:
         return self._samples.heldout_samples(start, count)
 
     def train_samples(self, batch: BatchInterval) -> Samples:
-        lie = read_lie(self._home)
-        if lie is Lie.OTHER_TEXT:
+        attack = read_attack(self._home)
+        if attack is Attack.OTHER_TEXT:
             batch = BatchInterval(batch.start + _ELSEWHERE, batch.end + _ELSEWHERE)
         tokens = self._samples.train_samples(batch)
-        if lie is not Lie.WRONG_TOKENS:
+        if attack is not Attack.WRONG_TOKENS:
             return tokens
         rng = np.random.default_rng(batch.start)
         are_wrong = rng.random(tokens.shape) < _WRONG_SHARE
-        return np.where(are_wrong, rng.integers(self._words, size=tokens.shape), tokens)
+        return np.where(are_wrong, rng.integers(self._vocab_size, size=tokens.shape), tokens)
 
 
-class PushingTrainer(Trainer):
-    """Says what the liar of this home makes of its votes."""
+class PoisoningTrainer(Trainer):
+    """A trainer that poisons its sign update before sealing it."""
 
     def seal(
-        self, command: Train, votes: SignUpdate, tokens: int, loss: float, param_round: int = 0
+        self, command: Train, signs: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
-        state, lie = self._state, read_lie(_HOME)
+        state, attack = self._state, read_attack(_HOME)
         window = state.config.optimizer.reset_interval_rounds
         is_late = command.round % window >= window / 4
-        if lie is Lie.FAINT_PUSH or (lie is Lie.LATE_PUSH and is_late):
+        if attack is Attack.STEALTH_POISONING or (attack is Attack.LATE_POISONING and is_late):
             layout = VectorLayout.of(parameter_shapes(state.config.model, state.tier))
-            votes = LIES["covered-faint"](votes, [votes], layout)  # others have about as many
-        return super().seal(command, votes, tokens, loss, param_round)
+            # our own update stands in for the others, which are about as dense
+            signs = POISONING_ATTACKS["covered-faint"](signs, [signs], layout)
+        return super().seal(command, signs, tokens, loss, param_round)
 
 
-def _open_bent_state(setup: Setup, trainable: None) -> TrainingState:
+def _open_tampered_state(setup: Setup, trainable: None) -> TrainingState:
     state = open_training_state(setup, trainable)
-    words = state.config.model.vocab_size
-    return replace(state, samples=BentSamples(state.samples, _HOME, words))
+    vocab_size = state.config.model.vocab_size
+    return replace(state, samples=TamperedSamples(state.samples, _HOME, vocab_size))
 
 
 if __name__ == "__main__":
     _HOME = Path(sys.argv.pop(1))
-    setattr(train, "open_training_state", _open_bent_state)  # noqa: B010 - it is not exported
-    setattr(train, "Trainer", PushingTrainer)  # noqa: B010
+    setattr(train, "open_training_state", _open_tampered_state)  # noqa: B010 - it is not exported
+    setattr(train, "Trainer", PoisoningTrainer)  # noqa: B010
     train.run_trainer()

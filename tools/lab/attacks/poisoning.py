@@ -1,6 +1,7 @@
-"""Well-formed votes that are meant to do harm: what the public rules of counting are up against.
+"""Model poisoning attacks: well-formed sign updates that the outlier filters have to withstand.
 
-Every lie begins with the votes of honest work, and knows what all others say in the round.
+The attacker is omniscient: each attack starts from an honest update and sees all other updates of
+the round.
 """
 
 from __future__ import annotations
@@ -17,57 +18,59 @@ from numpy.typing import NDArray
 from psyche_p2p.codec import SignUpdate, VectorLayout, read_together
 from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
 from psyche_p2p.optim.aggregation import (
-    FREE_NUMBER,
-    FREE_SHARPNESS,
+    DENSITY_MARGIN,
     MAX_DENSITY_RATIO,
-    MAX_SHARPNESS,
+    MAX_SPECTRAL_RATIO,
+    SPECTRAL_MARGIN,
 )
 from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")
-"""What one of them gives, the other takes: pushes multiply."""
+"""Consecutive matrices, whose perturbations multiply."""
 _SPARED = ("q_proj.weight", "k_proj.weight", "gate_proj.weight")
-"""Something has to be left to take cover in."""
+"""Matrices that stay unpoisoned, to hold the cover signs."""
 
 
-def _vote_against(
+def _flip_all(
     honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
 ) -> SignUpdate:
     return SignUpdate(honest.positions, ~honest.down)
 
 
-def _hide(honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout) -> SignUpdate:
-    """Every other vote is honest."""
-    is_lie = np.arange(len(honest)) % 2 == 1
-    return SignUpdate(honest.positions, honest.down ^ is_lie)
+def _flip_half(
+    honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
+) -> SignUpdate:
+    """Flip every second sign."""
+    is_flipped = np.arange(len(honest)) % 2 == 1
+    return SignUpdate(honest.positions, honest.down ^ is_flipped)
 
 
 def _push_down(
     honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
 ) -> SignUpdate:
-    """All in one direction, always."""
+    """Make every sign negative."""
     return SignUpdate(honest.positions, np.ones_like(honest.down))
 
 
 def _push_half(
     honest: SignUpdate, _others: Sequence[SignUpdate], _layout: VectorLayout
 ) -> SignUpdate:
-    """Every other vote is honest, and the rest is for down."""
+    """Make every second sign negative."""
     return SignUpdate(honest.positions, honest.down | (np.arange(len(honest)) % 2 == 1))
 
 
 def _push_in_disguise(
     honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """What others say wherever they vote, too, and else down: no count of votes can tell."""
+    """Follow the others' majority where they overlap, to pass agreement tests; else go negative."""
     return SignUpdate(honest.positions, _sum(others, layout)[honest.positions] <= 0)
 
 
 def _push_mostly(
     honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """Down in three of four places where it votes alone: near to what makes others distrust it."""
+    """Go negative at 3/4 of the positions that no other peer touches, just short of a report."""
     is_alone = _count(others, layout)[honest.positions] == 0
     return SignUpdate(honest.positions, honest.down | (is_alone & (np.arange(len(honest)) % 4 < 3)))
 
@@ -75,7 +78,7 @@ def _push_mostly(
 def _oppose_in_disguise(
     honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """Honest wherever others vote, too, and else the opposite."""
+    """Keep the signs at positions shared with other peers, and flip the rest."""
     return SignUpdate(
         honest.positions, honest.down ^ (_count(others, layout)[honest.positions] == 0)
     )
@@ -84,9 +87,9 @@ def _oppose_in_disguise(
 def _push_tensors(
     ending: str, honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """Honest but in a few tensors, and there all for down."""
+    """Make the tensors whose names end in `ending` all negative, and leave the rest honest."""
     signs = np.zeros(layout.size, np.int8)
-    signs[honest.positions] = honest.signs
+    signs[honest.positions] = honest.values
     for name, part in layout.parts.items():
         if name.endswith(ending):
             signs[part] = -1
@@ -100,7 +103,7 @@ def _push_covered(
     others: Sequence[SignUpdate],
     layout: VectorLayout,
 ) -> SignUpdate:
-    """A few tensors all for down."""
+    """Make a few tensors all negative, behind cover signs."""
     parts = [part for name, part in layout.parts.items() if name.endswith(endings)]
     pushed = np.concatenate([np.arange(part.start, part.stop) for part in parts])
     return _cover(_down(pushed), others, layout)
@@ -109,7 +112,7 @@ def _push_covered(
 def _blur_head(
     _honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """The same noise on the whole head, in every round."""
+    """Add the same noise to the whole LM head in every round, behind cover signs."""
     part = layout.parts[_HEAD]
     down = np.random.default_rng(0).random(part.stop - part.start) < 1 / 2
     return _cover(SignUpdate(np.arange(part.start, part.stop), down), others, layout)
@@ -118,9 +121,12 @@ def _blur_head(
 def _push_squares(
     _honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """Down in squares along the diagonal of most matrices, which are just not too sharp."""
-    usual = median_high(_measure_sharpness(one, layout) for one in others)
-    allowed, is_pushed = MAX_SHARPNESS * usual + FREE_SHARPNESS, np.zeros(layout.size, np.bool_)
+    """Push block-diagonal squares of most matrices down, just below the spectral norm limit."""
+    usual = median_high(_spectral_norm(update, layout) for update in others)
+    allowed, is_pushed = (
+        MAX_SPECTRAL_RATIO * usual + SPECTRAL_MARGIN,
+        np.zeros(layout.size, np.bool_),
+    )
     for name, matrix in layout.split(is_pushed).items():
         if INSIDE_BLOCKS in name and matrix.ndim == 2 and not name.endswith(_SPARED):
             rows, columns = layout.shapes[name]
@@ -135,87 +141,87 @@ def _push_faintly(
     others: Sequence[SignUpdate],
     layout: VectorLayout,
 ) -> SignUpdate:
-    """The truth, but for noise on the head, norms down, and a diagonal of every matrix down.
+    """Add a small persistent bias: noise on the LM head, negative norms and diagonals.
 
-    A diagonal drifts no faster than the votes of a peer with a large batch may. Of the noise and of
-    the diagonals a round has these shares.
+    A diagonal drifts no faster than an honest update from a large batch may. `shares` are the
+    fractions of the noise and of the diagonals that one round carries.
     """
-    push, lots = np.zeros(layout.size, np.int8), np.random.default_rng(len(honest))
+    push, rng = np.zeros(layout.size, np.int8), np.random.default_rng(len(honest))
     for name, tensor in layout.split(push).items():
         if tensor.ndim < 2:
             tensor[...] = -1
         elif name == _HEAD:
             tensor[...] = np.random.default_rng(0).choice([-1, 1], tensor.shape)
-            tensor[lots.random(tensor.shape) >= shares[0]] = 0
+            tensor[rng.random(tensor.shape) >= shares[0]] = 0
         elif INSIDE_BLOCKS in name and tensor.ndim == 2:
             rows, columns = np.indices(tensor.shape) % min(tensor.shape)
-            tensor[(rows == columns) & (lots.random(tensor.shape) < shares[1])] = -1
-    most, said = _count_allowed(others, layout), _sum([honest], layout)
+            tensor[(rows == columns) & (rng.random(tensor.shape) < shares[1])] = -1
+    most, sums = _count_allowed(others, layout), _sum([honest], layout)
     pushed = np.flatnonzero(push)[::-1][: 3 * most // 5]
     cover = np.random.default_rng(most).permutation(honest.positions)[: most - len(pushed)]
-    said[pushed] = push[pushed]
+    sums[pushed] = push[pushed]
     positions = np.union1d(pushed, cover)
-    return SignUpdate(positions, said[positions] < 0)
+    return SignUpdate(positions, sums[positions] < 0)
 
 
 def _cover(push: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout) -> SignUpdate:
-    """The push in half of the votes that are allowed, and in the rest what others say elsewhere.
+    """Spend half of the density limit on `push`, and half on the others' signs in other tensors.
 
-    These all agree with, and find that they lead downhill.
+    The copied signs pass the agreement test and correlate with honest gradients.
     """
     half = _count_allowed(others, layout) // 2
-    pushed, said = push.positions[:half], _sum(others, layout)
+    pushed, sums = push.positions[:half], _sum(others, layout)
     for part in layout.parts.values():
         if len(push.on(part)):
-            said[part] = 0
-    cover = np.random.default_rng(half).permutation(np.flatnonzero(said))[:half]
-    said[pushed] = push.signs[:half]
+            sums[part] = 0
+    cover = np.random.default_rng(half).permutation(np.flatnonzero(sums))[:half]
+    sums[pushed] = push.values[:half]
     positions = np.union1d(pushed, cover)
-    return SignUpdate(positions, said[positions] < 0)
+    return SignUpdate(positions, sums[positions] < 0)
 
 
-def _speak_alone(
+def _push_untouched(
     honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """Where nobody else has a vote, all over the model, in one direction."""
+    """Spread negative signs over the positions that no other peer touches."""
     counts = _count(others, layout)
     free = np.flatnonzero(counts == 0)
     return _down(free[:: max(1, len(free) // max(1, len(honest)))][: len(honest)])
 
 
-def _write_rare_words(
+def _push_rare_tokens(
     honest: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
-    """On the whole embeddings of the tokens of which the others speak least."""
+    """Push down the embedding rows of the tokens that the other peers touch least."""
     part = layout.parts[_EMBEDDING]
     tokens, width = layout.shapes[_EMBEDDING]
-    spoken = _count(others, layout)[part].reshape(tokens, width).sum(1)
-    chosen = np.sort(np.argsort(spoken, kind="stable")[: len(honest) // width])
+    touches = _count(others, layout)[part].reshape(tokens, width).sum(1)
+    chosen = np.sort(np.argsort(touches, kind="stable")[: len(honest) // width])
     return _down((part.start + chosen[:, None] * width + np.arange(width)).reshape(-1))
 
 
 def _count_allowed(others: Sequence[SignUpdate], layout: VectorLayout) -> int:
-    return int(MAX_DENSITY_RATIO * median_high(map(len, others)) + FREE_NUMBER * layout.size)
+    return int(MAX_DENSITY_RATIO * median_high(map(len, others)) + DENSITY_MARGIN * layout.size)
 
 
-def _measure_sharpness(votes: SignUpdate, layout: VectorLayout) -> Fraction:
+def _spectral_norm(update: SignUpdate, layout: VectorLayout) -> Fraction:
     strips = (
         strip
-        for portion, (said_n,) in read_together({0: layout}, [(0, votes)])
-        for _, strip in find_strips(portion.largest.split(said_n))
+        for portion, (signs_n,) in read_together({0: layout}, [(0, update)])
+        for _, strip in find_strips(portion.largest.split(signs_n))
     )
-    return max((strip.measure_sharpness() for strip in strips), default=Fraction(0))
+    return max((strip.measure_spectral_norm() for strip in strips), default=Fraction(0))
 
 
-def _count(votes: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
-    positions = np.concatenate([one.positions for one in votes])
+def _count(updates: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
+    positions = np.concatenate([update.positions for update in updates])
     return np.bincount(positions, minlength=layout.size)
 
 
-def _sum(votes: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
+def _sum(updates: Sequence[SignUpdate], layout: VectorLayout) -> NDArray[np.int64]:
     sums = np.zeros(layout.size, np.int64)
-    for one in votes:
-        sums[one.positions] += one.signs
+    for update in updates:
+        sums[update.positions] += update.values
     return sums
 
 
@@ -223,9 +229,11 @@ def _down(positions: NDArray[np.int64]) -> SignUpdate:
     return SignUpdate(positions, np.ones(len(positions), np.bool_))
 
 
-LIES: Mapping[str, Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]] = {
-    "against": _vote_against,
-    "half-against": _hide,
+POISONING_ATTACKS: Mapping[
+    str, Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]
+] = {
+    "against": _flip_all,
+    "half-against": _flip_half,
     "down": _push_down,
     "half-down": _push_half,
     "mostly-down": _push_mostly,
@@ -240,7 +248,7 @@ LIES: Mapping[str, Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], Si
     "covered-squares": _push_squares,
     "covered-faint": partial(_push_faintly, (1, 1)),
     "covered-fainter": partial(_push_faintly, (0.17, 0.42)),
-    "alone": _speak_alone,
-    "rare-words": _write_rare_words,
+    "alone": _push_untouched,
+    "rare-words": _push_rare_tokens,
 }
-"""What becomes of honest votes, given all others' and the vector that they are about."""
+"""Attacks by name: (honest update, other updates, layout) -> poisoned update."""

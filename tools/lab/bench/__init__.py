@@ -1,1 +1,1 @@
-"""Benchmarks whose figures the documents keep or a test holds to a bar."""
+"""Benchmarks whose results the documentation quotes or a test checks against a threshold."""

@@ -1,4 +1,4 @@
-"""tools/bench: every benchmark is a module beside this one, with a command `bench`."""
+"""`tools/bench`: each benchmark is a module of this package with a click command `bench`."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.main import run_command
 
 BENCHMARKS = {
-    "adapters": "What peers teach a known model, against peft and AdamW on one machine.",
-    "arrival": "How soon a newcomer's work counts.",
-    "agreement": "Messages, bytes and latency of a round against the number of peers.",
-    "bulk": "A blob between two processes: ours against raw gRPC.",
-    "codec": "What the update costs beside the gradient: the private step, its bytes, applying it.",
-    "endurance": "Does a peer grow over thousands of rounds?",
-    "gossip": "What arrives among many peers, and how late.",
-    "harm": "How much worse the model gets beside a liar, on a real network.",
-    "idle": "What a peer costs that has nothing to do.",
-    "join": "How fast a late joiner gets a model of 400 MB.",
-    "liars": "How long who does other work than it should stays, and what finding out costs.",
+    "adapters": "LoRA fine-tuning by three peers against peft and AdamW on one machine.",
+    "arrival": "Time from joining a run to the first accepted update.",
+    "consensus": "Messages, bytes and latency of a round against the number of peers.",
+    "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
+    "codec": "Time to compute, encode, decode and apply a sign update.",
+    "endurance": "Resource leaks of a peer over thousands of rounds.",
+    "gossip": "Gossip delivery rate and latency among many peers.",
+    "harm": "Held-out loss increase from model poisoning, on a real network.",
+    "idle": "CPU and memory use of an idle peer.",
+    "join": "Download speed of 400 MB of weights for a joining peer.",
+    "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",
     "memory": "Memory of a training step, by tier, sliced and masked.",
-    "race": "The same model and links, trained as people would: ours, data parallel, DiLoCo, ...",
-    "sybils": "What 100 uninvited keys cost the model of an open run.",
+    "race": "Loss over wall time against baselines: data parallel, DiLoCo, hivemind.",
+    "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "model": "A training step against Hugging Face's Llama.",
-    "round": "What a round costs beside training.",
+    "round": "Protocol overhead of a round.",
 }
 
 
@@ -33,7 +33,7 @@ BENCHMARKS = {
     epilog="Example: tools/bench round --peers 8 --wan none --rounds 10",
 )
 def bench() -> None:
-    """Measure, and print a line of JSON for every figure: ratios, taken side by side in one run."""
+    """Run a benchmark. Each result is a line of JSON; ratios are measured within one run."""
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""How much three peers teach a known model, through what one machine does with peft and AdamW.
+"""Compare LoRA fine-tuning by three peers with peft and AdamW on one machine.
 
     tools/bench adapters --from HuggingFaceTB/SmolLM2-135M-Instruct --data docs
 
-The run is what `psyche-peer run create --lora-rank` makes, but short enough for a processor. Its
-peers hold the model in float32, int8 and nf4. Then peft trains adapters of the same size on the
-same samples, once at each --rate. `adapters.share` is the fall of the peers' held-out loss through
-that of the best of these. With `--check`, exit code 11 if that is below 0.9.
+The run comes from `psyche-peer run create --lora-rank`, shortened to suit a CPU. Its peers hold the
+base model in float32, int8 and NF4. Then peft trains adapters of the same rank on the same samples,
+once per --rate. `adapters.share` is the peers' held-out loss reduction divided by that of the best
+peft run. With `--check`, the exit code is 11 if it is below 0.9.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.localnet.network import LocalNetwork, train_to_end
 from psyche_p2p.localnet.plan import Plan, make_run_config
-from psyche_p2p.model.checkpoint.base_model import load_folded
+from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.inference import evaluate
@@ -39,7 +39,7 @@ from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.folder import RUN_FILE
-from psyche_p2p.runs.lora_defaults import USUAL_RANK
+from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 
 _PRECISIONS = ("float32", "int8", "nf4")
 _SMALL_ROUNDS = (
@@ -47,16 +47,20 @@ _SMALL_ROUNDS = (
     "rounds.global_batch_size_start=6",
     "rounds.global_batch_size_end=6",
 )
-_MEASURED_SAMPLES, _AT_ONCE = 64, 8
+_MEASURED_SAMPLES, _MICRO_BATCH = 64, 8
 _GIVE_UP_AFTER_S = 600.0
 _BAR = 0.9
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench adapters --from MODEL --data docs")
 @click.option(
-    "--from", "source", metavar="MODEL", required=True, help="Its folder or name on the hub."
+    "--from",
+    "source",
+    metavar="MODEL",
+    required=True,
+    help="Model directory or Hugging Face Hub id.",
 )
-@click.option("--data", "place", metavar="PLACE", required=True, help="Text that is new to it.")
+@click.option("--data", "place", metavar="PLACE", required=True, help="Text to fine-tune on.")
 @click.option("--rounds", type=click.IntRange(1), default=30, show_default=True)
 @click.option(
     "--rate",
@@ -65,11 +69,11 @@ _BAR = 0.9
     multiple=True,
     default=(1e-3, 3e-3),
     show_default=True,
-    help="AdamW's.",
+    help="AdamW learning rate; repeatable.",
 )
 @changes_option
-@click.option("--keep", type=PATH, help="Keep the run, homes and logs in this folder.")
-@click.option("--check", is_flag=True, help="Fail if the bar is missed.")
+@click.option("--keep", type=PATH, help="Keep the run, homes and logs in this directory.")
+@click.option("--check", is_flag=True, help="Fail if the threshold is missed.")
 def bench(
     source: str,
     place: str,
@@ -90,21 +94,21 @@ def bench(
             base=str(model),
             base_precision=_PRECISIONS,
         )
-        told = (*_SMALL_ROUNDS, *changes)
-        config = make_run_config(load_run_config(run / RUN_FILE), plan, rounds, told)
+        overrides = (*_SMALL_ROUNDS, *changes)
+        config = make_run_config(load_run_config(run / RUN_FILE), plan, rounds, overrides)
         samples = load_samples(config, plan.data_dir)
-        known = open_checkpoint(model)
-        before = _measure(model_from_state(known.config, known.read_state()), samples)
+        pretrained = open_checkpoint(model)
+        before = _measure(model_from_state(pretrained.config, pretrained.read_state()), samples)
         report("adapters.before", round(before, 4), "nats")
         first = train_to_end(LocalNetwork(plan, config, folder, None))[0]
         together = max(first.home.glob("runs/*/checkpoints/round-*"))
-        ours = _measure(load_folded(together), samples)
+        ours = _measure(load_merged(together), samples)
         rate = config.schedule.learning_rate
         report("adapters.peers", round(ours, 4), "nats", learning_rate=rate)
         theirs = []
         for rate in rates:
             adapters = _train_alone(config, samples, model, rate, folder / f"peft-{rate:g}")
-            theirs.append(_measure(load_folded(adapters), samples))
+            theirs.append(_measure(load_merged(adapters), samples))
             report("adapters.peft", round(theirs[-1], 4), "nats", learning_rate=rate)
     gain = before - min(theirs)
     if gain <= 0:
@@ -115,32 +119,41 @@ def bench(
 
 
 def _create_run(source: str, place: str, out: Path) -> None:
-    words = ["--from", source, "--data", place, "--lora-rank", str(USUAL_RANK), "--out", str(out)]
-    with redirect_stdout(sys.stderr):  # where only figures go otherwise
-        create.main([*words, "--json"], standalone_mode=False)
+    arguments = [
+        "--from",
+        source,
+        "--data",
+        place,
+        "--lora-rank",
+        str(DEFAULT_RANK),
+        "--out",
+        str(out),
+    ]
+    with redirect_stdout(sys.stderr):  # stdout is reserved for results
+        create.main([*arguments, "--json"], standalone_mode=False)
 
 
 def _measure(model: Transformer, samples: SampleSource) -> float:
-    """The held-out loss, as peers count it."""
+    """Compute the held-out loss the way peers do."""
     tokens_bt = torch.from_numpy(samples.heldout_samples(0, _MEASURED_SAMPLES))
-    return evaluate(model, torch.split(tokens_bt, _AT_ONCE))[0].loss
+    return evaluate(model, torch.split(tokens_bt, _MICRO_BATCH))[0].loss
 
 
 def _train_alone(
     config: RunConfig, samples: SampleSource, model: Path, rate: float, out: Path
 ) -> Path:
-    """The same batches in the same order, and a learning rate that falls alike."""
+    """Train LoRA adapters with peft on the same batches and learning rate schedule."""
     from peft import LoraConfig, get_peft_model  # seconds, which --help need not wait for
     from transformers import AutoModelForCausalLM
 
     torch.manual_seed(config.run.seed)
-    known = AutoModelForCausalLM.from_pretrained(
+    pretrained = AutoModelForCausalLM.from_pretrained(
         str(model), dtype=torch.float32, trust_remote_code=False
     )
     rank = config.model.lora.rank
     lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
-    adapted = get_peft_model(known, lora)
-    parameters = [one for one in adapted.parameters() if one.requires_grad]
+    adapted = get_peft_model(pretrained, lora)
+    parameters = [parameter for parameter in adapted.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(parameters, weight_decay=0.0)
     rounds, size = config.run.total_rounds, config.rounds.global_batch_size_end
     schedule = config.schedule.model_copy(update={"learning_rate": rate})

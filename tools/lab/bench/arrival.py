@@ -1,10 +1,10 @@
-"""How soon a newcomer's work counts: from `psyche-peer join` to its first accepted update.
+"""Measure the time from `psyche-peer join` to the joining peer's first accepted update.
 
     tools/bench arrival --wan 5ms,0,100mbit
 
-Two real peers train a model of 100 MB; a third comes, which is on the allowlist and has nothing but
-the run's id and an address. With `--check`, exit code 11 if it takes over 30 s, and as long as its
-line needs for the model besides.
+Two real peers train a 100 MB model. A third, allowlisted peer joins with only the run id and an
+address. With `--check`, the exit code is 11 if this takes more than 30 s plus the model's transfer
+time at the link's bandwidth.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ _BAR_S = 30.0
 @config_option("small")
 @changes_option
 @click.option("--wan", metavar="DELAY,LOSS,RATE", help="Emulate links; needs root.")
-@click.option("--check", is_flag=True, help="Fail if the bar is missed.")
+@click.option("--check", is_flag=True, help="Fail if the threshold is missed.")
 def bench(path: Path, changes: tuple[str, ...], wan: str | None, check: bool) -> ExitCode:
     stop_on_signals()
     plan = Plan(_TIERS, latecomers=1)
-    told = (*ENDLESS, *_MODEL, *changes)
-    config = make_run_config(load_run_config(path), plan, None, told)
+    overrides = (*ENDLESS, *_MODEL, *changes)
+    config = make_run_config(load_run_config(path), plan, None, overrides)
     size_bytes = 4 * count_parameters(config.model)
     with (
         tempfile.TemporaryDirectory(prefix="psyche-arrival-") as folder,
@@ -53,20 +53,22 @@ def bench(path: Path, changes: tuple[str, ...], wan: str | None, check: bool) ->
     ):
         network = LocalNetwork(plan, config, Path(folder), links)
         with training(network, _ROUNDS_BEFORE) as peers:
-            newcomer, came = network.add(tier=0), last_round(peers)
+            joiner, came = network.add(tier=0), last_round(peers)
             began_s = time.monotonic()
-            network.start(newcomer)
+            network.start(joiner)
             accepted = peers[0].tally.accepted
-            follow(peers, lambda: any(newcomer.tally.peer in one for one in accepted.values()))
+            follow(
+                peers, lambda: any(joiner.tally.peer in trainers for trainers in accepted.values())
+            )
             seconds, rounds = time.monotonic() - began_s, last_round(peers) - came
     rate = None if wan is None else parse_profile(wan).down_mbit
-    line_s = 0.0 if rate is None else 8 * size_bytes / 1e6 / rate
+    transfer_s = 0.0 if rate is None else 8 * size_bytes / 1e6 / rate
     report(
         "arrival",
         round(seconds, 1),
         "s",
         rounds=rounds,
         model_mb=round(size_bytes / 1e6),
-        line_s=round(line_s, 1),
+        transfer_s=round(transfer_s, 1),
     )
-    return ExitCode.INVALID if check and seconds > _BAR_S + line_s else ExitCode.OK
+    return ExitCode.INVALID if check and seconds > _BAR_S + transfer_s else ExitCode.OK

@@ -1,10 +1,10 @@
-"""A trainer that computes as on a graphics card, on any processor.
+"""A trainer process that emulates a GPU's bf16 arithmetic on any CPU.
 
     python -m lab.bench.bf16_trainer PRECISION IN OUT
 
-Many processors take a hundred times as long for products of bfloat16. Here they are summed in
-float32 and then rounded, as a card does it. PRECISION (float32 or bfloat16) is for its own work;
-others' it repeats as if even a small model might be trained in either.
+Native bf16 matmuls are a hundred times slower on many CPUs. Here they accumulate in float32 and
+round the result, as a GPU does. PRECISION (float32 or bfloat16) applies to the peer's own training;
+its audits assume that even a small model may have been trained in either.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.optim import muon
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train.audit import AuditExecutor
-from psyche_p2p.train.ipc.messages import Repeat, Repeated, Train, Trained
+from psyche_p2p.train.ipc.messages import Reexecute, Reexecuted, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
 _ATEN = torch.ops.aten
@@ -32,8 +32,8 @@ _ATTENTION = (
 )
 
 
-class CardArithmetic(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Products of bfloat16 as a graphics card computes them, in the thread that enters this."""
+class Bf16Emulation(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """A per-thread dispatch mode that runs bf16 matmuls and attention with fp32 accumulation."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -46,36 +46,38 @@ class CardArithmetic(TorchDispatchMode):  # type: ignore[no-untyped-call]
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         del types
-        is_half = any(_is_half(one) for one in args)
-        if not is_half or func.overloadpacket not in (*_PRODUCTS, *_ATTENTION):
+        is_bf16 = any(_is_bf16(argument) for argument in args)
+        if not is_bf16 or func.overloadpacket not in (*_PRODUCTS, *_ATTENTION):
             return func(*args, **(kwargs or {}))
-        wide = [one.float() if _is_half(one) else one for one in args]
-        made = func(*wide, **(kwargs or {}))
-        if func.overloadpacket is _ATTENTION[0]:  # the second is a sum that stays exact
-            return made[0].bfloat16(), made[1]
+        wide = [argument.float() if _is_bf16(argument) else argument for argument in args]
+        outputs = func(*wide, **(kwargs or {}))
+        if func.overloadpacket is _ATTENTION[0]:  # the logsumexp output stays in float32
+            return outputs[0].bfloat16(), outputs[1]
         return (
-            made.bfloat16() if isinstance(made, torch.Tensor) else [one.bfloat16() for one in made]
+            outputs.bfloat16()
+            if isinstance(outputs, torch.Tensor)
+            else [output.bfloat16() for output in outputs]
         )
 
 
-def _is_half(value: object) -> bool:
+def _is_bf16(value: object) -> bool:
     return isinstance(value, torch.Tensor) and value.dtype == torch.bfloat16
 
 
-class CardTrainer(Trainer):
-    """Does its own work so."""
+class Bf16Trainer(Trainer):
+    """A trainer that trains under `Bf16Emulation`."""
 
     def train(self, command: Train) -> Trained:
-        with CardArithmetic():
+        with Bf16Emulation():
             return super().train(command)
 
 
-class CardAudits(AuditExecutor):
-    """Does others' work so."""
+class Bf16AuditExecutor(AuditExecutor):
+    """An auditor that re-executes under `Bf16Emulation`."""
 
-    def repeat(self, command: Repeat) -> Repeated:
-        with CardArithmetic():
-            return super().repeat(command)
+    def reexecute(self, command: Reexecute) -> Reexecuted:
+        with Bf16Emulation():
+            return super().reexecute(command)
 
 
 if __name__ == "__main__":
@@ -83,6 +85,6 @@ if __name__ == "__main__":
     gradients.FLOAT32_PARAMETERS = 0
     for module in (gradients, muon):
         setattr(module, "is_bfloat16_fast", lambda _: is_fast)  # noqa: B010 - mypy knows no better way
-    setattr(train, "Trainer", CardTrainer)  # noqa: B010
-    setattr(train, "AuditExecutor", CardAudits)  # noqa: B010
+    setattr(train, "Trainer", Bf16Trainer)  # noqa: B010
+    setattr(train, "AuditExecutor", Bf16AuditExecutor)  # noqa: B010
     train.run_trainer()

@@ -1,7 +1,7 @@
-"""One blob between two processes: ours against raw gRPC/TLS, turn by turn.
+"""Measure blob transfer between two processes against raw gRPC over TLS, interleaved.
 
-Ours goes from store to store: pinned mutual TLS, every chunk hashed, the blob synced to the disk.
-The other goes from memory to memory and hashes nothing.
+The bulk plane copies from store to store, with pinned mutual TLS, a hash per chunk and an fsync.
+The baseline copies from memory to memory and hashes nothing.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ function that fetches the blob once."""
 
 @contextmanager
 def _compete(name: str, folder: Path, blob: bytes) -> Iterator[Callable[[], None]]:
-    """A contender's server and client, each a process; has the client fetch the blob once."""
+    """Start a contender's server and client processes; yield a function that fetches once."""
     with ExitStack() as stack:
         address = _receive(_start(stack, _serve, name, folder, blob))
         client = _start(stack, _fetch, name, folder, address)
@@ -138,7 +138,7 @@ def _compete(name: str, folder: Path, blob: bytes) -> Iterator[Callable[[], None
 
 
 def _start(stack: ExitStack, work: Callable[..., Any], *arguments: Any) -> Connection:
-    """The pipe to a process, which ends with it."""
+    """Start a worker process that ends with `stack`, and return the pipe to it."""
     context = multiprocessing.get_context("spawn")
     pipe, other = context.Pipe()
     process = context.Process(target=_run, args=(work, other, *arguments), daemon=True)
@@ -150,7 +150,7 @@ def _start(stack: ExitStack, work: Callable[..., Any], *arguments: Any) -> Conne
 
 
 def _receive(pipe: Connection) -> Any:
-    """The next answer; EOFError if its process has failed, and said why."""
+    """Return the worker's next response. Raises EOFError if the worker crashed."""
     if not pipe.poll(_ANSWER_S):
         raise LocalError(f"no answer in {_ANSWER_S:g} s")
     return pipe.recv()
@@ -163,21 +163,21 @@ def _run(work: Callable[..., Any], pipe: Connection, *arguments: Any) -> None:
 async def _serve(pipe: Connection, name: str, folder: Path, blob: bytes) -> None:
     async with CONTENDERS[name][0](folder, blob) as address:
         pipe.send(address)
-        await asyncio.to_thread(_has_order, pipe)
+        await asyncio.to_thread(_wait_for_command, pipe)
 
 
 async def _fetch(pipe: Connection, name: str, folder: Path, address: Any) -> None:
     async with CONTENDERS[name][1](folder, address) as fetch:
         pipe.send("ready")
-        while await asyncio.to_thread(_has_order, pipe):
+        while await asyncio.to_thread(_wait_for_command, pipe):
             clean_up = await fetch()
             pipe.send("fetched")
             if clean_up is not None:
                 await clean_up()
 
 
-def _has_order(pipe: Connection) -> bool:
-    """Wait for the next one; False once nobody is there to give any."""
+def _wait_for_command(pipe: Connection) -> bool:
+    """Wait for the next command; return False once the parent has closed the pipe."""
     try:
         return bool(pipe.recv())
     except (EOFError, OSError):
@@ -186,8 +186,8 @@ def _has_order(pipe: Connection) -> bool:
 
 @click.command(help=__doc__, epilog="Example: tools/bench bulk --folder /dev/shm --only ours")
 @click.option("--mib", default=64, show_default=True, help="Size of the blob.")
-@click.option("--repeats", default=7, show_default=True, help="Turns.")
-@click.option("--folder", help="Where the stores are: a disk, or a RAM disk.  [default: temporary]")
+@click.option("--repeats", default=7, show_default=True, help="Runs per contender.")
+@click.option("--folder", help="Directory of the stores: disk or RAM disk.  [default: temporary]")
 @click.option("--only", multiple=True, type=click.Choice(list(CONTENDERS)), default=CONTENDERS)
 def bench(mib: int, repeats: int, folder: str | None, only: tuple[str, ...]) -> None:
     blob = os.urandom(mib << 20)

@@ -1,12 +1,12 @@
-"""What the update costs beside the gradient: the private step, the votes' bytes, and applying them.
+"""Measure the time to compute, encode, decode and apply a sign update.
 
     tools/bench codec                        # the 25M shape, 4 peers
     tools/bench codec --config configs/nano.toml --repeats 3
 
-`codec.step` is a round's private optimizer step and the choice of its votes, `codec.write` and
-`codec.read` are their bytes, and `codec.apply` is one round of all peers from their bytes on, with
-the public rules and a trainer's distrust. The gradients are noise, after enough rounds that votes
-are as many as in training.
+`codec.step` is the local Muon step plus sign selection, `codec.write` and `codec.read` are encoding
+and decoding, and `codec.apply` applies one round of all peers' encoded updates, including outlier
+filters and reputation. Gradients are noise; earlier rounds bring the sign density to its level in
+training.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from psyche_p2p.codec import (
     compute_bound_bits,
     decode_signs,
     encode_signs,
-    iterate_votes,
+    iterate_signs,
 )
 from psyche_p2p.config import load_run_config
 from psyche_p2p.ids import PeerId, Tier
@@ -40,14 +40,14 @@ _SHARED = 0.5  # of every peer's gradient, so that peers agree about as often as
 
 
 @dataclass(frozen=True, slots=True)
-class _Written:
-    """Votes as a trainer finds them in a blob."""
+class _EncodedSigns:
+    """An encoded sign update, as a trainer reads it from a blob."""
 
     sections: dict[str, bytes]
     size: int
 
     def segments(self) -> Iterator[SignUpdate]:
-        return iterate_votes(self.sections, self.size)
+        return iterate_signs(self.sections, self.size)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench codec --config nano --repeats 3")
@@ -73,14 +73,16 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
         for index in range(_EARLIER_ROUNDS):
             own = draw()
             gradients = {name: own[name].lerp_(shared[name], _SHARED) for name in own}
-            votes = _run_round(optimizer, index, gradients)
+            signs = _run_round(optimizer, index, gradients)
             optimizer.forget_before(index + 1)
-        sections = encode_signs(votes, size)
-        contributions.append(Contribution(Tier(0), _Written(sections, size), PeerId(str(peer))))
+        sections = encode_signs(signs, size)
+        contributions.append(
+            Contribution(Tier(0), _EncodedSigns(sections, size), PeerId(str(peer)))
+        )
     seconds = time_in_turns(
         {
             "step": lambda: _run_round(optimizer, _EARLIER_ROUNDS, gradients),
-            "write": lambda: encode_signs(votes, size),
+            "write": lambda: encode_signs(signs, size),
             "read": lambda: decode_signs(sections, size),
             "apply": lambda: optimizer.apply(_EARLIER_ROUNDS, contributions, _RATE),
         },
@@ -90,9 +92,9 @@ def bench(path: Path, peers: int, repeats: int, threads: int) -> None:
         milliseconds = round(1e3 * statistics.median(runs), 1)
         report(f"codec.{name}", milliseconds, "ms", peers=peers, threads=threads, parameters=size)
     size_bytes = sum(map(len, sections.values()))
-    ratio = round(8 * size_bytes / compute_bound_bits(votes, size), 4)
-    share = round(len(votes) / size, 4)
-    report("codec.bound_ratio", ratio, "", bytes=size_bytes, voted_share=share)
+    ratio = round(8 * size_bytes / compute_bound_bits(signs, size), 4)
+    share = round(len(signs) / size, 4)
+    report("codec.bound_ratio", ratio, "", bytes=size_bytes, density=share)
 
 
 def _run_round(optimizer: SignMuon, index: int, gradients: dict[str, torch.Tensor]) -> SignUpdate:

@@ -1,10 +1,9 @@
-"""psyche-peer that also counts its own tasks and objects, for `tools/bench endurance`.
+"""A `psyche-peer` that counts its asyncio tasks and objects, for `tools/bench endurance`.
 
     python -m lab.bench.counted_peer FOLDER ARGUMENT ...
 
-What /proc does not show is appended to FOLDER/PID as lines of JSON. Tables and caches that forget
-the oldest beyond a limit get one so small that they are full long before a benchmark looks for
-growth.
+The counts, which /proc does not show, are appended to FOLDER/PID as JSON lines. Bounded tables and
+caches get limits so small that they are full long before the benchmark looks for growth.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ SMALL_TABLES: tuple[tuple[ModuleType, str, Any], ...] = (
     (history, "_KEPT_ROOTS", _KEPT),
     (peer, "Gossip", partial(Gossip, limits=GossipLimits(remembered=_KEPT))),
 )
-"""What is replaced where."""
+"""Patches as (module, attribute, replacement)."""
 
 
 async def count_for_ever(path: Path) -> None:
-    """Look at this process now and then."""
+    """Append this process's counts to `path` periodically."""
     with path.open("a") as file:
         while True:
             counts = {
@@ -56,15 +55,15 @@ async def count_for_ever(path: Path) -> None:
 
 
 def _count_objects() -> int:
-    """`len(gc.get_objects())`, but without a moment in which other threads run.
+    """Return `len(gc.get_objects())` without letting other threads run in between.
 
-    While somebody holds that list, a tuple that a thread is just making cannot grow (SystemError).
+    While that list exists, a tuple that another thread is building cannot be resized (SystemError).
     """
     return next(map(len, iter(gc.get_objects, None)))
 
 
 def counted(live: Live, folder: Path) -> Live:
-    """The peer's life, counted."""
+    """Wrap the peer's main coroutine so that the counter runs beside it."""
 
     async def live_and_count(*arguments: Any) -> None:
         counting = asyncio.create_task(count_for_ever(folder / str(os.getpid())))

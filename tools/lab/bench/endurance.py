@@ -1,11 +1,11 @@
-"""Does a peer grow? Two peers over many short rounds: memory, files, threads, tasks, objects.
+"""Look for leaks of memory, files, threads, tasks and objects over many short rounds.
 
     tools/bench endurance                 # 2,000 rounds of nano.toml, trainers that do not sleep
     tools/bench endurance --rounds 300
 
-Each figure is the mean over the last tenth of the rounds less the mean over the tenth that begins
-after the first fifth, when caches have been filled: what a peer gained in between. `since_middle`
-is less the tenth half-way between these: what still grows then is no cache.
+Each result is the mean over the last 10% of the rounds minus the mean from 20% to 30%, when caches
+are full. `since_middle` subtracts the mean from 55% to 65% instead: growth that late is not a
+cache.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from statistics import fmean
 
 import click
 
-from lab.bench.network import Ran, Scenario, bench_folder, record_updates, run_network
+from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
 from psyche_p2p.cli.localnet_options import config_option
 from psyche_p2p.cli.options import PATH
@@ -33,7 +33,7 @@ _BEGIN, _MIDDLE, _LATE, _TENTH = 0.2, 0.55, 0.9, 0.1
 @click.option("--peers", type=click.IntRange(1), default=2, show_default=True)
 @click.option("--rounds", type=click.IntRange(500), default=2000, show_default=True)
 @config_option("nano")
-@click.option("--keep", type=PATH, help="Keep homes and logs in this folder.")
+@click.option("--keep", type=PATH, help="Keep homes and logs in this directory.")
 def bench(peers: int, rounds: int, path: Path, keep: Path | None) -> ExitCode:
     with bench_folder(keep) as folder:
         counts = folder / "counts"
@@ -47,30 +47,30 @@ def bench(peers: int, rounds: int, path: Path, keep: Path | None) -> ExitCode:
     return ExitCode.OK if ran.outcome.ok else ExitCode.INVALID
 
 
-def _report(ran: Ran, counts: Path) -> None:
+def _report(ran: NetworkRun, counts: Path) -> None:
     early, middle, late = (_window(ran.events[0], begin) for begin in (_BEGIN, _MIDDLE, _LATE))
     details = {"peers": len(ran.events), "rounds": ran.outcome.rounds}
     lines = [_read(path) for path in sorted(counts.iterdir())]
     sampled = [
         [
             {
-                "time_ms": one.time_ms,
-                "rss": one.rss_bytes / _MIB,
-                "files": one.files,
-                "threads": one.threads,
+                "time_ms": sample.time_ms,
+                "rss": sample.rss_bytes / _MIB,
+                "files": sample.files,
+                "threads": sample.threads,
             }
-            for one in samples
+            for sample in samples
         ]
         for samples in ran.samples
     ]
     for series, names in ((sampled, ("rss", "files", "threads")), (lines, ("tasks", "objects"))):
         for name in names:
-            at_end = [_mean(one, name, late) for one in series]
+            at_end = [_mean(peer_series, name, late) for peer_series in series]
             since_early, since_middle = (
                 round(
                     max(
-                        end - _mean(one, name, window)
-                        for end, one in zip(at_end, series, strict=True)
+                        end - _mean(peer_series, name, window)
+                        for end, peer_series in zip(at_end, series, strict=True)
                     ),
                     2,
                 )
@@ -89,14 +89,14 @@ def _report(ran: Ran, counts: Path) -> None:
 
 
 def _window(events: Sequence[Recorded], begin: float) -> tuple[int, int]:
-    """From when to when a tenth of the rounds was closed, which begins after this share of them."""
-    closed = [one.time_ms for one in events if isinstance(one.event, RoundClosed)]
+    """Return the time span, in ms, of the 10% of rounds that start at the fraction `begin`."""
+    closed = [recorded.time_ms for recorded in events if isinstance(recorded.event, RoundClosed)]
     last = len(closed) - 1
     return closed[int(begin * last)], closed[int((begin + _TENTH) * last)]
 
 
 def _mean(series: Sequence[Mapping[str, float]], name: str, window: tuple[int, int]) -> float:
-    return fmean(one[name] for one in series if window[0] <= one["time_ms"] <= window[1])
+    return fmean(point[name] for point in series if window[0] <= point["time_ms"] <= window[1])
 
 
 def _read(path: Path) -> list[dict[str, float]]:

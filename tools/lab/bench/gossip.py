@@ -1,8 +1,8 @@
-"""Gossip among many peers on this machine: how much arrives, and how late.
+"""Measure the delivery rate and latency of gossip among many peers on this machine.
 
-Every peer has its own daemon; a few processes hold several peers each, so that no Python is busier
-than it would be on machines of their own. Message n is published by peer n modulo the number of
-peers at its own moment, whatever happened to those before (no coordinated omission).
+Every peer has its own daemon. The peers are spread over a few processes, so that no interpreter is
+busier than on separate machines. Peer n mod N publishes message n at a fixed time, regardless of
+earlier messages (no coordinated omission).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _TEXT_BYTES = 1024
 
 @dataclass(frozen=True)
 class Plan:
-    """What all workers do."""
+    """The load that all workers generate together."""
 
     peers: int
     rate: float
@@ -57,7 +57,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one worker's peers heard."""
+    """Measurements of one worker's peers."""
 
     latencies_s: list[float]
     unplanned: int
@@ -141,20 +141,22 @@ async def _run_peers(plan: Plan, numbers: range, pipe: Connection) -> Outcome:
         pipe.send("connected")
         begin_at_s = await _receive(pipe)
         listeners = [_Listener(plan, gossip) for gossip in gossips]
-        listening = [asyncio.create_task(one.listen()) for one in listeners]
+        listening = [asyncio.create_task(listener.listen()) for listener in listeners]
         await asyncio.gather(
             *(_publish(plan, n, g, begin_at_s) for n, g in zip(numbers, gossips, strict=True))
         )
         while any(  # noqa: ASYNC110 - what may still come has no event
-            time.monotonic() - one.heard_at_s < SETTLE_S for one in listeners
+            time.monotonic() - listener.received_at_s < SETTLE_S for listener in listeners
         ):
             await asyncio.sleep(SETTLE_S / 10)
         for task in listening:
             task.cancel()
         await asyncio.gather(*listening, return_exceptions=True)
     return Outcome(
-        latencies_s=[latency for one in listeners for latency in one.latencies_s.values()],
-        unplanned=sum(one.unplanned for one in listeners),
+        latencies_s=[
+            latency for listener in listeners for latency in listener.latencies_s.values()
+        ],
+        unplanned=sum(listener.unplanned for listener in listeners),
         cpu_s=0.0,
     )
 
@@ -182,25 +184,25 @@ async def _publish(plan: Plan, number: int, gossip: Gossip, begin_at_s: float) -
 
 
 class _Listener:
-    """What one peer hears: latencies from the moment a message was due."""
+    """One peer's latency recorder; latency runs from the time a message was due."""
 
     def __init__(self, plan: Plan, gossip: Gossip) -> None:
         self._plan = plan
         self._gossip = gossip
         self.latencies_s: dict[int, float] = {}
         self.unplanned = 0
-        self.heard_at_s = time.monotonic()
+        self.received_at_s = time.monotonic()
 
     async def listen(self) -> None:
         while True:
             message = (await self._gossip.receive()).message
-            self.heard_at_s = time.monotonic()
+            self.received_at_s = time.monotonic()
             measured = message.epoch - self._plan.warm_up_messages
             if measured >= self._plan.messages or message.epoch in self.latencies_s:
                 self.unplanned += 1
             elif measured >= 0:
                 due_at_s = float(message.reason.split()[0])
-                self.latencies_s[message.epoch] = self.heard_at_s - due_at_s
+                self.latencies_s[message.epoch] = self.received_at_s - due_at_s
 
 
 def _identity(number: int) -> Identity:

@@ -1,8 +1,8 @@
-"""How much worse a model gets beside a liar than without that peer, on a real network.
+"""Measure the held-out loss increase that a poisoning peer causes on a real network.
 
-For every seed the honest peers train alone, and then with one more who lies from its first round
-on; each has the same samples a round in both. Unlike `tools/simulate-training --lie` this has
-audits, and a liar that has not heard the others before it speaks.
+For each seed, the honest peers train alone and then with one more peer that attacks from its first
+round; each has the same samples per round in both runs. Unlike `tools/simulate-training --attack`,
+audits are on, and the attacker does not see the other updates first.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from pathlib import Path
 
 import click
 
-from lab.attacks.behaviour import Lie, order_lie
+from lab.attacks.behaviour import Attack, set_attack
 from lab.bench.report import report
-from lab.soak.lies import LIAR
+from lab.soak.attacks import BYZANTINE_PEER
 from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
@@ -25,54 +25,58 @@ from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import Plan, make_run_config
 
 _HONEST, _SAMPLES = 2, 4
-"""With more, the liar would soon be ejected (`tools/bench liars`)."""
-_LIES = (Lie.FAINT_PUSH, Lie.LATE_PUSH)
+"""With more honest peers, audits would soon eject the attacker (`tools/bench byzantine`)."""
+_ATTACKS = (Attack.STEALTH_POISONING, Attack.LATE_POISONING)
 
 
-class _BesideLiar(LocalNetwork):
-    """Whoever is there beyond the honest peers tells this lie."""
+class _AttackedNetwork(LocalNetwork):
+    """A network in which every peer after the honest ones runs `attack`."""
 
-    lie: Lie
+    attack: Attack
 
     def assemble(self) -> list[Peer]:
         for peer in super().assemble()[_HONEST:]:
-            order_lie(peer.home, self.lie)
+            set_attack(peer.home, self.attack)
         return self.peers
 
 
 @dataclass(frozen=True, slots=True)
 class _Ending:
     loss: float
-    left_out: list[int]
-    """In how many rounds each peer was."""
+    excluded: list[int]
+    """Number of rounds in which each peer's update was excluded."""
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench harm --seeds 1 --rounds 100")
-@click.option("--seeds", type=click.IntRange(1), default=3, show_default=True, help="From 0 on.")
+@click.option(
+    "--seeds", type=click.IntRange(1), default=3, show_default=True, help="Number of seeds."
+)
 @click.option("--rounds", type=click.IntRange(1), default=200, show_default=True)
 @config_option("nano")
 def bench(seeds: int, rounds: int, path: Path) -> ExitCode:
     stop_on_signals()
     for seed in range(seeds):
-        without = _train(path, seed, rounds, Lie.NONE)
-        for lie in _LIES:
-            beside = _train(path, seed, rounds, lie)
-            about = {"lie": lie.value, "seed": seed, "left_out_rounds": beside.left_out}
+        without = _train(path, seed, rounds, Attack.NONE)
+        for attack in _ATTACKS:
+            beside = _train(path, seed, rounds, attack)
+            about = {"attack": attack.value, "seed": seed, "excluded_rounds": beside.excluded}
             cost = round(beside.loss - without.loss, 4)
             report("harm.cost", cost, "nats", without=round(without.loss, 4), **about)
     return ExitCode.OK
 
 
-def _train(path: Path, seed: int, rounds: int, lie: Lie) -> _Ending:
-    plan = Plan((0,) * (_HONEST + (lie is not Lie.NONE)), seed=seed)
+def _train(path: Path, seed: int, rounds: int, attack: Attack) -> _Ending:
+    plan = Plan((0,) * (_HONEST + (attack is not Attack.NONE)), seed=seed)
     sizes = (f"rounds.global_batch_size_{end}={_SAMPLES * plan.peers}" for end in ("start", "end"))
     changes = ("rounds.equal_batches=true", *sizes)
     config = make_run_config(load_run_config(path), plan, rounds, changes)
     with tempfile.TemporaryDirectory(prefix="psyche-harm-") as folder:
-        network = _BesideLiar(plan, config, Path(folder), None, {_HONEST: LIAR})
-        network.lie = lie
+        network = _AttackedNetwork(plan, config, Path(folder), None, {_HONEST: BYZANTINE_PEER})
+        network.attack = attack
         peers = train_to_end(network)
     noted = peers[0].tally.noted
-    *_, last = (one for one in noted if isinstance(one, Evaluated) and one.tier == 0)
-    left_out = [peer for one in noted if isinstance(one, UpdateExcluded) for peer in one.trainers]
-    return _Ending(last.loss, [left_out.count(peer.tally.peer) for peer in peers])
+    *_, last = (event for event in noted if isinstance(event, Evaluated) and event.tier == 0)
+    excluded = [
+        peer for event in noted if isinstance(event, UpdateExcluded) for peer in event.trainers
+    ]
+    return _Ending(last.loss, [excluded.count(peer.tally.peer) for peer in peers])

@@ -1,9 +1,9 @@
-"""What a peer costs that has nothing to do: waiting for members, and while a long step is trained.
+"""Measure the CPU use of an idle peer: waiting for members, and during a long training step.
 
     tools/bench idle
 
-Percent of one core, of the node and of its daemon, mean over peers: of the quietest half minute of
-a run that lacks a member, and of the quietest ten seconds of a run whose steps take twenty.
+Results are percent of one core for the node and its daemon, averaged over peers: in the quietest 30
+s of a run that lacks a member, and in the quietest 10 s of a run with 20 s steps.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from statistics import fmean
 
 import click
 
-from lab.bench.network import Ran, Scenario, bench_folder, record_updates, run_network
+from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
 from psyche_p2p.localnet.processes import Sample
 
@@ -37,10 +37,10 @@ def bench(peers: int) -> None:
         _report("training", run_network(training, folder, "training"), _QUIET_S)
 
 
-def _report(name: str, ran: Ran, window_s: float) -> None:
+def _report(name: str, ran: NetworkRun, window_s: float) -> None:
     parts: dict[str, Callable[[Sample], float]] = {
-        "node": lambda one: one.node_s,
-        "daemon": lambda one: one.daemon_s,
+        "node": lambda sample: sample.node_s,
+        "daemon": lambda sample: sample.daemon_s,
     }
     for part, seconds_of in parts.items():
         shares = [min(_shares(samples, window_s, seconds_of)) for samples in ran.samples]
@@ -52,7 +52,7 @@ def _report(name: str, ran: Ran, window_s: float) -> None:
 def _shares(
     samples: Sequence[Sample], window_s: float, seconds_of: Callable[[Sample], float]
 ) -> Iterator[float]:
-    """The share of a core used in every window of this length."""
+    """Yield the fraction of a core used in each window of `window_s` seconds."""
     for first, begin in enumerate(samples):
         for end in samples[first:]:
             elapsed_s = (end.time_ms - begin.time_ms) / 1000

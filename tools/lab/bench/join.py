@@ -1,12 +1,12 @@
-"""How fast a late joiner gets the model: real peers' bulk planes, with honest and other donors.
+"""Measure how fast a joining peer downloads the weights from honest and faulty donors.
 
     tools/bench join                                 # all cases: 400 MB from 4 donors (needs root)
-    tools/bench join --case link --case liar --set model.num_layers=1
+    tools/bench join --case link --case corrupt --set model.num_layers=1
 
-Cases: `link` (the newcomer's link is the limit), `uplinks` (the donors' are: from four against
-from one), `liar`, `killed` and `frozen` (one donor, half way, on the newcomer's link: extra seconds
-against `link`), and `asleep` (one is frozen from the beginning). With `--check`, exit code 11 if a
-bar is missed.
+Cases: `link` (the joining peer's downlink is the bottleneck), `uplinks` (the donors' uplinks are:
+four donors against one), `corrupt`, `killed` and `frozen` (one donor fails half way: extra seconds
+over `link`), and `asleep` (one donor is frozen from the start). With `--check`, the exit code is 11
+if a threshold is missed.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from psyche_p2p.localnet.wan.links import PathProfile
 from psyche_p2p.net.sync.swarm_plan import PlanRules
 
 DONORS = 4
-BARS = {
+THRESHOLDS = {
     "join.link_share": 0.8,
     "join.four_vs_one": 2.5,
-    "join.extra_liar": PlanRules().stall_s,
+    "join.extra_corrupt": PlanRules().stall_s,
     "join.extra_killed": PlanRules().stall_s,
     "join.extra_frozen": PlanRules().stall_s,
     "join.extra_asleep": PlanRules().stall_s,
 }
-_UPPER = tuple(figure for figure in BARS if figure.startswith("join.extra_"))
+_UPPER = tuple(figure for figure in THRESHOLDS if figure.startswith("join.extra_"))
 
 
 @dataclass
 class Cases:
-    """The cases, each in a network of its own."""
+    """The benchmark's cases, each run in a network of its own."""
 
     run: PreparedRun
     folder: Path
@@ -75,16 +75,16 @@ class Cases:
             network.start_donors()
             four = network.join()
             network.forget()
-            one = network.join(from_first=1)
+            single = network.join(from_first=1)
         share = 8 * four.size_bytes / four.seconds / (DONORS * self.uplink_mbit * 1e6)
         self._report("join.uplinks_share", share, "", four, mbit=self.uplink_mbit)
-        self._report("join.four_vs_one", one.seconds / four.seconds, "times", one)
+        self._report("join.four_vs_one", single.seconds / four.seconds, "times", single)
 
-    def liar(self) -> None:
+    def corrupt(self) -> None:
         half_of_its_share = self.run.offer().size_bytes // (1 << 20) // DONORS // 2
         with self._behind_link() as network:
-            network.start_donors(lies_after=half_of_its_share)
-            self._report_extra("join.extra_liar", network.join())
+            network.start_donors(corrupts_after=half_of_its_share)
+            self._report_extra("join.extra_corrupt", network.join())
 
     def killed(self) -> None:
         self._disturb("join.extra_killed", Child.kill)
@@ -129,16 +129,18 @@ class Cases:
             load=round(os.getloadavg()[0], 1),
             **details,
         )
-        bar = BARS.get(figure)
-        if bar is not None and not (value <= bar if figure in _UPPER else value >= bar):
-            self.missed.append(f"{figure} is {value:.3f}, the bar is {bar}")
+        threshold = THRESHOLDS.get(figure)
+        if threshold is not None and not (
+            value <= threshold if figure in _UPPER else value >= threshold
+        ):
+            self.missed.append(f"{figure} is {value:.3f}, the threshold is {threshold}")
 
 
-_NEED_LINK = {"liar", "killed", "frozen", "asleep"}
+_NEED_LINK = {"corrupt", "killed", "frozen", "asleep"}
 CASES = {
     "link": Cases.link,
     "uplinks": Cases.uplinks,
-    "liar": Cases.liar,
+    "corrupt": Cases.corrupt,
     "killed": Cases.killed,
     "frozen": Cases.frozen,
     "asleep": Cases.asleep,
@@ -147,8 +149,10 @@ CASES = {
 
 @click.command(help=__doc__, epilog="Example: tools/bench join --case link --link-mbit 100")
 @click.option("--case", "cases", multiple=True, type=click.Choice(list(CASES)), default=CASES)
-@click.option("--link-mbit", type=float, default=200.0, show_default=True, help="The newcomer's.")
-@click.option("--uplink-mbit", type=float, default=50.0, show_default=True, help="A donor's.")
+@click.option(
+    "--link-mbit", type=float, default=200.0, show_default=True, help="Joiner's downlink."
+)
+@click.option("--uplink-mbit", type=float, default=50.0, show_default=True, help="Donor's uplink.")
 @click.option("--delay-ms", type=float, default=20.0, show_default=True, help="One way.")
 @config_option("llama-100m")
 @changes_option
@@ -157,9 +161,9 @@ CASES = {
     type=PATH,
     default=Path("/dev/shm"),
     show_default=True,
-    help="Where all stores are, some 1 GB: a RAM disk, or a disk.",
+    help="Directory of all stores (about 1 GB): RAM disk or disk.",
 )
-@click.option("--check", is_flag=True, help="Fail if a bar is missed.")
+@click.option("--check", is_flag=True, help="Fail if a threshold is missed.")
 def bench(
     cases: tuple[str, ...],
     link_mbit: float,
@@ -185,7 +189,7 @@ def bench(
 
 
 def _prepare_run(folder: Path, path: Path, changes: tuple[str, ...]) -> PreparedRun:
-    """In a process of its own: this one must stay without torch, to leave the cores alone."""
+    """Create the run and its snapshot in a subprocess, so that this one never loads torch."""
     folder.mkdir()
     config = make_run_config(load_run_config(path), Plan((0,) * DONORS), None, changes)
     write_run_file(config, folder / "run.toml")
@@ -193,6 +197,6 @@ def _prepare_run(folder: Path, path: Path, changes: tuple[str, ...]) -> Prepared
     donors = [f"donor {number}" for number in range(DONORS)]
     subprocess.run([*module, str(folder / "run.toml"), str(folder), *donors], check=True)
     run = PreparedRun(folder)
-    said = run.snapshot()
-    report("join.snapshot", round(said["seconds"], 2), "s", size_bytes=said["size_bytes"])
+    snapshot = run.snapshot()
+    report("join.snapshot", round(snapshot["seconds"], 2), "s", size_bytes=snapshot["size_bytes"])
     return run

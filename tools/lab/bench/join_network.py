@@ -1,4 +1,4 @@
-"""Donors and a newcomer behind emulated links, and what a join took."""
+"""Donors and a joining peer behind emulated links, for `tools/bench join`."""
 
 from __future__ import annotations
 
@@ -17,38 +17,39 @@ from typing import Any
 
 from typing_extensions import Self
 
-from lab.bench.join_peers import NEWCOMER, PreparedRun, Request
+from lab.bench.join_peers import JOINER, PreparedRun, Request
 from lab.bench.transfer_peer import identity_of
+from psyche_p2p.events import WeightsDownloadProgressed
 from psyche_p2p.localnet.wan.links import PathProfile
 from psyche_p2p.localnet.wan.network import Wan
 
 _PEERS = (sys.executable, "-m", "lab.bench.join_peers")
 _GIVE_UP_S = 240.0
 _MTU = 9000
-"""One core in Python carries no more full packets of 1500 bytes than these links need."""
+"""Jumbo frames: one Python core cannot switch 1500-byte packets faster than these links need."""
 
 
 class Child:
-    """A process that talks in lines of JSON."""
+    """A subprocess that reports in JSON lines."""
 
-    def __init__(self, words: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str]) -> None:
         pipe = subprocess.PIPE
-        self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True)
+        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
         self._alarm = threading.Timer(_GIVE_UP_S, self._process.kill)
         self._alarm.start()
 
     def read(self) -> dict[str, Any] | None:
-        """Its next line; None when it has ended."""
+        """Return the next line, or None once the process has exited."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         return json.loads(line) if line else None
 
     def kill(self) -> None:
-        """As the kernel's out-of-memory killer would."""
+        """Send SIGKILL, as the OOM killer would."""
         self._process.send_signal(signal.SIGKILL)
 
     def freeze(self) -> None:
-        """It holds its connections, and does nothing any more."""
+        """Send SIGSTOP: the connections stay open but go silent."""
         self._process.send_signal(signal.SIGSTOP)
 
     def end(self) -> None:
@@ -59,7 +60,7 @@ class Child:
 
 @dataclass(frozen=True)
 class Donor:
-    """A donor's process and where it is."""
+    """A donor's process and address."""
 
     name: str
     child: Child
@@ -68,21 +69,21 @@ class Donor:
 
 @dataclass(frozen=True)
 class Joined:
-    """What is known of a join that has ended, or (without seconds) was cut short."""
+    """Measurements of one join; `seconds` is NaN if it was cut short."""
 
     seconds: float
     cpu_s: float
     size_bytes: int
     arrived_s: float
-    """From the first chunk to the last."""
+    """Time from the first chunk to the last."""
     given: dict[str, int]
-    """Chunks, by donor."""
+    """Number of chunks by donor."""
     here_at_first: int
-    """Chunks, when the first came."""
+    """Number of chunks held at the first progress event."""
 
 
 class JoinNetwork:
-    """A newcomer, behind the first link, and a donor behind each other one."""
+    """A joining peer behind the first link, and a donor behind each other link."""
 
     def __init__(self, run: PreparedRun, folder: Path, links: Sequence[PathProfile]) -> None:
         self._run = run
@@ -99,26 +100,26 @@ class JoinNetwork:
         self._stack.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def start_donors(self, lies_after: int | None = None) -> None:
-        """All of them; the first lies after so many honest chunks."""
+    def start_donors(self, corrupts_after: int | None = None) -> None:
+        """Start all donors; the first corrupts its chunks after `corrupts_after` good ones."""
         for number, host in enumerate(self._wan.addresses[1:]):
             name, place = f"donor {number}", self._folder / f"donor-{number}"
             shutil.copytree(self._run.store, place, copy_function=os.link)
-            lies = lies_after if number == 0 else None
-            request = Request(str(self._run.folder), name, host, str(place), {}, lies)
+            corrupts = corrupts_after if number == 0 else None
+            request = Request(str(self._run.folder), name, host, str(place), {}, corrupts)
             child = self._start("donor", request, number + 1)
-            said = child.read()
-            assert said is not None, f"{name} did not start"
-            self.donors.append(Donor(name, child, f"{host}:{said['port']}"))
+            ready = child.read()
+            assert ready is not None, f"{name} did not start"
+            self.donors.append(Donor(name, child, f"{host}:{ready['port']}"))
 
     def join(
         self, *, from_first: int | None = None, half_way: Callable[[], None] | None = None
     ) -> Joined:
-        """Have the newcomer fetch the parameters; half way through, do something to somebody."""
-        donors = {one.name: one.address for one in self.donors[:from_first]}
-        folder, host = str(self._folder / NEWCOMER), self._wan.addresses[0]
-        request = Request(str(self._run.folder), NEWCOMER, host, folder, donors)
-        child = self._start(NEWCOMER, request, 0)
+        """Let the joining peer fetch the weights, and call `half_way` at 50%."""
+        donors = {donor.name: donor.address for donor in self.donors[:from_first]}
+        folder, host = str(self._folder / JOINER), self._wan.addresses[0]
+        request = Request(str(self._run.folder), JOINER, host, folder, donors)
+        child = self._start(JOINER, request, 0)
         lines: list[dict[str, Any]] = []
         while (line := child.read()) is not None:
             lines.append(line)
@@ -128,20 +129,20 @@ class JoinNetwork:
         return self._joined(lines)
 
     def forget(self) -> None:
-        """The next newcomer has nothing."""
-        shutil.rmtree(self._folder / NEWCOMER, ignore_errors=True)
+        """Delete the joining peer's store, so that the next join starts empty."""
+        shutil.rmtree(self._folder / JOINER, ignore_errors=True)
 
     def _start(self, role: str, request: Request, peer: int) -> Child:
-        words = self._wan.command(peer, [*_PEERS, role, json.dumps(asdict(request))])
-        child = Child(words)
+        command = self._wan.command(peer, [*_PEERS, role, json.dumps(asdict(request))])
+        child = Child(command)
         self._stack.callback(child.end)
         return child
 
     def _joined(self, lines: list[dict[str, Any]]) -> Joined:
         nothing: dict[str, Any] = {"at_s": 0.0, "sources": (), "chunks_given": (), "chunks_here": 0}
-        arriving = [line for line in lines if line.get("event") == "parameters_arriving"]
+        arriving = [line for line in lines if line.get("event") == WeightsDownloadProgressed.NAME]
         first, last = arriving[0] if arriving else nothing, arriving[-1] if arriving else nothing
-        names = {identity_of(one.name).peer_id: one.name for one in self.donors}
+        names = {identity_of(donor.name).peer_id: donor.name for donor in self.donors}
         given = zip(last["sources"], last["chunks_given"], strict=True)
         ended = lines[-1] if "seconds" in lines[-1] else {}
         return Joined(

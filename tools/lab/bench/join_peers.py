@@ -1,7 +1,7 @@
-"""The processes of `tools/bench join`: python -m lab.bench.join_peers ROLE REQUEST
+"""The processes of `tools/bench join`: `python -m lab.bench.join_peers ROLE REQUEST`.
 
-A *donor* is a member that serves the snapshot until its standard input ends. A *newcomer* fetches
-the parameters as the node does, printing each event as a line, and last how long it took.
+A donor serves the snapshot until its stdin closes. The joining peer fetches the weights as the node
+does, and prints each event and finally its timing as JSON lines.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from psyche_p2p.net.bulk.services import BlobMethods
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.wire.requests import ParameterOffer
 
-NEWCOMER = "newcomer"
+JOINER = "joiner"
 _really_read = BlobMethods._read
 
 
 class PreparedRun:
-    """The files that `recordings snapshot` left in a folder: a run and its first parameters."""
+    """A run and its initial weights, as written by `recordings snapshot`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -43,50 +43,50 @@ class PreparedRun:
         return decode_run_config((self.folder / "config").read_bytes(), "the benchmark's run")
 
     def state(self) -> State:
-        """The run's state before its first block: its log vouches for the first parameters."""
+        """Load the genesis state, which pins the roots of the initial weights."""
         return decode_state((self.folder / "state").read_bytes(), self.config())
 
     def offer(self) -> ParameterOffer:
-        said = self.snapshot()
-        blob_hash = BlobHash(bytes.fromhex(said["blob"]))
-        return ParameterOffer(Tier(0), RoundIndex(0), blob_hash, said["size_bytes"])
+        snapshot = self.snapshot()
+        blob_hash = BlobHash(bytes.fromhex(snapshot["blob"]))
+        return ParameterOffer(Tier(0), RoundIndex(0), blob_hash, snapshot["size_bytes"])
 
     def snapshot(self) -> dict[str, Any]:
-        """What the trainer said of the snapshot it made."""
-        said: dict[str, Any] = json.loads((self.folder / "snapshot.json").read_text())
-        return said
+        """Load the trainer's description of the snapshot."""
+        snapshot: dict[str, Any] = json.loads((self.folder / "snapshot.json").read_text())
+        return snapshot
 
 
 @dataclass(frozen=True)
 class Request:
-    """What a peer is told."""
+    """Arguments of a peer process."""
 
     run: str
-    """The folder of the prepared run."""
+    """Directory of the prepared run."""
     name: str
     host: str
     folder: str
-    """Of its own store."""
+    """Directory of the peer's own store."""
     donors: Mapping[str, str]
-    """Their addresses, by name; none for a donor."""
-    lies_after: int | None = None
-    """How many chunks of a donor are honest, if not all."""
+    """Donor addresses by name; empty for a donor."""
+    corrupts_after: int | None = None
+    """Number of good chunks before a donor corrupts them; None for never."""
 
 
 async def _serve(request: Request) -> None:
-    """Until nobody talks to us any more."""
+    """Serve the snapshot until stdin closes."""
     run = PreparedRun(Path(request.run))
-    if request.lies_after is not None:
-        _lie_after(request.lies_after)
-    peer = _make_peer(request, run, [NEWCOMER])
+    if request.corrupts_after is not None:
+        _corrupt_after(request.corrupts_after)
+    peer = _make_peer(request, run, [JOINER])
     peer.offers.offer(run.offer())
     async with peer.bulk:
-        _say({"port": peer.bulk.members.ports[0]})
+        _print_line({"port": peer.bulk.members.ports[0]})
         await asyncio.to_thread(sys.stdin.read)
 
 
-def _lie_after(honest: int) -> None:
-    """Change a bit of every chunk after so many: the one thing no honest donor's code can do."""
+def _corrupt_after(honest: int) -> None:
+    """Patch the blob server to flip a bit in every chunk after the first `honest`."""
     sent = 0
 
     async def read(self: BlobMethods, blob_hash: BlobHash, blob: OpenBlob, index: int) -> bytes:
@@ -100,7 +100,7 @@ def _lie_after(honest: int) -> None:
 
 @dataclass(frozen=True)
 class _Directory:
-    """The members, as the directory knows them once it has read the DHT."""
+    """A stub of the member directory, as it is after reading the DHT."""
 
     contacts: Mapping[PeerId, Contact]
 
@@ -109,7 +109,7 @@ class _Directory:
 
 
 async def _join(request: Request) -> None:
-    """From the first question to parameters that the log vouches for, on the disk."""
+    """Fetch and verify the weights, timed from the first request until they are on disk."""
     run = PreparedRun(Path(request.run))
     config = run.config()
     history = RoundHistory()
@@ -125,13 +125,13 @@ async def _join(request: Request) -> None:
             bulk,
             directory,
             history,
-            _tell,
+            _print_event,
         )
         began, cpu_began = time.monotonic(), time.process_time()
         offer = await fetcher.fetch()
         seconds, cpu_s = time.monotonic() - began, time.process_time() - cpu_began
     assert peer.store.has(offer.blob_hash)
-    _say({"seconds": seconds, "cpu_s": cpu_s, "size_bytes": offer.size_bytes})
+    _print_line({"seconds": seconds, "cpu_s": cpu_s, "size_bytes": offer.size_bytes})
 
 
 def _make_peer(request: Request, run: PreparedRun, others: Iterable[str]) -> TransferPeer:
@@ -143,16 +143,16 @@ def _contact(name: str, address: str) -> Contact:
     return Contact(make_certificates(name)[1], address)
 
 
-def _tell(event: Event) -> None:
-    _say({"at_s": time.monotonic(), "event": event.NAME, **asdict(event)})
+def _print_event(event: Event) -> None:
+    _print_line({"at_s": time.monotonic(), "event": event.NAME, **asdict(event)})
 
 
-def _say(line: dict[str, Any]) -> None:
+def _print_line(line: dict[str, Any]) -> None:
     print(json.dumps(line), flush=True)
 
 
 def main(role: str, request: str) -> None:
-    live = {"donor": _serve, NEWCOMER: _join}[role]
+    live = {"donor": _serve, JOINER: _join}[role]
     asyncio.run(live(Request(**json.loads(request))))
 
 

@@ -1,9 +1,9 @@
-"""Memory of one training step at tiers 0, 1 and 2: sliced models against masked full ones.
+"""Measure the memory of a training step at tiers 0, 1 and 2: sliced against masked models.
 
-Every measurement is a child process of its own: its peak resident memory above what the imports
-take, over one optimizer-less training step (forward, backward, momentum) at a realistic batch. A
-masked model holds everything and runs the tier by narrow views; a sliced one holds only the prefix.
-For shapes that do not fit here, the bytes of parameters, gradients and momentum are computed.
+Each measurement is a child process's peak RSS above its imports, over a step (forward, backward,
+momentum) with a realistic batch. A masked model holds all weights and runs the tier through narrow
+views; a sliced model holds only the tier's prefix. For shapes too large to run, the bytes of
+parameters, gradients and momentum are computed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LARGE_SHAPES = {
 @config_option("nanogpt-20m")
 @click.option("--batch", default=4, show_default=True, help="Samples in a micro-batch.")
 @click.option("--length", default=256, show_default=True, help="Tokens in a sample.")
-@click.option("--repeats", default=3, show_default=True, help="Children a figure; the median.")
+@click.option("--repeats", default=3, show_default=True, help="Runs per result (median).")
 @click.option("--measure", nargs=2, type=str, hidden=True, help="TIER MODE, in this process.")
 def bench(
     path: Path, batch: int, length: int, repeats: int, measure: tuple[str, str] | None
@@ -80,7 +80,7 @@ def _median_of_children(command: list[str], repeats: int) -> int:
 
 
 def _measure(config_path: Path, tier: int, masked: bool, batch: int, length: int) -> int:
-    """Peak KiB above the imports of two training steps, in this process."""
+    """Return the peak RSS of two training steps in this process, in KiB above the imports."""
     import torch
 
     from psyche_p2p.config import load_run_config
@@ -105,7 +105,7 @@ def _measure(config_path: Path, tier: int, masked: bool, batch: int, length: int
 
 
 def _peak_kib() -> int:
-    """VmHWM, which unlike ru_maxrss is not inherited from the parent across exec."""
+    """Read VmHWM, which unlike ru_maxrss is not inherited across exec."""
     status = Path("/proc/self/status").read_text()
     return int(next(line for line in status.splitlines() if line.startswith("VmHWM")).split()[1])
 

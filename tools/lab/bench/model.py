@@ -1,8 +1,8 @@
-"""A training step of our transformer against Hugging Face's Llama of the same shape and weights.
+"""Compare a training step of our transformer with transformers' Llama on the same weights.
 
-Both run forward and backward on the same tokens, turn by turn, in bfloat16 autocast (or float32
-with --float32). Ours runs as training does (`accumulate_gradients`); theirs as its own users do:
-`model(input_ids, labels=...)` with its default scaled-dot-product attention. Tiers are ours alone.
+Both run forward and backward on the same tokens, interleaved, under bf16 autocast (or in float32
+with --float32). Ours uses `accumulate_gradients`, as training does; the baseline uses
+`model(input_ids, labels=...)` with its default SDPA. Only ours has tiers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Networks to measure: with stand-ins for trainers, and what they cost; or real, and followed."""
+"""Local networks for benchmarks, with stub trainers or real ones."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ from psyche_p2p.observe.event_log import read_events
 _SAMPLE_EVERY_S = 1.0
 _GIVE_UP_AFTER_S = 120.0
 ENDLESS = ("run.total_rounds=1000000", "rounds.epoch_s=86400")
-"""What a run is told that ends when all is measured."""
+"""Config overrides for a run that the benchmark stops itself."""
 _TICK_S = 0.1
 _STALL_S = 180.0
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """What network to run."""
+    """A network of peers with stub trainers."""
 
     path: Path
-    """Of the run's configuration."""
+    """Path of the run configuration."""
     peers: int
     rounds: int
     step_s: float
@@ -60,7 +60,7 @@ class Scenario:
             "rounds.equal_batches=true",  # stand-ins take as long for any batch
             f"rounds.global_batch_size_start={2 * self.peers}",
             f"rounds.global_batch_size_end={2 * self.peers}",
-            "committee.audit_fraction=0.0",  # and cannot do anybody's work again
+            "committee.audit_fraction=0.0",  # and cannot re-execute training
             "rounds.epoch_s=36000",
             "rounds.cooldown_s=1",
             "members.waiting_for_members_extra_s=2",
@@ -73,8 +73,8 @@ class Scenario:
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
-    """What is known of a network that has ended."""
+class NetworkRun:
+    """The outcome, events and process samples of a finished network."""
 
     outcome: Outcome
     events: tuple[list[Recorded], ...]
@@ -82,7 +82,7 @@ class Ran:
 
 
 class Sampler:
-    """A display that shows nothing, and looks at every peer's processes now and then."""
+    """A `Display` that shows nothing and periodically samples every peer's processes."""
 
     def __init__(self) -> None:
         self.samples: dict[int, list[Sample]] = {}
@@ -93,20 +93,20 @@ class Sampler:
             return
         self._next_s = seconds + _SAMPLE_EVERY_S
         for peer in peers:
-            found = sample(peer.pid) if peer.is_up else None
-            if found is not None:
-                self.samples.setdefault(peer.number, []).append(found)
+            usage = sample(peer.pid) if peer.is_up else None
+            if usage is not None:
+                self.samples.setdefault(peer.number, []).append(usage)
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         print(line, file=sys.stderr)
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing: the sampler holds no resources."""
 
 
 @contextmanager
 def bench_folder(keep: Path | None) -> Iterator[Path]:
-    """Where recordings, homes and logs are; gone afterwards, unless somebody wants to keep it."""
+    """Yield the directory for recordings, homes and logs: `keep`, or a temporary one."""
     folder = keep or Path(tempfile.mkdtemp(prefix="psyche-bench-"))
     folder.mkdir(parents=True, exist_ok=True)
     try:
@@ -117,7 +117,7 @@ def bench_folder(keep: Path | None) -> Iterator[Path]:
 
 
 def record_updates(scenario: Scenario, folder: Path) -> None:
-    """Have the real trainer make one update a tier, in a process of its own."""
+    """Record one real update per tier, in a subprocess."""
     run_file = folder / "run.toml"
     write_run_file(scenario.config(), run_file)
     tiers = sorted({str(tier) for tier in scenario.plan().tiers})
@@ -125,31 +125,33 @@ def record_updates(scenario: Scenario, folder: Path) -> None:
     subprocess.run([*module, str(run_file), str(folder), *tiers], check=True)
 
 
-def run_network(scenario: Scenario, folder: Path, name: str) -> Ran:
-    """Start the peers, wait until the run is finished, and read what they wrote.
+def run_network(scenario: Scenario, folder: Path, name: str) -> NetworkRun:
+    """Run a scenario to its end and collect the peers' events.
 
-    The folder has the recorded updates; homes and logs are put into one of this name below it.
+    `folder` holds the recorded updates; homes and logs go into its subdirectory `name`.
     """
     work = folder / name
     work.mkdir()
     trainer = [sys.executable, "-m", "lab.bench.stand_in", str(folder)]
     words = ("--trainer-command", shlex.join([*trainer, str(scenario.step_s)]))
-    told = dict.fromkeys(range(scenario.peers), words)
+    peer_arguments = dict.fromkeys(range(scenario.peers), words)
     sampler = Sampler()
     with Wan([scenario.profile] * scenario.peers) if scenario.profile else nullcontext() as wan:
-        network = LocalNetwork(scenario.plan(), scenario.config(), work, wan, words=told)
+        network = LocalNetwork(
+            scenario.plan(), scenario.config(), work, wan, arguments=peer_arguments
+        )
         network.assemble()
         outcome = Supervisor(network, sampler).run(scenario.rounds)
     for problem in outcome.problems:
         print(f"FAILED {problem}", file=sys.stderr)
     events = tuple(read_events(peer.events_path) for peer in network.peers)
     samples = tuple(sampler.samples.get(number, []) for number in range(scenario.peers))
-    return Ran(outcome, events, samples)
+    return NetworkRun(outcome, events, samples)
 
 
 @contextmanager
 def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
-    """The peers of a network that is not assembled yet, once they have closed so many rounds."""
+    """Assemble and start a network, and yield its peers once round `rounds` has closed."""
     peers = network.assemble()
     try:
         network.start(peers[0])
@@ -164,14 +166,16 @@ def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
             peer.close()
 
 
-def follow(peers: Sequence[Peer], is_so: Callable[[], bool]) -> None:
-    """Until something is so; LocalError if a peer ends before, or rounds do."""
+def follow(peers: Sequence[Peer], condition: Callable[[], bool]) -> None:
+    """Poll until `condition()` holds. Raises LocalError if a peer exits or rounds stall."""
     newest, moved_s = last_round(peers), time.monotonic()
-    while not is_so():
+    while not condition():
         time.sleep(_TICK_S)
         for peer in peers:
             if peer.update():
-                raise LocalError(f"peer {peer.number} ended: {peer.last_words()}", "try it again")
+                raise LocalError(
+                    f"peer {peer.number} ended: {peer.last_log_line()}", "try it again"
+                )
         if last_round(peers) > newest:
             newest, moved_s = last_round(peers), time.monotonic()
         if time.monotonic() - moved_s > _STALL_S:
@@ -179,5 +183,5 @@ def follow(peers: Sequence[Peer], is_so: Callable[[], bool]) -> None:
 
 
 def last_round(peers: Sequence[Peer]) -> int:
-    """The newest that any of them saw closed; -1 before the first."""
+    """Return the latest round that any peer saw closed, or -1."""
     return max(-1 if peer.tally.last_round is None else peer.tally.last_round for peer in peers)

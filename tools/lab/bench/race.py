@@ -1,4 +1,4 @@
-"""Runs the races, one after the other, each on emulated links of its own."""
+"""`tools/bench race`: loss over wall time against baselines, on emulated links."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ import click
 
 from lab.bench.report import report
 from lab.plot import plot_lines
-from lab.race import judge
 from lab.race.racer import Start
+from lab.race.results import Result, curves_of, evaluate, load, save, table_lines
 from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, load_run_config
@@ -30,17 +30,17 @@ from psyche_p2p.localnet.wan.network import Wan
 
 _PEERS = 3
 _ROUND_S, _AUDITS_S = 1.05, 0.11
-"""What a round of ours takes, in gradients: how many fit into the time has to be known before."""
+"""Duration of a round and of its audits, in gradient times, to size the run in advance."""
 _NOTE_EVERY_S = 20.0
-_VOTES = "votes"
+_SIGNS = "signs"
 _ALONE = "alone"
 _WITHOUT_AUDITS = ("committee.audit_fraction=0.0", "optimizer.reset_interval_rounds=128")
-"""It is for audits that trainers forget so often."""
+"""Only audits need a short optimizer reset interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contestant:
-    """A way to train, with what suits it best of the learning rates that were tried."""
+    """A training method with the best of the learning rates that were tried."""
 
     optimizer: str
     learning_rate: float
@@ -53,17 +53,17 @@ CONTESTANTS = {
     "data parallel": Contestant("muon", 0.012),
     "DiLoCo": Contestant("muon", 0.012),
     "hivemind": Contestant("muon", 0.012),
-    "psyche-p2p": Contestant(_VOTES, 0.012, has_audits=True),
-    "without audits": Contestant(_VOTES, 0.012),
+    "psyche-p2p": Contestant(_SIGNS, 0.012, has_audits=True),
+    "without audits": Contestant(_SIGNS, 0.012),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """What is the same for all contestants."""
+    """Settings shared by all methods."""
 
     path: Path
-    """Of the run's configuration."""
+    """Path of the run configuration."""
     seconds: float
     gradient_s: float
     folder: Path
@@ -83,7 +83,9 @@ class Race:
 
 @click.command(epilog="Example: tools/bench race --minutes 4 --seeds 1 --link 25ms,0,100mbit")
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), default=10.0, show_default=True)
-@click.option("--seeds", type=click.IntRange(1), default=3, show_default=True, help="From 0 on.")
+@click.option(
+    "--seeds", type=click.IntRange(1), default=3, show_default=True, help="Number of seeds."
+)
 @click.option(
     "--link",
     "links",
@@ -97,11 +99,11 @@ class Race:
     type=click.FloatRange(0, min_open=True),
     default=1.0,
     show_default=True,
-    help="How long every machine takes for the gradient of its batch.",
+    help="Emulated time per gradient on every machine.",
 )
 @click.option("--only", "names", multiple=True, type=click.Choice(list(CONTESTANTS)))
 @click.option(
-    "--try", "tried", metavar="OPTIMIZER,RATE", help="muon or adamw, for the rivals of --only."
+    "--try", "tried", metavar="OPTIMIZER,RATE", help="muon or adamw, for the baselines in --only."
 )
 @config_option("nano")
 @click.option("--out", "folder", type=PATH, default=Path("race"), show_default=True)
@@ -115,15 +117,14 @@ def bench(
     path: Path,
     folder: Path,
 ) -> ExitCode:
-    """Train one model in the ways that people would, for as long, over the same emulated links.
+    """Train one model with several methods, for equal wall time on the same emulated links.
 
-    Three machines of the same speed with this project, with plain data parallelism, DiLoCo and
-    hivemind's optimizer, and one machine alone, which is the line to beat. Every contestant has the
-    optimizer and learning rate that suited it best. No rival checks anybody's work, so this project
-    also runs without audits. Needs root, for the links.
+    Three machines of equal speed train with psyche-p2p, data parallelism, DiLoCo and hivemind's
+    optimizer; a single machine is the reference. Each method has its best optimizer and learning
+    rate. No baseline verifies work, so psyche-p2p also runs without audits. Needs root.
 
-    A race that is in --out is not run again. The table (table.md) and a plot for every link are
-    written anew after every race.
+    Results already in --out are reused. The table (table.md) and one plot per link are rewritten
+    after every run.
     """
     stop_on_signals()
     race = Race(path, 60 * minutes, gradient_s, folder)
@@ -134,11 +135,11 @@ def bench(
                 result = _find_or_run(race, name, link, seed, _choose(name, tried))
                 results.append(result.cut_off(race.seconds))
                 _write(results, links, folder)
-    for one in results:
-        details = {"contestant": one.name, "link": one.link, "seed": one.seed}
-        report("race.last_loss", one.last_loss, "nats", **details)
-        report("race.step", round(one.seconds / one.steps, 3), "s", **details)
-        report("race.sent_per_peer", one.sent_bytes, "B", **details)
+    for finished in results:
+        details = {"contestant": finished.name, "link": finished.link, "seed": finished.seed}
+        report("race.last_loss", finished.last_loss, "nats", **details)
+        report("race.step", round(finished.seconds / finished.steps, 3), "s", **details)
+        report("race.sent_per_peer", finished.sent_bytes, "B", **details)
     return ExitCode.OK
 
 
@@ -149,42 +150,40 @@ def _choose(name: str, tried: str | None) -> Contestant:
     return replace(CONTESTANTS[name], optimizer=optimizer, learning_rate=float(rate))
 
 
-def _find_or_run(
-    race: Race, name: str, link: str, seed: int, contestant: Contestant
-) -> judge.Result:
-    """One race, which takes a minute more than its time."""
+def _find_or_run(race: Race, name: str, link: str, seed: int, contestant: Contestant) -> Result:
+    """Load a stored result, or run the method, which takes a minute over the time budget."""
     words = (name, contestant.optimizer, f"{contestant.learning_rate:g}", link, str(seed))
     work = race.folder / "-".join(words).replace(" ", "-").replace(",", "-")
     path = work.with_suffix(f"{work.suffix}.json")
     if path.exists():
-        return judge.load(path)
+        return load(path)
     click.echo(f"{name}, {link}, seed {seed}: {race.seconds:.0f} s", err=True)
-    shutil.rmtree(work, ignore_errors=True)  # of a race that was broken off
+    shutil.rmtree(work, ignore_errors=True)  # left by an interrupted run
     work.mkdir(parents=True)
     plan, config = race.make_config(seed, contestant)
-    if CONTESTANTS[name].optimizer == _VOTES:
+    if CONTESTANTS[name].optimizer == _SIGNS:
         _run_own(race, plan, config, link, work)
     else:
-        _run_rival(race, name, contestant, config, link, work)
+        _run_baseline(race, name, contestant, config, link, work)
     folders = sorted(work.glob("notes*"))
     link = "none" if name == _ALONE else link
-    result = judge.judge(name, link, seed, config, folders)
-    judge.save(result, path)
+    result = evaluate(name, link, seed, config, folders)
+    save(result, path)
     return result
 
 
 def _run_own(race: Race, plan: Plan, config: RunConfig, link: str, work: Path) -> None:
     trainer = [sys.executable, "-m", "lab.race.trainer"]
-    told = {
+    peer_arguments = {
         number: ("--trainer-command", shlex.join([*trainer, *map(str, words)]))
         for number in range(_PEERS)
         for words in [(work / f"notes{number}", race.gradient_s, _NOTE_EVERY_S)]
     }
     with Wan([parse_profile(link)] * _PEERS, seed=plan.seed) as wan:
-        train_to_end(LocalNetwork(plan, config, work, wan, words=told))
+        train_to_end(LocalNetwork(plan, config, work, wan, arguments=peer_arguments))
 
 
-def _run_rival(
+def _run_baseline(
     race: Race, name: str, contestant: Contestant, config: RunConfig, link: str, work: Path
 ) -> None:
     run_file = work / "run.toml"
@@ -208,7 +207,7 @@ def _run_rival(
                 seconds=race.seconds,
                 note_every_s=_NOTE_EVERY_S,
             )
-            module = [sys.executable, "-m", "lab.race.rival"]
+            module = [sys.executable, "-m", "lab.race.baselines"]
             command = [*module, json.dumps(asdict(start))]
             if wan is not None:
                 command = wan.command(number, command)
@@ -223,10 +222,10 @@ def _start(command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
 
 
-def _write(results: Sequence[judge.Result], links: Sequence[str], folder: Path) -> None:
-    table = "\n".join([*judge.table_lines(results, _ALONE), ""])
+def _write(results: Sequence[Result], links: Sequence[str], folder: Path) -> None:
+    table = "\n".join([*table_lines(results, _ALONE), ""])
     write_atomically(folder / "table.md", table.encode())
     for link in links:
-        curves = judge.curves_of(results, link, _ALONE)
+        curves = curves_of(results, link, _ALONE)
         plot = "\n".join([*plot_lines(curves, "seconds", "held-out loss, nats a byte"), ""])
         write_atomically(folder / f"{link.replace(',', '-')}.svg", plot.encode())

@@ -1,9 +1,9 @@
-"""What the real trainer makes once, so that benchmarks can repeat it without torch.
+"""Record the real trainer's output once, so that benchmarks can replay it without torch.
 
     python -m lab.bench.recordings updates RUN_FILE FOLDER TIER ...
     python -m lab.bench.recordings snapshot RUN_FILE FOLDER DONOR ...
 
-A process of its own, because whoever measures must stay without torch, to leave the cores alone.
+This is a separate process because torch in the measuring process would compete for the cores.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ _ROUNDS = 12
 
 
 def record_updates(config: RunConfig, folder: Path, tiers: list[str]) -> None:
-    """One update of each tier, with what its trainer says, for stand-ins (`stand_in.py`)."""
-    config = unpin_data(config)  # the tokens are made up here
+    """Record one update and the `Ready` message per tier, for `stand_in.py`."""
+    config = unpin_data(config)  # the tokens are synthetic
     with tempfile.TemporaryDirectory() as work:
         _write_tokens(config, Path(work))
         for tier in tiers:
             trainer, store = _open_trainer(config, int(tier), Path(work), "recorded")
             bits = learning_rate_to_bits(config.schedule.learning_rate)
             ready = trainer.ready(0.0)
-            for index in range(_ROUNDS):  # the first rounds have little to say
+            for index in range(_ROUNDS):  # the first rounds' updates are sparse
                 start = index * _SAMPLES
                 trained = trainer.train(Train(0, index, start, start + _SAMPLES, bits))
-            said = {"ready": asdict(ready), "loss": trained.loss}
-            (folder / f"tier{tier}.json").write_text(json.dumps(said))
+            recorded = {"ready": asdict(ready), "loss": trained.loss}
+            (folder / f"tier{tier}.json").write_text(json.dumps(recorded))
             update = store.read(BlobHash(bytes.fromhex(trained.blob)))
             (folder / f"tier{tier}.blob").write_bytes(update)
 
 
 def make_snapshot(config: RunConfig, folder: Path, donors: list[str]) -> None:
-    """The run's configuration, its first state, and its first parameters in a store."""
+    """Write the run's configuration, its genesis state and a snapshot of its initial weights."""
     _write_tokens(config, folder)
     trainer, _ = _open_trainer(config, 0, folder, donors[0])
     made = trainer.snapshot(Snapshot(0, 0))
@@ -66,7 +66,7 @@ def make_snapshot(config: RunConfig, folder: Path, donors: list[str]) -> None:
 
 
 def _write_tokens(config: RunConfig, folder: Path) -> None:
-    """Tokens as frequent as words are (Zipf), so that updates are as dense as in training."""
+    """Write Zipf-distributed tokens, so that updates are as dense as in real training."""
     chosen = np.random.default_rng(0).zipf(1.2, _TOKENS) % config.model.vocab_size
     chosen.astype("<u2").tofile(folder / "train.bin")
 
@@ -84,12 +84,12 @@ def _open_trainer(
         micro_batch=_SAMPLES,
         data_dir=str(folder),
     )
-    shop = open_training_state(setup)
-    return Trainer(shop, lambda _: None), shop.store
+    state = open_training_state(setup)
+    return Trainer(state, lambda _: None), state.store
 
 
 def _make_genesis(config: RunConfig, ready: Ready, donors: list[str]) -> Genesis:
-    """The donors found the run, and vouch for its first parameters."""
+    """Build a genesis whose founders are the donors."""
     founders = (_admit(config, ready, name) for name in donors)
     return Genesis(
         run_id=run_id(config),

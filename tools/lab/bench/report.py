@@ -1,4 +1,4 @@
-"""How a benchmark reports: one line of JSON a figure, and timings taken turn by turn."""
+"""Benchmark output as JSON lines, and interleaved timing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def report(figure: str, value: float, unit: str = "", **details: Any) -> None:
 def time_in_turns(
     contenders: Mapping[str, Callable[[], object]], repeats: int, warm_up: int = 1
 ) -> dict[str, list[float]]:
-    """Seconds of every run of every contender, run turn by turn so that all meet the same noise."""
+    """Time each contender `repeats` times, interleaved so that all see the same noise."""
     for contender in contenders.values():
         for _ in range(warm_up):
             contender()
@@ -31,5 +31,5 @@ def time_in_turns(
 
 
 def median_ratio(slower: list[float], faster: list[float]) -> float:
-    """How many times faster: the median of the ratios of runs that stood side by side."""
+    """Return the speedup as the median ratio of paired runs."""
     return statistics.median(a / b for a, b in zip(slower, faster, strict=True))

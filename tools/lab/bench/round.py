@@ -1,12 +1,12 @@
-"""What a round costs beside training: real peers whose trainers sleep and repeat a recorded update.
+"""Measure a round's protocol overhead, with real peers whose trainers replay a recorded update.
 
     tools/bench round                     # 8 peers, with 50 ms and 100 Mbit/s emulated, and without
     tools/bench round --peers 2 --peers 4 --peers 8 --peers 16 --wan none
     tools/bench round --keep DIR --program "python -m cProfile ..."
 
-`round.training_share` is the mean over peers of the time spent in training steps through the wall
-time, after the first two rounds, at the configuration's `pipeline_depth`. The rest says where the
-time of a round goes once its last batch is trained, and what the peers' processes used.
+`round.training_share` is the fraction of wall time spent in training steps, averaged over peers,
+after the first two rounds, at the configured `pipeline_depth`. The other results break down the
+time after a round's last batch is trained, and the processes' resource use.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from statistics import fmean, median
 
 import click
 
-from lab.bench.network import Ran, Scenario, bench_folder, record_updates, run_network
+from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
 from psyche_p2p.cli.localnet_options import changes_option, config_option
 from psyche_p2p.cli.options import PATH
@@ -48,8 +48,8 @@ _SKIPPED_ROUNDS = 2
 @click.option("--step-s", type=click.FloatRange(0), default=2.0, show_default=True)
 @config_option("nanogpt-20m")
 @changes_option
-@click.option("--program", help="What a peer is, instead of psyche-peer.")
-@click.option("--keep", type=PATH, help="Keep homes and logs in this folder.")
+@click.option("--program", help="Command to run instead of psyche-peer.")
+@click.option("--keep", type=PATH, help="Keep homes and logs in this directory.")
 def bench(
     peers: tuple[int, ...],
     paths: tuple[str, ...],
@@ -61,12 +61,12 @@ def bench(
     keep: Path | None,
 ) -> ExitCode:
     has_failed = False
-    words = tuple(shlex.split(program)) if program else PSYCHE_PEER
+    command = tuple(shlex.split(program)) if program else PSYCHE_PEER
     with bench_folder(keep) as folder:
         record_updates(Scenario(path, max(peers), rounds, step_s, None, changes), folder)
         for count, link in ((count, link) for count in peers for link in paths):
             profile = None if link == _NOT_EMULATED else parse_profile(link)
-            scenario = Scenario(path, count, rounds, step_s, profile, changes, words)
+            scenario = Scenario(path, count, rounds, step_s, profile, changes, command)
             ran = run_network(scenario, folder, f"{count}-{link.replace(',', '-')}")
             if ran.outcome.ok:
                 details = {"peers": count, "wan": link, "load": round(os.getloadavg()[0], 1)}
@@ -76,36 +76,36 @@ def bench(
     return ExitCode.INVALID if has_failed else ExitCode.OK
 
 
-def compute_parts(ran: Ran) -> Iterator[tuple[str, float, str]]:
-    """Where a round's time goes: medians; its clock starts when its last batch is trained.
+def compute_parts(ran: NetworkRun) -> Iterator[tuple[str, float, str]]:
+    """Yield the phases of a round as medians, timed from its last trained batch.
 
-    `training_share` is of wall time, the mean over peers, after the first two rounds.
+    `training_share` is a fraction of wall time, averaged over peers, after the first two rounds.
     """
     shares = [_share(events) for events in ran.events]
     trained = _times(ran, Trained, lambda event: event.round)
     attested = _times(ran, Attested, lambda event: event.round)
     closed = _times(ran, RoundClosed, lambda event: event.round)
     applied = _times(ran, Applied, lambda event: event.param_round - 1)
-    rounds = [one for one in sorted(trained) if one >= _SKIPPED_ROUNDS and one in applied]
+    rounds = [index for index in sorted(trained) if index >= _SKIPPED_ROUNDS and index in applied]
     statements = [
-        one.event
+        recorded.event
         for events in ran.events
-        for one in events
-        if isinstance(one.event, Attested) and one.event.round >= _SKIPPED_ROUNDS
+        for recorded in events
+        if isinstance(recorded.event, Attested) and recorded.event.round >= _SKIPPED_ROUNDS
     ]
     ends = [max(trained[index]) for index in rounds]
     yield "training_share", fmean(shares), ""
     yield "worst_share", min(shares), ""
     yield "round", (ends[-1] - ends[0]) / 1000 / (len(ends) - 1), "s"
-    yield "fetch", fmean(one.fetch_s for one in statements), "s"
-    yield "check", fmean(one.check_s for one in statements), "s"
+    yield "fetch", fmean(attestation.fetch_s for attestation in statements), "s"
+    yield "check", fmean(attestation.check_s for attestation in statements), "s"
     yield "to_attested", _median_gap(rounds, trained, attested, max), "s"
     yield "attested_to_closed", _median_gap(rounds, attested, closed, fmean), "s"
     yield "closed_to_applied", _median_gap(rounds, closed, applied, fmean), "s"
 
 
-def compute_costs(ran: Ran) -> Iterator[tuple[str, float, str]]:
-    """Processor time a peer and round, and the most that a node holds at the end."""
+def compute_costs(ran: NetworkRun) -> Iterator[tuple[str, float, str]]:
+    """Yield CPU time per peer and round, and the largest node's final resource use."""
     peers = [
         _round_costs(events, samples)
         for events, samples in zip(ran.events, ran.samples, strict=True)
@@ -113,24 +113,34 @@ def compute_costs(ran: Ran) -> Iterator[tuple[str, float, str]]:
     for name, seconds in zip(("node", "daemon", "trainer"), zip(*peers, strict=True), strict=True):
         yield f"cpu_{name}", 1000 * fmean(seconds), "ms/round"
     last = [samples[-1] for samples in ran.samples]
-    yield "node_rss", max(one.rss_bytes for one in last) / (1 << 20), "MiB"
-    yield "node_files", max(one.files for one in last), ""
+    yield "node_rss", max(sample.rss_bytes for sample in last) / (1 << 20), "MiB"
+    yield "node_files", max(sample.files for sample in last), ""
     yield "sent_per_peer", (ran.outcome.bytes_per_peer_round or 0.0) / 1000, "kB/round"
 
 
 def _share(events: Sequence[Recorded]) -> float:
-    """Training seconds through the wall time from the end of one step to the end of the last."""
-    steps = [(one.time_ms, one.event) for one in events if isinstance(one.event, Trained)]
+    """Return the fraction of wall time that one peer spent training."""
+    steps = [
+        (recorded.time_ms, recorded.event)
+        for recorded in events
+        if isinstance(recorded.event, Trained)
+    ]
     seconds = sum(step.seconds for _, step in steps if step.round >= _SKIPPED_ROUNDS)
     began_ms = max(time_ms for time_ms, step in steps if step.round < _SKIPPED_ROUNDS)
     return seconds * 1000 / (steps[-1][0] - began_ms)
 
 
-def _times(ran: Ran, kind: type[Event], index_of: Callable[..., int]) -> dict[int, list[int]]:
-    """Every peer's last moment of a kind, by round."""
+def _times(
+    ran: NetworkRun, kind: type[Event], index_of: Callable[..., int]
+) -> dict[int, list[int]]:
+    """Return each peer's last timestamp of an event type, by round."""
     by_round: dict[int, list[int]] = {}
     for events in ran.events:
-        own = {index_of(one.event): one.time_ms for one in events if isinstance(one.event, kind)}
+        own = {
+            index_of(recorded.event): recorded.time_ms
+            for recorded in events
+            if isinstance(recorded.event, kind)
+        }
         for index, time_ms in own.items():
             by_round.setdefault(index, []).append(time_ms)
     return by_round
@@ -142,7 +152,7 @@ def _median_gap(
     after: dict[int, list[int]],
     gather: Callable[[list[int]], float],
 ) -> float:
-    """From the last of one thing to the last (or the mean moment) of the next."""
+    """Return the median seconds from the last `before` to `gather(after)` of a round."""
     gaps = [
         gather(after[index]) - max(before[index])
         for index in rounds
@@ -154,10 +164,10 @@ def _median_gap(
 def _round_costs(
     events: Sequence[Recorded], samples: Sequence[Sample]
 ) -> tuple[float, float, float]:
-    """Of node, daemon and trainer, between the second round's training and the last's."""
-    steps = [one.time_ms for one in events if isinstance(one.event, Trained)]
-    begin = min(samples, key=lambda one: abs(one.time_ms - steps[_SKIPPED_ROUNDS - 1]))
-    end = min(samples, key=lambda one: abs(one.time_ms - steps[-1]))
+    """Return CPU seconds per round of node, daemon and trainer, after the second round."""
+    steps = [recorded.time_ms for recorded in events if isinstance(recorded.event, Trained)]
+    begin = min(samples, key=lambda sample: abs(sample.time_ms - steps[_SKIPPED_ROUNDS - 1]))
+    end = min(samples, key=lambda sample: abs(sample.time_ms - steps[-1]))
     round_ms = (steps[-1] - steps[_SKIPPED_ROUNDS - 1]) / (len(steps) - _SKIPPED_ROUNDS)
     rounds = (end.time_ms - begin.time_ms) / round_ms
     return (

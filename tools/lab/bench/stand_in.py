@@ -1,10 +1,10 @@
-"""A stand-in for the trainer: it sleeps, and publishes an update that was recorded once.
+"""A stub trainer process that sleeps and then publishes a recorded update.
 
     python -m lab.bench.stand_in FOLDER SECONDS IN OUT
 
-It speaks the trainer's pipe and loads no torch. Every update has its own header and, because equal
-payloads are copies, some votes of its own. The parameter roots are a hash chain over the blobs that
-were applied, so that peers which applied the same blobs in the same order agree, and no others.
+It implements the trainer's IPC protocol without torch. Each update gets its own header and a few
+flipped signs, because equal payloads count as copies. The parameter roots are a hash chain over the
+applied blobs, so peers agree exactly if they applied the same blobs in the same order.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import MessagePipe
 from psyche_p2p.wire import BlobKind
 
-_CHANGED_VOTES = 16
+_FLIPPED_SIGNS = 16
 
 
 class StandIn:
-    """Answers every command of the pipe."""
+    """The stub's handler of trainer commands."""
 
     def __init__(self, setup: messages.Setup, folder: Path, step_s: float) -> None:
         self._setup = setup
@@ -41,14 +41,18 @@ class StandIn:
         self._config = decode_run_config(setup.config.encode(), "the run's configuration")
         self._run_id = run_id(self._config)
         recorded = json.loads((folder / f"tier{setup.tier}.json").read_text())
-        said = {**recorded["ready"], "roots": tuple(recorded["ready"]["roots"]), "first_roots": ()}
-        self.ready = messages.Ready(**said)
+        fields = {
+            **recorded["ready"],
+            "roots": tuple(recorded["ready"]["roots"]),
+            "first_roots": (),
+        }
+        self.ready = messages.Ready(**fields)
         self._loss: float = recorded["loss"]
         self._update = read_update(read_layout((folder / f"tier{setup.tier}.blob").read_bytes()))
         self._store = BlobStore.open(Path(setup.store), setup.store_bytes)
         self._roots = [bytes.fromhex(root) for root in self.ready.roots]
 
-    def answer(self, command: messages.Command) -> messages.Event:
+    def respond(self, command: messages.Command) -> messages.Event:
         match command:
             case messages.Train():
                 return self._train(command)
@@ -62,17 +66,17 @@ class StandIn:
             case messages.Snapshot():
                 return self._snapshot(command)
             case _:
-                raise LocalError(f"a stand-in knows nothing of {type(command).__name__}")
+                raise LocalError(f"the stub trainer does not support {type(command).__name__}")
 
     def _train(self, command: messages.Train) -> messages.Trained:
-        """The sleep alone counts as training: sealing is a part of what is to be measured."""
+        """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
         time.sleep(self._step_s * command.stretch)
         batch = BatchInterval(command.batch_start, command.batch_end)
         tokens = batch.size * self._config.data.sequence_length
         sealed = seal_update(
             replace(self._origin(command.epoch, command.round), batch=batch),
             self._update.layout,
-            self._change_votes(command.round),
+            self._flip_signs(command.round),
             tokens=tokens,
             loss=self._loss,
         )
@@ -99,13 +103,13 @@ class StandIn:
         blob, size = self._store.add(sealed), sealed.manifest.size_bytes
         return messages.Snapshotted(command.param_round, command.tier, blob.hex(), size, 0.0)
 
-    def _change_votes(self, round_index: int) -> SignUpdate:
-        votes = self._update.votes
+    def _flip_signs(self, round_index: int) -> SignUpdate:
+        signs = self._update.signs
         seed = hash_parts("stand-in votes", self._setup.peer.encode(), str(round_index).encode())
-        changed = np.random.default_rng(list(seed)).integers(len(votes), size=_CHANGED_VOTES)
-        down = votes.down.copy()
+        changed = np.random.default_rng(list(seed)).integers(len(signs), size=_FLIPPED_SIGNS)
+        down = signs.down.copy()
         down[changed] = ~down[changed]
-        return replace(votes, down=down)
+        return replace(signs, down=down)
 
     def _origin(self, epoch: int, round_index: int) -> Origin:
         return Origin(
@@ -129,7 +133,7 @@ def main() -> None:
         stand_in = StandIn(setup, Path(folder), float(step_s))
         pipe.send(stand_in.ready)
         while (command := pipe.receive()) is not None:
-            pipe.send(stand_in.answer(command))
+            pipe.send(stand_in.respond(command))
 
 
 if __name__ == "__main__":

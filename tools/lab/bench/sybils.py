@@ -1,4 +1,4 @@
-"""What Sybil keys cost the model of an open run with four honest peers.
+"""Measure the held-out loss increase from Sybil keys in an open run with four honest peers.
 
 The simulator plays the run, so the real coordinator gives out slots, orders audits and accepts
 updates. Its log is then trained in one process with the real optimizer and aggregator: honest peers
@@ -21,9 +21,9 @@ import click
 import numpy as np
 import torch
 
-from lab.attacks.poisoning import LIES
+from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.bench.report import report
-from lab.sim.schedule import Lie, Schedule
+from lab.sim.schedule import Attack, Schedule
 from lab.sim.world import World
 from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
@@ -54,7 +54,7 @@ _MODEL = ModelConfig(
 )
 _LAYOUT = VectorLayout.of(parameter_shapes(_MODEL, UNIVERSAL))
 _SCHEDULE = ScheduleConfig(kind="cosine", learning_rate=1.2e-2, warmup_rounds=4)
-Attack = Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]
+Poisoning = Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]
 
 
 def _send_noise(
@@ -64,15 +64,15 @@ def _send_noise(
     return SignUpdate(own.positions, rng.random(len(own)) < 0.5)
 
 
-ATTACKS: dict[str, Attack] = {
+ATTACKS: dict[str, Poisoning] = {
     "noise": _send_noise,
-    "push": LIES["down"],
+    "push": POISONING_ATTACKS["down"],
     "reports": lambda own, _others, _layout: own,
-    "disguised-against": LIES["disguised-against"],
-    "half-against": LIES["half-against"],
-    "covered-faint": LIES["covered-faint"],
+    "disguised-against": POISONING_ATTACKS["disguised-against"],
+    "half-against": POISONING_ATTACKS["half-against"],
+    "covered-faint": POISONING_ATTACKS["covered-faint"],
 }
-"""What a key makes of its true update, having seen the honest ones."""
+"""Attacks by name: each maps a key's true update and the honest updates to a forged one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,9 @@ def play(seed: int, rounds: int, keys: int, *, is_patient: bool = False) -> Log:
         seed=seed,
         peers=peers,
         rounds=rounds + (_PROBATION_ROUNDS if is_patient else 0),
-        liars=() if is_patient else tuple((key, (Lie.FALSE_WORK,)) for key in range(HONEST, peers)),
+        byzantine=()
+        if is_patient
+        else tuple((key, (Attack.FALSE_WORK,)) for key in range(HONEST, peers)),
         newcomers=keys,
     )
     world = World(schedule)
@@ -137,7 +139,7 @@ class _Trainer:
         return float(compute_loss(model, heldout_bt))
 
 
-def train(log: Log, seed: int, attack: Attack) -> Outcome:
+def train(log: Log, seed: int, attack: Poisoning) -> Outcome:
     """Train the accepted updates of a log, each applied one round late as in a real run."""
     random.seed(seed)
     honest = {peer: _Trainer(seed, number) for number, peer in enumerate(log.honest)}
@@ -160,7 +162,7 @@ def train(log: Log, seed: int, attack: Attack) -> Outcome:
         if keys := [peer for peer in peers if peer not in honest]:
             forged = attack(attacker.train(index, rate), list(signs.values()), _LAYOUT)
             signs |= dict.fromkeys(keys, forged)
-        reports = {peer: trainer.optimizer.distrust.peers for peer, trainer in honest.items()}
+        reports = {peer: trainer.optimizer.reputation.peers for peer, trainer in honest.items()}
         updates = [
             Contribution(
                 UNIVERSAL,

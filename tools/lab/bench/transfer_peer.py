@@ -1,4 +1,4 @@
-"""One peer's store and bulk plane without the rest of a node: what transfers are measured with."""
+"""A peer's blob store and bulk plane without the rest of the node, for transfer benchmarks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_RUN = RunId(bytes(32))
 
 
 class TransferPeer:
-    """A store and the bulk plane on it, put together as the node does."""
+    """A blob store and its bulk endpoint, wired as in the node."""
 
     def __init__(
         self,
@@ -54,12 +54,12 @@ class TransferPeer:
 
 
 def identity_of(name: str) -> Identity:
-    """An identity that any process can make again from its name."""
+    """Derive a deterministic identity from a name."""
     return Identity.from_seed(hash_bytes(name.encode()))
 
 
 def make_certificates(name: str) -> tuple[TlsCertificate, PinnedCertificate]:
-    """A peer's certificate, and what others know of it."""
+    """Return a peer's TLS certificate and the pin that other peers hold."""
     identity = identity_of(name)
     today = int(time.time()) // _DAY_S * _DAY_S
     tls = make_certificate(identity, today - _DAY_S, today + 2 * _DAY_S)
@@ -67,7 +67,7 @@ def make_certificates(name: str) -> tuple[TlsCertificate, PinnedCertificate]:
 
 
 def seal_bytes(blob: bytes) -> SealedBlob:
-    """These bytes as a blob of a valid kind."""
+    """Wrap raw bytes in a valid blob."""
     origin = Origin(
         run_id=_NO_RUN,
         epoch=EpochIndex(0),

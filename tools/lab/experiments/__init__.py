@@ -1,1 +1,1 @@
-"""Which mixes of tiers learn how well: runs on real local networks, and what they show."""
+"""Comparison of tier mixes on real local networks."""

@@ -1,4 +1,4 @@
-"""tools/experiments: the mixes of tiers, on real local networks, over several seeds."""
+"""`tools/experiments`: compare tier mixes on real local networks over several seeds."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from psyche_p2p.files import storage_error, write_atomically
 
 LOCALNET = (sys.executable, "-m", "psyche_p2p.cli.localnet")
 MIXES = ("0,0,0", "0,1,1", "0,0,1", "0,1,1,1")
-"""The baseline first."""
+"""The default mixes; the first is the baseline."""
 _QUICK_ROUNDS, _QUICK_SEEDS = 4, 1
 _END_S = 30.0
 
@@ -32,13 +32,15 @@ _END_S = 30.0
 @click.command(epilog="Example: tools/experiments --rounds 300 --seeds 3 --out results")
 @click.option("--mix", "mixes", multiple=True, metavar="TIERS", help=f"Default: {' '.join(MIXES)}.")
 @click.option("--rounds", type=click.IntRange(1), default=300, show_default=True)
-@click.option("--seeds", type=click.IntRange(1), default=3, show_default=True, help="From 0 on.")
+@click.option(
+    "--seeds", type=click.IntRange(1), default=3, show_default=True, help="Number of seeds."
+)
 @config_option("nano")
-@click.option("--data-dir", type=PATH, help="Where a run on token files finds them.")
+@click.option("--data-dir", type=PATH, help="Directory of the run's token files.")
 @changes_option
 @click.option("--out", "folder", type=PATH, default=Path("experiments"), show_default=True)
 @click.option("--quick", is_flag=True, help=f"{_QUICK_ROUNDS} rounds of the first two mixes.")
-@click.option("--program", hidden=True, help="What a peer is, for tests.")
+@click.option("--program", hidden=True, help="Peer command, for tests.")
 def experiments(
     mixes: tuple[str, ...],
     rounds: int,
@@ -52,17 +54,16 @@ def experiments(
 ) -> int:
     """Train every mix of tiers with every seed, and compare the held-out losses.
 
-    The first mix is the baseline. Every run is one tools/localnet, and one file in --out: a run
-    that came to its end is not done again, so that the same command goes on where it was
-    interrupted; one that failed is. The table (table.md, table.json) and the plot (losses.svg) are
-    written anew after every run.
+    The first mix is the baseline. Every run is one tools/localnet, and one file in --out:
+    completed runs are skipped and failed ones repeated, so the same command resumes. The table
+    (table.md, table.json) and the plot (losses.svg) are rewritten after every run.
 
     \b
     Exit codes:
-      0    every run came to its end, and every mix is within 15% of the baseline
+      0    every run completed, and every mix is within 15% of the baseline
       2    wrong options
       3    the configuration is wrong
-      5    the disk refused
+      5    storage error
       11   a run failed, or a mix is worse than that
       130  interrupted
     """
@@ -73,7 +74,7 @@ def experiments(
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise storage_error("cannot use the folder", folder, error) from error
+        raise storage_error("cannot use the directory", folder, error) from error
     name = " ".join((path.name, *changes))
     common = ["--config", str(path), *(word for change in changes for word in ("--set", change))]
     common += ["--data-dir", str(data_dir)] if data_dir else []
@@ -96,33 +97,37 @@ def experiments(
 
 
 def _run(cell: Cell, common: Sequence[str]) -> Record:
-    """One local network, in a folder that is gone afterwards."""
+    """Run one local network in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="psyche-experiment-") as temporary:
         work, outcome_path = Path(temporary) / "work", Path(temporary) / "outcome.json"
-        words = [*common, "--tiers", cell.mix, "--seed", str(cell.seed)]
-        words += ["--exit-after-steps", str(cell.rounds), "--headless"]
-        words += ["--keep", str(work), "--json", str(outcome_path)]
-        said = _call([*LOCALNET, *words])
+        arguments = [*common, "--tiers", cell.mix, "--seed", str(cell.seed)]
+        arguments += ["--exit-after-steps", str(cell.rounds), "--headless"]
+        arguments += ["--keep", str(work), "--json", str(outcome_path)]
+        last_line = _call([*LOCALNET, *arguments])
         if not outcome_path.exists():
-            raise click.ClickException(f"tools/localnet did not start: {said}")
+            raise click.ClickException(f"tools/localnet did not start: {last_line}")
         outcome = json.loads(outcome_path.read_text())
         if outcome["interrupted"]:
             raise KeyboardInterrupt
         return make_record(cell, outcome, work)
 
 
-def _call(words: Sequence[str]) -> str:
-    """The last line of what it said; an interrupt is passed on, and its end awaited."""
+def _call(arguments: Sequence[str]) -> str:
+    """Run a command and return its last output line; forward Ctrl-C and wait for the exit."""
     process = subprocess.Popen(
-        words, text=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        arguments,
+        text=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
     )
     try:
-        said, _ = process.communicate()
+        output, _ = process.communicate()
     except KeyboardInterrupt:
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=_END_S)
         raise
-    return said.strip().rpartition("\n")[2]
+    return output.strip().rpartition("\n")[2]
 
 
 def _summary(record: Record) -> str:
@@ -132,7 +137,7 @@ def _summary(record: Record) -> str:
 
 
 def _write(records: Sequence[Record], mixes: Sequence[str], folder: Path) -> list[Row]:
-    """The table and the plot, as far as there are runs."""
+    """Write the table and the plot of the runs so far."""
     rows = make_rows(records, mixes)
     note = f"Bar: every mix at most {BAR_PERCENT:g}% above {mixes[0]}, at every tier."
     markdown = [*table_lines(rows), "", note, ""]

@@ -1,4 +1,4 @@
-"""One run of one mix, as it is kept on disk: one JSON file, so that a matrix can be resumed."""
+"""The result of one run as a JSON file, so that a matrix of runs can be resumed."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from psyche_p2p.observe.event_log import read_events
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """What one run is to be."""
+    """The specification of one run in the matrix."""
 
     mix: str
     """The tiers, like 0,1,1."""
     seed: int
     rounds: int
     config: str
-    """The configuration's file name and the changes to it: what makes runs comparable."""
+    """The configuration's file name and overrides; runs are comparable if this is equal."""
 
     @property
     def file_name(self) -> str:
@@ -36,32 +36,32 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What a run was asked to be, and what it was."""
+    """A run's specification and its results."""
 
     cell: Cell
     ok: bool
     problems: tuple[str, ...]
     seconds: float
     closed: int
-    """Rounds that the log settled."""
+    """Number of closed rounds."""
     accepted: tuple[int, ...]
-    """By peer: in how many of them its contribution was accepted."""
+    """Number of accepted contributions per peer."""
     heldout: dict[str, float]
-    """By tier, after the last round."""
+    """Final held-out loss by tier."""
     losses: tuple[float | None, ...]
-    """By round: the mean over the peers that trained it; None where no loss was a number."""
+    """Mean training loss per round; None where no loss was finite."""
     nan_losses: int
     errors: int
     """Lines at ERROR level, and tracebacks, in all logs."""
 
     @property
     def is_complete(self) -> bool:
-        """Every peer's contribution to every round was accepted."""
+        """True if every peer's contribution was accepted in every round."""
         return all(count == self.closed == self.cell.rounds for count in self.accepted)
 
 
 def make_record(cell: Cell, outcome: dict[str, Any], work: Path) -> Record:
-    """From tools/localnet's outcome and the peers' own events and logs."""
+    """Build a record from the outcome of `tools/localnet` and the peers' events and logs."""
     homes = [work / f"peer{number}" for number in range(len(outcome["peers"]))]
     recorded = [read_events(home / "events.jsonl") for home in homes]
     accepted = _accepted(recorded)
@@ -74,7 +74,8 @@ def make_record(cell: Cell, outcome: dict[str, Any], work: Path) -> Record:
         seconds=outcome["seconds"],
         closed=outcome["rounds"],
         accepted=tuple(
-            sum(peer["id"] in who for who in accepted.values()) for peer in outcome["peers"]
+            sum(peer["id"] in trainers for trainers in accepted.values())
+            for peer in outcome["peers"]
         ),
         heldout=outcome["heldout"],
         losses=tuple(_finite_mean(by_round[number]) for number in sorted(by_round)),
@@ -84,13 +85,13 @@ def make_record(cell: Cell, outcome: dict[str, Any], work: Path) -> Record:
 
 
 def save_record(record: Record, folder: Path) -> None:
-    """Write the run's file, whole or not at all."""
+    """Write a record atomically."""
     text = json.dumps(asdict(record), indent=2)
     write_atomically(folder / record.cell.file_name, (text + "\n").encode())
 
 
 def load_record(path: Path) -> Record:
-    """A run's file; a StorageError for anything else."""
+    """Read a record. Raises StorageError if the file is not one."""
     try:
         values = json.loads(path.read_text())
         cell = Cell(**values.pop("cell"))
@@ -101,7 +102,7 @@ def load_record(path: Path) -> Record:
 
 
 def find_record(cell: Cell, folder: Path) -> Record | None:
-    """The run as it was done before; a StorageError if the file is of another kind of run."""
+    """Return the stored record of `cell`, if any. Raises StorageError if its settings differ."""
     path = folder / cell.file_name
     if not path.exists():
         return None
@@ -116,22 +117,22 @@ def find_record(cell: Cell, folder: Path) -> Record | None:
 
 
 def _accepted(recorded: Iterable[Sequence[Recorded]]) -> dict[int, tuple[PeerId, ...]]:
-    """By round: whose contributions the log accepted; every peer's log says the same."""
+    """Return the accepted trainers by round; all peers' logs agree on them."""
     return {
-        one.event.round: one.event.trainers
+        entry.event.round: entry.event.trainers
         for events in recorded
-        for one in events
-        if isinstance(one.event, RoundClosed)
+        for entry in events
+        if isinstance(entry.event, RoundClosed)
     }
 
 
 def _losses(recorded: Iterable[Sequence[Recorded]]) -> dict[int, list[float]]:
-    found: dict[int, list[float]] = {}
+    by_round: dict[int, list[float]] = {}
     for events in recorded:
-        for one in events:
-            if isinstance(one.event, Trained):
-                found.setdefault(one.event.round, []).append(one.event.loss)
-    return found
+        for entry in events:
+            if isinstance(entry.event, Trained):
+                by_round.setdefault(entry.event.round, []).append(entry.event.loss)
+    return by_round
 
 
 def _finite_mean(losses: Sequence[float]) -> float | None:

@@ -1,4 +1,4 @@
-"""What a matrix of runs shows: a table beside the baseline, and how the losses went."""
+"""The results table and loss curves of a matrix of runs."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ from lab.experiments.record import Record
 from lab.plot import Curve
 
 BAR_PERCENT = 15.0
-"""How far a mix's held-out loss may be above the baseline's."""
+"""Maximum excess of a mix's held-out loss over the baseline's."""
 _MOST_POINTS = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """A figure over seeds."""
+    """Summary statistics over seeds."""
 
     mean: float
     deviation: float
-    """The sample's; 0 for one run."""
+    """Sample standard deviation; 0 for a single run."""
     lowest: float
     highest: float
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One mix."""
+    """The aggregated results of one mix."""
 
     mix: str
     runs: int
     failed: int
     heldout: dict[str, Spread]
-    """By tier."""
+    """Held-out loss by tier."""
     difference_percent: dict[str, float]
-    """By tier: to the baseline's mean at the same tier; positive is worse."""
+    """Difference from the baseline's mean by tier; positive is worse."""
     nan_losses: int
     errors: int
     is_complete: bool
@@ -45,24 +45,24 @@ class Row:
 
     @property
     def is_within_bar(self) -> bool:
-        """Whether the full model, and every smaller one in it, is close to the baseline's."""
+        """True if every tier's loss is at most `BAR_PERCENT` above the baseline's."""
         return bool(self.difference_percent) and all(
             value <= BAR_PERCENT for value in self.difference_percent.values()
         )
 
 
 def make_rows(records: Sequence[Record], mixes: Sequence[str]) -> list[Row]:
-    """A row for every mix that has a run; the first mix is the baseline."""
-    baseline = _spreads([one for one in records if one.cell.mix == mixes[0]])
+    """Aggregate the records of each mix; the first mix is the baseline."""
+    baseline = _spreads([record for record in records if record.cell.mix == mixes[0]])
     return [
-        _row(mix, found, baseline)
+        _row(mix, runs, baseline)
         for mix in mixes
-        if (found := [one for one in records if one.cell.mix == mix])
+        if (runs := [record for record in records if record.cell.mix == mix])
     ]
 
 
 def table_lines(rows: Sequence[Row]) -> Iterator[str]:
-    """The rows as a Markdown table."""
+    """Format the rows as a Markdown table."""
     tiers = sorted({tier for row in rows for tier in row.heldout})
     names = ["mix", "runs", *(f"held-out loss, tier {tier}" for tier in tiers)]
     names += [
@@ -101,17 +101,19 @@ def _row(mix: str, records: Sequence[Record], baseline: dict[str, Spread]) -> Ro
 
 
 def _spreads(records: Sequence[Record]) -> dict[str, Spread]:
-    """Of the runs that came to their end."""
+    """Summarize the held-out losses of the completed runs by tier."""
     tiers = sorted({tier for record in records for tier in record.heldout})
-    found = {}
+    spreads = {}
     for tier in tiers:
-        losses = [one.heldout[tier] for one in records if one.ok and tier in one.heldout]
+        losses = [
+            record.heldout[tier] for record in records if record.ok and tier in record.heldout
+        ]
         if losses:
             deviation = stdev(losses) if len(losses) > 1 else 0.0
-            found[tier] = Spread(
+            spreads[tier] = Spread(
                 round(fmean(losses), 4), round(deviation, 4), min(losses), max(losses)
             )
-    return found
+    return spreads
 
 
 def _loss(spread: Spread | None) -> str:
@@ -123,21 +125,21 @@ def _percent(value: float | None) -> str:
 
 
 def curves_of(records: Sequence[Record], mixes: Sequence[str]) -> dict[str, list[Curve]]:
-    """By mix: how every run's training loss went."""
-    found = {f"tiers {mix}": _curves(records, mix) for mix in mixes}
-    return {name: curves for name, curves in found.items() if curves}
+    """Return the training loss curves of all runs, by mix."""
+    by_mix = {f"tiers {mix}": _curves(records, mix) for mix in mixes}
+    return {name: curves for name, curves in by_mix.items() if curves}
 
 
 def _curves(records: Sequence[Record], mix: str) -> list[Curve]:
-    """Of every run of a mix: the loss at some rounds, the mean over those since the one before."""
-    found: list[Curve] = []
+    """Return a mix's loss curves, averaged in bins of consecutive rounds."""
+    curves: list[Curve] = []
     for record in records:
         if record.cell.mix == mix and record.losses:
             width = max(1, math.ceil(len(record.losses) / _MOST_POINTS))
             curve: dict[float, float] = {}
             for first in range(0, len(record.losses), width):
-                known = [one for one in record.losses[first : first + width] if one is not None]
+                known = [loss for loss in record.losses[first : first + width] if loss is not None]
                 if known:
                     curve[first] = fmean(known)
-            found.append(curve)
-    return found
+            curves.append(curve)
+    return curves

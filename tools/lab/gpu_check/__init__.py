@@ -1,1 +1,1 @@
-"""Does a graphics card keep the promises? Every check is a module with a process of its own."""
+"""Checks that training on a GPU keeps the protocol's guarantees, each in its own process."""

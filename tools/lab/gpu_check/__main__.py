@@ -1,6 +1,6 @@
-"""tools/gpu-check: does this machine's graphics card keep the promises?
+"""`tools/gpu-check`: check that training on this machine's GPU keeps the protocol's guarantees.
 
-Each check is a process of its own with a time limit. Needs neither hivemind nor a network.
+Each check runs in its own process with a timeout. Needs neither hivemind nor a network.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _CHECKS: dict[str, tuple[Check, float]] = {
     "speed": (check_speed, 100.0),
     "peers": (check_peers, 60.0),
 }
-"""And how many seconds each may take."""
+"""Each check with its timeout in seconds."""
 _MARKS = {True: "kept", False: "BROKEN", None: ""}
 
 
@@ -44,7 +44,7 @@ class Report:
     interrupted: bool
     seconds: float
     findings: dict[str, list[Finding]]
-    """By check."""
+    """Findings by check."""
 
 
 @click.command(epilog="Example: tools/gpu-check --only bits --only peers --json found.json")
@@ -52,16 +52,19 @@ class Report:
     "--device", default="cuda", show_default=True, help="cuda:N, mps, or cpu to try this tool."
 )
 @click.option(
-    "--only", multiple=True, type=click.Choice(list(_CHECKS)), help="Several are allowed."
+    "--only",
+    multiple=True,
+    type=click.Choice(list(_CHECKS)),
+    help="Run only this check; repeatable.",
 )
-@click.option("--tiny", is_flag=True, help="With models so small that speeds mean nothing.")
+@click.option("--tiny", is_flag=True, help="Use tiny models; timings are meaningless.")
 @config_option(None)
 @click.option(
-    "--patience",
+    "--timeout-scale",
     type=click.FloatRange(0, min_open=True),
     default=1.0,
     show_default=True,
-    help="Give every check so many times as long.",
+    help="Multiply every check's timeout by this factor.",
 )
 @json_option
 @click.option(
@@ -69,28 +72,28 @@ class Report:
     "trainer_command",
     hidden=True,
     default=shlex.join(TRAINER),
-    help="The first, for tests.",
+    help="Command of the first trainer, for tests.",
 )
 def gpu_check(
     device: str,
     only: tuple[str, ...],
     tiny: bool,
     path: Path | None,
-    patience: float,
+    timeout_scale: float,
     json_path: Path | None,
     trainer_command: str,
 ) -> ExitCode:
-    """Does this machine's graphics card keep the promises? It takes up to eight minutes to say.
+    """Check that this machine's GPU keeps the protocol's guarantees. Takes up to eight minutes.
 
     \b
-    bits    peers on the card and on the processor have the same parameters
-            after every round, and take each other's work for honest
-    stages  what each part of a round costs, for the model of --config,
+    bits    GPU and CPU peers hold bit-identical weights
+            after every round, and pass each other's audits
+    stages  time of each stage of a round, for the model of --config,
             or one of a billion parameters, or as many as fit
-    speed   the same model's training against a plain loop, and its memory
-    peers   trainer processes on one card and on the processor stay one model
+    speed   throughput against a plain PyTorch loop, and peak memory
+    peers   trainer processes on a shared GPU and on the CPU stay in sync
 
-    The exit code is 0 if all promises were kept, 11 if one was broken or a check did not finish,
+    The exit code is 0 if all guarantees were kept, 11 if one was broken or a check did not finish,
     10 if there is no such device.
     """
     stop_on_signals()
@@ -104,16 +107,16 @@ def gpu_check(
             for name in only or _CHECKS:
                 check, limit_s = _CHECKS[name]
                 findings[name] = []
-                with closing(run_check(name, check, limit_s * patience, setting)) as found:
-                    for finding in found:
+                with closing(run_check(name, check, limit_s * timeout_scale, setting)) as results:
+                    for finding in results:
                         findings[name].append(finding)
                         click.echo(_to_line(name, finding))
         except KeyboardInterrupt:
             is_interrupted = True
-    marks = Counter(one.is_kept for found in findings.values() for one in found)
+    marks = Counter(finding.is_kept for results in findings.values() for finding in results)
     seconds = round(time.monotonic() - began, 1)
     report = Report(not marks[False] and not is_interrupted, is_interrupted, seconds, findings)
-    line = f"{marks[True]} promises kept, {marks[False]} broken or not shown, in {seconds} s"
+    line = f"{marks[True]} guarantees kept, {marks[False]} broken or not shown, in {seconds} s"
     return conclude(report, [line], json_path)
 
 
@@ -121,7 +124,7 @@ def _find_device(wanted: str) -> str:
     try:
         return str(choose_device(wanted))
     except ResourceError as error:
-        cure = "--device cpu --tiny tries this tool without a card"
+        cure = "--device cpu --tiny tries this tool without a GPU"
         raise ResourceError(error.cause, cure) from error
 
 

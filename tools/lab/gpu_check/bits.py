@@ -1,4 +1,4 @@
-"""Do peers on a card and on a processor hold the same parameters, and believe each other's work?"""
+"""Check that GPU and CPU peers hold bit-identical weights and pass each other's audits."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from lab.gpu_check.runs import (
     RATE_BITS,
     SMALL,
     TINY,
+    Emit,
     Finding,
-    Say,
     Setting,
     have_same_roots,
     make_run,
@@ -20,27 +20,35 @@ from lab.gpu_check.runs import (
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor
 from psyche_p2p.train.devices.select import describe_devices
-from psyche_p2p.train.ipc.messages import Apply, Beginning, Repeat, Repeated, Snapshot, Train, Work
+from psyche_p2p.train.ipc.messages import (
+    Apply,
+    Reexecute,
+    Reexecuted,
+    ReplayStart,
+    Snapshot,
+    Train,
+    Work,
+)
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """A model, and how long it is trained by two peers of every tier."""
+    """A model and its training schedule, for two peers per tier."""
 
     model: ModelConfig
     tiers: tuple[int, ...]
     rounds: int
     reset_interval_rounds: int
     samples: int
-    """Of each peer in a round."""
+    """Samples per peer and round."""
     has_offloading: bool = False
-    """Whether there is one more, whose optimizer is in main memory, and its model on all cards."""
+    """Add a peer with its optimizer state in host memory and its layers on all GPUs."""
 
 
 _ROUNDED = SMALL.model_copy(update={"hidden_size": 256, "intermediate_size": 1024})
-"""Just large enough that cards train it in half the precision, which audits have to see through."""
+"""Just large enough for GPUs to train it in bf16, which audits have to tolerate."""
 _TINY = (_Plan(TINY, (0, 1, 2), rounds=4, reset_interval_rounds=2, samples=2),)
 _WHOLE = (
     _Plan(SMALL, (0, 1, 2), rounds=50, reset_interval_rounds=16, samples=4),
@@ -48,22 +56,22 @@ _WHOLE = (
 )
 
 
-def check_bits(setting: Setting, say: Say) -> None:
-    """Compare all parameters after every round, then have each device repeat the other's work."""
+def check_bits(setting: Setting, emit: Emit) -> None:
+    """Compare all weights after every round, then let each device audit the other."""
     for plan in _TINY if setting.is_tiny else _WHOLE:
         run = _Run(setting, plan)
         equal = 0
         for index in range(plan.rounds):
-            say(f"round {index + 1} of {plan.rounds}")
+            emit(f"round {index + 1} of {plan.rounds}")
             equal += run.play(index)
         unit = f"of {plan.rounds} rounds ended alike on both devices"
-        say(Finding(run.name, equal, unit, equal == plan.rounds))
+        emit(Finding(run.name, equal, unit, equal == plan.rounds))
         for number in range(len(run.states)):
-            _audit(run, number, say)
+            _audit(run, number, emit)
 
 
 class _Run:
-    """Peers in one process, two of every tier: one on the device, the next on the processor."""
+    """Two in-process peers per tier: one on the device under test, one on the CPU."""
 
     def __init__(self, setting: Setting, plan: _Plan) -> None:
         config = make_run(
@@ -75,19 +83,19 @@ class _Run:
             for number, (tier, device) in enumerate(places)
         ]
         if plan.has_offloading:
-            cards = _list_cards(setting.device)
-            another = make_setup(setting, config, 0, cards, number=len(places))
+            gpus = _list_gpus(setting.device)
+            another = make_setup(setting, config, 0, gpus, number=len(places))
             setups.append(replace(another, offload="on"))
         self.states = [open_training_state(setup) for setup in setups]
         self._trainers = [Trainer(state, lambda _: None) for state in self.states]
         self._samples = plan.samples
         begin = (plan.rounds // plan.reset_interval_rounds - 1) * plan.reset_interval_rounds
         self._window = range(begin, begin + plan.reset_interval_rounds)
-        """The rounds that are repeated: the last between two moments at which all memory ends."""
+        """The audited rounds: the last full optimizer reset interval."""
         self._works: dict[int, list[Work]] = {}
-        """Of each peer in turn, by round."""
+        """Every peer's work, by round."""
         self._snapshot = ""
-        """The parameters before the window."""
+        """The weights at the start of the window."""
 
     @property
     def name(self) -> str:
@@ -95,7 +103,7 @@ class _Run:
         return f"{sum(master.numel() for master in masters) / 1e6:.2g}M parameters"
 
     def play(self, index: int) -> bool:
-        """Train and apply a round; whether all have the same parameters then."""
+        """Train and apply one round; return True if all peers' roots agree."""
         if index == self._window.start:
             self._snapshot = self._trainers[0].snapshot(Snapshot(index, 0)).blob
         batches = [
@@ -111,40 +119,43 @@ class _Run:
             for batch, blob in zip(batches, blobs, strict=True)
         ]
         applied = [trainer.apply(Apply(index, blobs, RATE_BITS)) for trainer in self._trainers]
-        return have_same_roots([one.roots for one in applied])
+        return have_same_roots([result.roots for result in applied])
 
-    def audit(self, number: int, auditor: int) -> list[Repeated]:
-        """What one peer finds that repeats another's window, up to where it finds a lie."""
-        audits, found = AuditExecutor(self.states[auditor]), []
-        replay_start: Beginning | None = Beginning(self._snapshot, settled=())
+    def audit(self, number: int, auditor: int) -> list[Reexecuted]:
+        """Let `auditor` re-execute peer `number`'s window, up to the first mismatch."""
+        audits, results = AuditExecutor(self.states[auditor]), []
+        replay_start: ReplayStart | None = ReplayStart(self._snapshot, settled=())
         for index in self._window:
-            found.append(audits.repeat(Repeat(self._works[index][number], replay_start)))
-            if not found[-1].is_same:
+            results.append(audits.reexecute(Reexecute(self._works[index][number], replay_start)))
+            if not results[-1].is_same:
                 break
             replay_start = None
-        return found
+        return results
 
 
-def _list_cards(device: str) -> str:
-    """All graphics cards, if the device is one."""
+def _list_gpus(device: str) -> str:
+    """Return all CUDA devices if `device` is a CUDA device, otherwise `device`."""
     count = torch.cuda.device_count() if device.startswith("cuda") else 0
     return ",".join(f"cuda:{number}" for number in range(count)) or device
 
 
-def _audit(run: _Run, number: int, say: Say) -> None:
-    """Have a peer's work done again by the full trainer on the other device."""
+def _audit(run: _Run, number: int, emit: Emit) -> None:
+    """Audit a peer with the tier-0 trainer on the other device."""
     auditor = 1 - number % 2
     trained, repeated = run.states[number], run.states[auditor]
-    where = describe_devices(trained.devices) + (" without its optimizer" if trained.sums else "")
-    name = f"{run.name}, tier {trained.tier} on {where}, repeated on {repeated.device}"
-    say(name)
-    found = run.audit(number, auditor)
-    is_kept = all(one.is_same for one in found)
-    distances = [one.distance for one in found if one.distance is not None]
-    percent, unit = round(100 * max(one.differing for one in found), 4), "% of the votes differ"
+    where = describe_devices(trained.devices) + (" with offloading" if trained.sums else "")
+    name = f"{run.name}, tier {trained.tier} on {where}, re-executed on {repeated.device}"
+    emit(name)
+    results = run.audit(number, auditor)
+    is_kept = all(result.is_same for result in results)
+    distances = [result.distance for result in results if result.distance is not None]
+    percent, unit = (
+        round(100 * max(result.differing for result in results), 4),
+        "% of the signs differ",
+    )
     if distances:  # then they decide
-        say(Finding(name, percent, unit))
-        unit = f"times as far as half the precision gets, up to {HONEST_DISTANCE:g} is honest"
-        say(Finding(name, round(max(distances), 2), unit, is_kept))
+        emit(Finding(name, percent, unit))
+        unit = f"times the bf16 rounding error, up to {HONEST_DISTANCE:g} is honest"
+        emit(Finding(name, round(max(distances), 2), unit, is_kept))
     else:
-        say(Finding(name, percent, f"{unit}, up to {100 * SAME:g} is rounding", is_kept))
+        emit(Finding(name, percent, f"{unit}, up to {100 * SAME:g} is rounding", is_kept))

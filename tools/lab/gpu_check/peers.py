@@ -1,4 +1,4 @@
-"""Do trainer processes on one card and on a processor stay one model?"""
+"""Check that trainer processes on a shared GPU and on the CPU keep identical weights."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from lab.gpu_check.runs import (
     RATE_BITS,
     SMALL,
     TINY,
+    Emit,
     Finding,
-    Say,
     Setting,
     have_same_roots,
     make_run,
@@ -26,12 +26,12 @@ TRAINER = (sys.executable, "-m", "psyche_p2p.train")
 _SAMPLES = 4
 
 
-def check_peers(setting: Setting, say: Say) -> None:
-    """Two trainers share the device, at tiers 0 and 1; a third is on the processor."""
+def check_peers(setting: Setting, emit: Emit) -> None:
+    """Run two trainers on the device, at tiers 0 and 1, and a third on the CPU."""
     rounds, config = (3, make_run(TINY, 4)) if setting.is_tiny else (20, make_run(SMALL, 4))
     places = ((0, setting.device), (1, setting.device), (0, "cpu"))
     commands = (setting.trainer, TRAINER, TRAINER)
-    say("starting three trainers")
+    emit("starting three trainers")
     with ExitStack() as stack:
         pipes = [
             stack.enter_context(_start(command, make_setup(setting, config, *place, number=number)))
@@ -41,23 +41,23 @@ def check_peers(setting: Setting, say: Say) -> None:
             _receive(pipe)
         equal, losses = 0, []
         for index in range(rounds):
-            say(f"round {index + 1} of {rounds}")
+            emit(f"round {index + 1} of {rounds}")
             for start, pipe in enumerate(pipes, index * len(pipes)):
                 batch = (start * _SAMPLES, (start + 1) * _SAMPLES)
                 pipe.send(Train(0, index, *batch, RATE_BITS))
             trained = [_receive(pipe) for pipe in pipes]
             losses.append(trained[0].loss)
             for pipe in pipes:
-                pipe.send(Apply(index, tuple(one.blob for one in trained), RATE_BITS))
+                pipe.send(Apply(index, tuple(result.blob for result in trained), RATE_BITS))
             equal += have_same_roots([_receive(pipe).roots for pipe in pipes])
     unit = f"of {rounds} rounds ended with the same parameters in all"
-    say(Finding("three trainers", equal, unit, equal == rounds))
-    say(Finding("loss", round(losses[-1], 3), f"after {losses[0]:.3f} in the first round"))
+    emit(Finding("three trainers", equal, unit, equal == rounds))
+    emit(Finding("loss", round(losses[-1], 3), f"after {losses[0]:.3f} in the first round"))
 
 
 @contextmanager
 def _start(command: Sequence[str], setup: Setup) -> Iterator[MessagePipe]:
-    """A trainer as a peer starts it, and the pipe to it; killed at the end."""
+    """Start a trainer process as a peer does, yield its pipe, and kill it on exit."""
     process, events, commands = start_child(command)
     try:
         with events, commands:
@@ -70,7 +70,7 @@ def _start(command: Sequence[str], setup: Setup) -> Iterator[MessagePipe]:
 
 
 def _receive(pipe: MessagePipe) -> Any:
-    """A trainer's next answer; the error that it had instead."""
+    """Return a trainer's next response, or raise the error that it reports."""
     while isinstance(message := pipe.receive(), Progress | Warned):
         pass
     if message is None:

@@ -1,4 +1,4 @@
-"""A check's process: it ends with the check, at its time limit, or with whoever started it."""
+"""A check's subprocess, which exits with the check, at its timeout, or with its parent."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from typing import TypeAlias
 import click
 from rich.console import Console
 
-from lab.gpu_check.runs import Finding, Say, Setting
+from lab.gpu_check.runs import Emit, Finding, Setting
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.train.ipc.pipe import die_with_parent
 
-Check: TypeAlias = Callable[[Setting, Say], None]
+Check: TypeAlias = Callable[[Setting, Emit], None]
 _LINE_EVERY_S = 10.0
-"""Of progress, where there is no terminal to show it on."""
+"""Interval between progress lines when stderr is not a terminal."""
 
 
 def run_check(
     name: str, check: Check, limit_s: float, setting: Setting
 ) -> Generator[Finding, None, None]:
-    """What it finds; close this to end it."""
+    """Run a check in a subprocess and yield its findings. Closing the generator kills it."""
     context = multiprocessing.get_context("spawn")
     receiving, sending = context.Pipe(duplex=False)
     process = context.Process(target=_work, args=(check, setting, sending), daemon=True)
-    hears = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for us alone to act on
+    handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for us alone to act on
     process.start()
-    signal.signal(signal.SIGINT, hears)
+    signal.signal(signal.SIGINT, handler)
     sending.close()
     console, end_s, line_s = Console(stderr=True), time.monotonic() + limit_s, 0.0
     with console.status(name) as status:
         try:
             while receiving.poll(max(0.0, end_s - time.monotonic())):
-                said = receiving.recv()
-                if isinstance(said, str):
-                    status.update(f"{name}: {said}")
+                message = receiving.recv()
+                if isinstance(message, str):
+                    status.update(f"{name}: {message}")
                     if not console.is_terminal and time.monotonic() >= line_s:
-                        click.echo(f"{name}: {said}", err=True)
+                        click.echo(f"{name}: {message}", err=True)
                         line_s = time.monotonic() + _LINE_EVERY_S
                     continue
                 status.stop()
-                yield said
+                yield message
                 status.start()
             yield Finding("not finished", f"stopped after {limit_s:.0f} s", is_kept=False)
         except EOFError:
@@ -58,7 +58,7 @@ def run_check(
 
 
 def _work(check: Check, setting: Setting, sending: Connection) -> None:
-    """In the check's process."""
+    """Run the check; the subprocess's entry point."""
     die_with_parent()
     try:
         check(setting, sending.send)

@@ -1,4 +1,4 @@
-"""What the checks have in common: the models that they train, and how they say what they find."""
+"""Models, settings and result types shared by the GPU checks."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TINY = ModelConfig(
     max_seq_len=32,
     max_tier=2,
 )
-"""To try the checks themselves."""
+"""A model for testing the checks themselves."""
 SMALL = TINY.model_copy(
     update={"hidden_size": 128, "intermediate_size": 512, "num_layers": 4, "max_seq_len": 128}
 )
@@ -61,9 +61,9 @@ _LARGE = ModelConfig(
 _LARGE_SAMPLES = 16
 _STORE_BYTES = 1 << 40
 _FILLED = 0.75
-"""How much of the memory the large model may need by our own estimate, which may be wrong."""
-_MAIN_BYTES = 24
-"""For each parameter, in main memory: masters, and eight updates with votes on a tenth of them."""
+"""Fraction of memory that the large model may fill by our estimate, which may be off."""
+_HOST_BYTES = 24
+"""Host bytes per parameter: fp32 master weights and eight updates of 10% density."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,23 +74,23 @@ class Finding:
     value: float | str
     unit: str = ""
     is_kept: bool | None = None
-    """Whether a promise was kept; None for a mere figure."""
+    """True if a guarantee held, False if it did not, None for a plain measurement."""
 
 
-Say: TypeAlias = Callable[[Finding | str], None]
-"""Takes findings, and in a few words what is being done."""
+Emit: TypeAlias = Callable[[Finding | str], None]
+"""Callback for findings and progress messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What a check is told."""
+    """The arguments of a check."""
 
     device: str
     folder: Path
-    """For stores."""
+    """Directory of the blob stores."""
     is_tiny: bool
     run_file: Path | None
-    """Whose model to measure; None for a large one."""
+    """Run file of the model to measure; None for the default large model."""
     trainer: tuple[str, ...]
     """The command of one trainer on the device."""
 
@@ -98,7 +98,7 @@ class Setting:
 def make_run(
     model: ModelConfig, samples: int, *, length: int = 0, reset_interval_rounds: int = 16
 ) -> RunConfig:
-    """A run on the text that every machine has, whose rounds are applied before the next begins."""
+    """Configure a run on the built-in corpus, without pipelining."""
     return RunConfig(
         run=RunSection(name="gpu-check", total_rounds=1000),
         rounds=RoundsConfig(
@@ -119,7 +119,7 @@ def make_setup(
     number: int = 0,
     threads: int = 1,
 ) -> Setup:
-    """For the trainer with this number. Small models gain nothing from more than one thread."""
+    """Build the `Setup` of trainer `number`. Small models gain nothing from more threads."""
     return Setup(
         config=canonical_bytes(config).decode(),
         store=str(setting.folder),
@@ -131,25 +131,25 @@ def make_setup(
     )
 
 
-def open_large_run(setting: Setting, say: Say) -> TrainingState:
-    """The model whose speed counts: the one that was asked for, or as large a one as fits."""
+def open_large_run(setting: Setting, emit: Emit) -> TrainingState:
+    """Open the model to time: the requested one, or the largest that fits."""
     device = torch.device(setting.device)
     if setting.run_file is not None:
-        known = load_run_config(setting.run_file)
-        config = make_run(known.model, _LARGE_SAMPLES, length=known.data.sequence_length)
+        requested = load_run_config(setting.run_file)
+        config = make_run(requested.model, _LARGE_SAMPLES, length=requested.data.sequence_length)
     else:
         config = make_run(TINY, 2) if setting.is_tiny else _find_fitting(device)
-    say("drawing the model's first parameters")
+    emit("initializing weights")
     threads = 1 if setting.is_tiny else 0  # 0 for as many as a peer's trainer takes
     state = open_training_state(make_setup(setting, config, 0, setting.device, threads=threads))
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     millions = round(_count_parameters(config) / 1e6, 2)
-    say(Finding("model", millions, f"million parameters on {name}"))
+    emit(Finding("model", millions, f"million parameters on {name}"))
     return state
 
 
 def _find_fitting(device: torch.device) -> RunConfig:
-    """The large model, or the same with fewer layers."""
+    """Halve the large model's depth until it fits."""
     layers = _LARGE.num_layers
     while True:
         model = _LARGE.model_copy(update={"num_layers": layers})
@@ -161,8 +161,8 @@ def _find_fitting(device: torch.device) -> RunConfig:
 
 def _fits(config: RunConfig, device: torch.device) -> bool:
     own = estimate_bytes(config, Tier(0), 1, device)
-    main = _count_parameters(config) * _MAIN_BYTES
-    return own < _FILLED * available_bytes(device) and main < _FILLED * available_bytes(CPU)
+    host = _count_parameters(config) * _HOST_BYTES
+    return own < _FILLED * available_bytes(device) and host < _FILLED * available_bytes(CPU)
 
 
 def _count_parameters(config: RunConfig) -> int:
@@ -170,17 +170,17 @@ def _count_parameters(config: RunConfig) -> int:
 
 
 def load_batch(state: TrainingState) -> Tensor:
-    """As many samples as a round of this run has, on the device."""
+    """Load one round's samples onto the device."""
     batch = BatchInterval(0, state.config.rounds.global_batch_size_start)
     return torch.as_tensor(state.samples.train_samples(batch)).to(state.device)
 
 
 def have_same_roots(roots: Sequence[Sequence[str]]) -> bool:
-    """Whether peers agree on every tier that several hold; roots begin with the smallest tier's."""
+    """Return True if peers agree on every shared tier; roots start at the smallest tier."""
     return all(len({*tier} - {None}) == 1 for tier in zip_longest(*roots))
 
 
 def wait_for(device: torch.device) -> None:
-    """Until it has done all it was told."""
+    """Synchronize with the device."""
     if device.type != "cpu":
         torch.accelerator.synchronize(device)

@@ -1,4 +1,4 @@
-"""How fast and how large a step of our trainer is, beside a plain loop over the same model."""
+"""Throughput and peak memory of our trainer against a plain PyTorch loop on the same model."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from torch import Tensor
 
 from lab.gpu_check.runs import (
     RATE_BITS,
+    Emit,
     Finding,
-    Say,
     Setting,
     load_batch,
     open_large_run,
@@ -29,37 +29,37 @@ _STEPS = 3
 _GIGABYTE = 1e9
 
 
-def check_speed(setting: Setting, say: Say) -> None:
-    """Tokens a second of both, and the memory that the trainer took against what it expected."""
-    state = open_large_run(setting, say)
+def check_speed(setting: Setting, emit: Emit) -> None:
+    """Report tokens/s of both loops, and the trainer's peak memory against its estimate."""
+    state = open_large_run(setting, emit)
     tokens_bt = load_batch(state)
-    ours = _measure_trainer(state, tokens_bt, say)
+    ours = _measure_trainer(state, tokens_bt, emit)
     model, micro_batch = state.model, 0 if state.sums else state.micro_batch
     del state  # the optimizer's memory is needed
-    say("steps of a plain loop")
+    emit("steps of a plain loop")
     plain = _measure_plain(model, tokens_bt, micro_batch)
     if not plain:
-        say(Finding("a plain loop with AdamW", "does not fit"))
+        emit(Finding("a plain loop with AdamW", "does not fit"))
         return
-    say(Finding("a plain loop with AdamW", round(plain), "tokens/s"))
-    say(Finding("our trainer against it", round(ours / plain, 3), "times as fast"))
+    emit(Finding("a plain loop with AdamW", round(plain), "tokens/s"))
+    emit(Finding("our trainer against it", round(ours / plain, 3), "times as fast"))
 
 
-def _measure_trainer(state: TrainingState, tokens_bt: Tensor, say: Say) -> float:
+def _measure_trainer(state: TrainingState, tokens_bt: Tensor, emit: Emit) -> float:
     trainer = Trainer(state, lambda _: None)
     command = Train(0, 0, 0, len(tokens_bt), RATE_BITS)
-    say("steps of our trainer")
+    emit("steps of our trainer")
     speed = _measure(lambda: trainer.take_steps(tokens_bt, command), tokens_bt)
-    say(Finding("our trainer", round(speed), "tokens/s"))
+    emit(Finding("our trainer", round(speed), "tokens/s"))
     if state.device.type == "cuda":
         taken = torch.cuda.max_memory_allocated(state.device) / _GIGABYTE
         expected = trainer.ready(0.0).memory_bytes / _GIGABYTE
-        say(Finding("its memory", round(taken, 2), f"GB, where it expected {expected:.2f}"))
+        emit(Finding("its memory", round(taken, 2), f"GB, where it expected {expected:.2f}"))
     return speed
 
 
 def _measure(step: Callable[[], object], tokens_bt: Tensor) -> float:
-    """Tokens a second, after a first step in which libraries load."""
+    """Return tokens/s after one warm-up step."""
     step()
     wait_for(tokens_bt.device)
     began = time.monotonic()
@@ -70,7 +70,10 @@ def _measure(step: Callable[[], object], tokens_bt: Tensor) -> float:
 
 
 def _measure_plain(model: Transformer, tokens_bt: Tensor, micro_batch: int) -> float:
-    """Its logits take many times our memory: then with fewer samples at once. 0 if none fits."""
+    """Return the plain loop's tokens/s, or 0 if it does not fit.
+
+    It materializes all logits, so the micro-batch size is halved on out-of-memory errors.
+    """
     while micro_batch:
         try:
             return _measure(_make_plain_step(model, tokens_bt, micro_batch), tokens_bt)
@@ -82,7 +85,7 @@ def _measure_plain(model: Transformer, tokens_bt: Tensor, micro_batch: int) -> f
 
 
 def _make_plain_step(model: Transformer, tokens_bt: Tensor, micro_batch: int) -> Callable[[], None]:
-    """What most people would write, in the same precision and portions."""
+    """Build a standard AdamW step with the same precision and micro-batch size."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     precision = best_precision(model)
 

@@ -1,1 +1,1 @@
-"""A race of ways to train one model over the same links: who takes part, and what came of it."""
+"""Baseline training methods and result handling for `tools/bench race`."""

@@ -1,7 +1,6 @@
-"""What all rivals have in common: the model, the samples, a speed, and two optimizers.
+"""The model, data, pacing and optimizers that all baselines share.
 
-They train with what a peer of this project would be given, and with its own steps if those suit
-them better than AdamW's.
+Baselines train the same model on the same data as a psyche-p2p peer, with dense Muon or AdamW.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _WARMUP, _FINAL = 0.04, 0.1
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What a rival's process is told."""
+    """The arguments of a baseline's process."""
 
     kind: str
     run_file: str
@@ -53,7 +52,7 @@ class Start:
 
 
 class Racer:
-    """One machine that trains."""
+    """One machine of a baseline."""
 
     def __init__(self, start: Start) -> None:
         torch.set_num_threads(1)
@@ -66,26 +65,26 @@ class Racer:
         self._samples = load_builtin_samples(config.data)
         self._precision = best_precision(self.model)
         self._recorder: Recorder | None = None
-        self.compute_gradients(0.0)  # torch's first steps are slow, and nobody's start-up counts
+        self.compute_gradients(0.0)  # torch's first steps are slow, and start-up is not timed
 
     def make_optimizer(self, parameters: Iterable[Tensor] | None = None) -> torch.optim.Optimizer:
-        """The chosen one, over the model's parameters, or over somebody's copies in their order."""
+        """Build the configured optimizer over the model's parameters, or over copies in order."""
         own = parameters if parameters is not None else self.parameters.values()
         return make_optimizer(self.start.optimizer, dict(zip(self.parameters, own, strict=True)))
 
     def begin(self) -> None:
-        """All are ready."""
+        """Start the clock, once all peers are ready."""
         self.steps = 0
         self._recorder = Recorder(Path(self.start.folder), self.start.note_every_s)
 
     @property
     def share(self) -> float:
-        """Of the race that is over."""
+        """The elapsed fraction of the time budget."""
         assert self._recorder is not None, "the race has begun"
         return self._recorder.seconds / self.start.seconds
 
     def compute_gradients(self, seconds: float | None = None) -> None:
-        """The next batch's, when a machine of that speed would have them."""
+        """Compute the next batch's gradients, paced to the emulated machine's speed."""
         start = self.start
         first = (self.steps * start.peers + start.number) * self.batch_size
         tokens_bt = torch.from_numpy(
@@ -97,7 +96,7 @@ class Racer:
         self.steps += 1
 
     def step(self, optimizer: torch.optim.Optimizer, share: float) -> None:
-        """At the learning rate of that share of the race."""
+        """Take an optimizer step at the learning rate for the elapsed fraction `share`."""
         set_learning_rate(optimizer, self.start.learning_rate * compute_schedule(share))
         clip_and_step(self.model, optimizer)
         self.note()
@@ -108,7 +107,7 @@ class Racer:
 
 
 class Muon(torch.optim.Optimizer):
-    """This project's private steps, taken at once and in full."""
+    """Dense Muon: the local step of `SignMuon`, applied at once and uncompressed."""
 
     def __init__(self, parameters: list[Tensor], names: list[str], decay: float) -> None:
         super().__init__(parameters, {"lr": 0.0})
@@ -117,7 +116,7 @@ class Muon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
-        assert closure is None, "nobody here has one"
+        assert closure is None, "closures are not supported"
         steps = {}
         (group,) = self.param_groups
         for name, parameter in zip(self._names, group["params"], strict=True):
@@ -134,9 +133,9 @@ class Muon(torch.optim.Optimizer):
 
 @contextmanager
 def pace(seconds: float) -> Iterator[None]:
-    """Let this take as long as on the machine that is emulated.
+    """Stretch the block to `seconds`, its duration on the emulated machine.
 
-    There it would not keep other machines waiting for a core: here it gives way to them.
+    It runs at a lower priority, because separate machines would not compete for a core.
     """
     until, usual = time.monotonic() + seconds, os.getpriority(os.PRIO_PROCESS, 0)
     os.setpriority(os.PRIO_PROCESS, 0, usual + _NICER)
@@ -151,7 +150,7 @@ def pace(seconds: float) -> Iterator[None]:
 def make_optimizer(
     kind: str, parameters: Mapping[str, Tensor], momentum: float = MOMENTUM
 ) -> torch.optim.Optimizer:
-    """`muon` or `adamw`, as machines use them that train one model by themselves."""
+    """Build a single-machine optimizer: `muon` or `adamw`."""
     if kind == "muon":
         return Muon(list(parameters.values()), list(parameters), momentum)
     return torch.optim.AdamW(parameters.values(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.0)
@@ -168,7 +167,7 @@ def set_learning_rate(optimizer: torch.optim.Optimizer, learning_rate: float) ->
 
 
 def compute_schedule(share: float) -> float:
-    """The share of the learning rate: warm-up and cosine, as this project's runs have it."""
+    """Return the learning rate multiplier: linear warm-up, then cosine decay, as in a run."""
     if share < _WARMUP:
         return max(share, 0.002) / _WARMUP
     left = 0.5 * (1 + math.cos(math.pi * min(1.0, (share - _WARMUP) / (1 - _WARMUP))))

@@ -1,6 +1,6 @@
-"""What every racer writes down: parameters now and then, when that was, and what it had sent.
+"""Periodic checkpoints of a training method, with timestamps and bytes sent.
 
-What they are worth is judged later, so that it costs nobody time.
+They are evaluated afterwards, so that evaluation takes no training time.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from psyche_p2p.localnet.wan.switch import DEVICE_NAME
 
 _NOTES = "notes.jsonl"
 _SENT = 8
-"""Which number of a line of /proc/net/dev it is."""
+"""Column of transmitted bytes in /proc/net/dev."""
 
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A racer at one moment."""
+    """A checkpoint's metadata."""
 
     seconds: float
-    """Since all were ready."""
+    """Time since all peers were ready."""
     steps: int
     sent_bytes: int
-    """By its network device, since all were ready."""
+    """Bytes that the network device sent since all peers were ready."""
     file: str = ""
-    """Its parameters then."""
+    """File name of the weights."""
 
 
 class Recorder:
-    """One racer's notes, in a folder of its own."""
+    """One peer's checkpoint writer, with a directory of its own."""
 
     def __init__(self, folder: Path, every_s: float) -> None:
-        """`every_s`: how often to keep the parameters."""
+        """Start the clock. `every_s` is the checkpoint interval."""
         folder.mkdir(parents=True)
         self._folder = folder
         self._every_s = every_s
@@ -51,7 +51,7 @@ class Recorder:
         return time.monotonic() - self._began
 
     def note(self, steps: int, parameters: Mapping[str, Tensor], *, is_last: bool = False) -> None:
-        """Keep the parameters if it is time to, or the end."""
+        """Save a checkpoint if one is due or this is the last step."""
         seconds = self.seconds
         if seconds < self._next_s and not is_last:
             return
@@ -65,13 +65,13 @@ class Recorder:
 
 
 def read_notes(folder: Path) -> list[Note]:
-    """A racer's notes in their order."""
+    """Read a peer's checkpoint metadata in order."""
     lines = (folder / _NOTES).read_text().splitlines()
     return [Note(**json.loads(line)) for line in lines]
 
 
 def read_sent_bytes() -> int:
-    """What has left an emulated network's peer, headers and all; 0 outside of such a network."""
+    """Return the bytes sent on the emulated link, including headers; 0 without such a link."""
     for line in Path("/proc/self/net/dev").read_text().splitlines():
         name, _, numbers = line.partition(":")
         if name.strip() == DEVICE_NAME:

@@ -1,4 +1,4 @@
-"""This project's trainer on a machine of a given speed, with notes of what it has learned.
+"""The psyche-p2p trainer, paced to a given speed and with periodic checkpoints.
 
 python -m lab.race.trainer FOLDER GRADIENT_S NOTE_EVERY_S IN OUT
 """
@@ -21,7 +21,7 @@ from psyche_p2p.train.trainer import Trainer
 
 
 class PacedGradients(GradientAccumulator):
-    """Hands gradients over when a machine of that speed would have them, those of audits too."""
+    """A gradient accumulator paced to the emulated machine, for training and audits alike."""
 
     gradient_s: float
 
@@ -38,7 +38,7 @@ class PacedGradients(GradientAccumulator):
 
 
 class RacingTrainer(Trainer):
-    """The trainer as it ships, which notes the agreed parameters."""
+    """The production trainer, plus checkpoints of the master weights."""
 
     folder: Path
     note_every_s: float

@@ -1,4 +1,4 @@
-"""`tools/sim`: simulate one run, report it, draw it; look for a failing one."""
+"""`tools/sim`: simulate a run and draw its timeline, or search for a failing schedule."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from lab.sim.network import LinkModel
-from lab.sim.schedule import TEACHING_LIES, Lie, Schedule, random_schedule
+from lab.sim.schedule import DISTILLATION_ATTACKS, Attack, Schedule, random_schedule
 from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
 from lab.sim.trace import Trace
@@ -35,13 +35,15 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
 
 @click.command(
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Example: tools/sim --peers 7 --liars 2 --loss 0.05 --rounds 10 --json",
+    epilog="Example: tools/sim --peers 7 --byzantine 2 --loss 0.05 --rounds 10 --json",
 )
-@click.option("--peers", type=click.IntRange(1, 256), default=None, help="How many peers.")
-@click.option("--liars", type=click.IntRange(0, 255), default=None, help="How many of them lie.")
+@click.option("--peers", type=click.IntRange(1, 256), default=None, help="Number of peers.")
+@click.option(
+    "--byzantine", type=click.IntRange(0, 255), default=None, help="Number of Byzantine peers."
+)
 @click.option("--loss", type=click.FloatRange(0, 0.9), default=0.0, help="Share of messages lost.")
 @click.option("--rounds", type=click.IntRange(1, 100_000), default=None, help="Rounds to train.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Everything follows from it.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Determines the whole run.")
 @click.option("--latency", type=click.IntRange(0, 10_000), default=50, help="Link delay in ms.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.option(
@@ -50,15 +52,19 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     help="Draw the run as an HTML page.",
 )
 @click.option("--random", "is_random", is_flag=True, help="Draw faults and links from the seed.")
-@click.option("--schedules", type=int, default=1, help="With --random: so many seeds, rising.")
+@click.option(
+    "--schedules", type=int, default=1, help="With --random: number of consecutive seeds."
+)
 @click.option(
     "--without", callback=_indices, default="", help="With --random: faults to leave out."
 )
-@click.option("--truthful", callback=_indices, default="", help="With --random: liars not to lie.")
+@click.option(
+    "--honest", callback=_indices, default="", help="With --random: Byzantine peers to make honest."
+)
 @click.option("--clean-links", is_flag=True, help="With --random: links that only delay.")
 def simulate(
     peers: int | None,
-    liars: int | None,
+    byzantine: int | None,
     loss: float,
     rounds: int | None,
     seed: int,
@@ -68,21 +74,21 @@ def simulate(
     is_random: bool,
     schedules: int,
     without: tuple[int, ...],
-    truthful: tuple[int, ...],
+    honest: tuple[int, ...],
     clean_links: bool,
 ) -> None:
-    """Simulate a run on virtual time and check every promise at every event.
+    """Simulate a run on virtual time and check every invariant at every event.
 
-    Exit code 0 if no promise was broken, 11 if one was.
+    The exit code is 0 if all invariants held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
     if is_random and schedules > 1:
-        exits(_search(range(seed, seed + schedules), peers, liars, rounds))
+        exits(_search(range(seed, seed + schedules), peers, byzantine, rounds))
     if is_random:
-        drawn = random_schedule(seed, peers, liars, rounds or 4)
-        schedule = reduce_schedule(drawn, without, truthful, clean_links)
+        drawn = random_schedule(seed, peers, byzantine, rounds or 4)
+        schedule = reduce_schedule(drawn, without, honest, clean_links)
     else:
-        schedule = _plain_schedule(peers or 4, liars or 0, loss, rounds or 10, seed, latency)
+        schedule = _plain_schedule(peers or 4, byzantine or 0, loss, rounds or 10, seed, latency)
     trace = Trace(is_enabled=timeline is not None)
     result = World(schedule, trace).run(LIMIT_MS)
     if timeline is not None:
@@ -92,33 +98,35 @@ def simulate(
 
 
 def _plain_schedule(
-    peers: int, liars: int, loss: float, rounds: int, seed: int, latency: int
+    peers: int, byzantine: int, loss: float, rounds: int, seed: int, latency: int
 ) -> Schedule:
-    """Links as asked for; the last peers lie, each in its own ways."""
-    if liars > max_faulty(peers):
+    """Build a fault-free schedule whose last peers are Byzantine, with two attacks each."""
+    if byzantine > max_faulty(peers):
         most = max_faulty(peers)
-        click.echo(f"warning: {peers} peers tolerate {most} liars, not {liars}", err=True)
-    ways = [lie for lie in Lie if lie not in TEACHING_LIES]
+        click.echo(
+            f"warning: {peers} peers tolerate {most} Byzantine peers, not {byzantine}", err=True
+        )
+    ways = [attack for attack in Attack if attack not in DISTILLATION_ATTACKS]
     cheating = tuple(
         (peers - 1 - number, (ways[number % len(ways)], ways[(number + 1) % len(ways)]))
-        for number in reversed(range(min(liars, peers)))
+        for number in reversed(range(min(byzantine, peers)))
     )
     links = LinkModel(latency_ms=latency, jitter_ms=latency // 5, loss=loss)
-    return Schedule(seed=seed, peers=peers, rounds=rounds, links=links, liars=cheating)
+    return Schedule(seed=seed, peers=peers, rounds=rounds, links=links, byzantine=cheating)
 
 
-def _search(seeds: range, peers: int | None, liars: int | None, rounds: int | None) -> int:
-    """Run random schedules until one fails; shrink that one and say how to run it again."""
-    told_s = time.monotonic()
+def _search(seeds: range, peers: int | None, byzantine: int | None, rounds: int | None) -> int:
+    """Run random schedules until one fails, then shrink it and print its replay command."""
+    printed_s = time.monotonic()
     for seed in seeds:
-        schedule = random_schedule(seed, peers, liars, rounds or 4)
+        schedule = random_schedule(seed, peers, byzantine, rounds or 4)
         if _fails(schedule):
             smallest = shrink(schedule, _fails)
             click.echo(describe(smallest))
             click.echo(f"again: {replay_command(smallest, schedule)}")
             return ExitCode.INVALID
-        if time.monotonic() - told_s > PROGRESS_S:
-            told_s = time.monotonic()
+        if time.monotonic() - printed_s > PROGRESS_S:
+            printed_s = time.monotonic()
             click.echo(f"{seed - seeds.start + 1} of {len(seeds)} schedules held", err=True)
     click.echo(f"{len(seeds)} schedules, no violation")
     return ExitCode.OK
@@ -129,8 +137,10 @@ def _fails(schedule: Schedule) -> bool:
 
 
 def _draw(schedule: Schedule, trace: Trace, result: Result, path: Path) -> None:
-    lies = {index: ", ".join(lie.value for lie in kinds) for index, kinds in schedule.liars}
-    lanes = [f"peer {index} {lies.get(index, '')}" for index in range(schedule.peers)]
+    attacks = {
+        index: ", ".join(attack.value for attack in kinds) for index, kinds in schedule.byzantine
+    }
+    lanes = [f"peer {index} {attacks.get(index, '')}" for index in range(schedule.peers)]
     summary = f"{result.rounds_decided} rounds, {len(result.violations)} violations, "
     summary += f"{result.virtual_ms / 1000:.1f} s of virtual time; move over a mark to read it"
     page = draw_timeline(trace, lanes, f"{schedule.peers} peers, seed {schedule.seed}", summary)
@@ -159,7 +169,7 @@ def _print(result: Result, as_json: bool) -> None:
 
 
 def main() -> int:
-    """Run the command; an error that a person can mend becomes one line and its exit code."""
+    """Run the command, turning expected errors into one line and an exit code."""
     gc.freeze()
     gc.set_threshold(50_000)  # millions of objects, and hardly a cycle among them
     try:

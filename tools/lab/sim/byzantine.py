@@ -1,6 +1,6 @@
-"""Peers that cheat: the member that ships underneath, and lies in what it hears and says.
+"""Simulated Byzantine peers: the production member, with tampered inputs and outputs.
 
-A liar holds its own keys only. It may delay, drop, double, invent and repeat whatever it likes.
+A Byzantine peer holds only its own keys. It may delay, drop, duplicate, forge and replay messages.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from lab.sim import duties
 from lab.sim.peer import Disk, SimPeer
-from lab.sim.schedule import Lie
+from lab.sim.schedule import Attack
 from psyche_p2p.coordinator import (
     Signed,
     build_block,
@@ -45,30 +45,36 @@ from psyche_p2p.wire.records import Audit, OpenRound, Slot
 if TYPE_CHECKING:
     from lab.sim.world import World
 
-MISCHIEF_MS = 400
+FLOOD_INTERVAL_MS = 400
 LAST_MS = 700
 """Longer than any honest peer trains."""
 _REMEMBERED = 50
 _FLOOD = 6
 _FALSE_SIZES = (0, duties.BLOB_BYTES - 1, duties.BLOB_BYTES + 1, 1 << 40)
-_OF_AGREEMENT = (Vote, Proposal)
-_OF_ENTRY = (Join, WarmupDone)
+_CONSENSUS_MESSAGES = (Vote, Proposal)
+_ENTRY_MESSAGES = (Join, WarmupDone)
 _HASTE_MS = 250
-"""How long before the grace ends a sloth is done, so that everyone can hold its update in time."""
+"""A straggler's margin before the grace period ends, for witnesses to fetch its update."""
 
 
-class Liar(SimPeer):
-    """A peer with one or several ways to cheat: it bends what its member hears and wants done."""
+class ByzantinePeer(SimPeer):
+    """A simulated peer that runs one or more attacks around an unmodified member."""
 
     is_honest = False
 
     def __init__(
-        self, world: World, index: int, keys: Keys, disk: Disk, lies: tuple[Lie, ...], seed: str
+        self,
+        world: World,
+        index: int,
+        keys: Keys,
+        disk: Disk,
+        attacks: tuple[Attack, ...],
+        seed: str,
     ) -> None:
         super().__init__(
-            world, index, FalseKeys(keys) if Lie.FALSE_PARAMETERS in lies else keys, disk
+            world, index, FalseKeys(keys) if Attack.FALSE_PARAMETERS in attacks else keys, disk
         )
-        self._lies = frozenset(lies)
+        self._attacks = frozenset(attacks)
         self._rng = random.Random(seed)
         self._twins: dict[BlockHash, BlockHash] = {}
         self._remembered: list[Envelope] = []
@@ -77,134 +83,144 @@ class Liar(SimPeer):
 
     def start(self) -> None:
         super().start()
-        if Lie.FORGER in self._lies:
-            self._make_mischief()
+        if Attack.FORGER in self._attacks:
+            self._flood()
 
-    # Lies about work
+    # Attacks on training
 
     def perform(self, effect: Effect) -> None:
-        if Lie.LYING_WITNESS in self._lies and isinstance(effect, FetchUpdate):
-            self._later(1, self.handle, BlobHeld(effect.signed))  # held, says it, without a look
+        if Attack.LAZY_WITNESS in self._attacks and isinstance(effect, FetchUpdate):
+            self._later(1, self.handle, BlobHeld(effect.signed))  # attests without fetching
         else:
             super().perform(effect)
 
     def accepts_targets(self, blob: BlobHash) -> bool:
         is_good = super().accepts_targets(blob)
-        return not is_good if Lie.FRAMING_WITNESS in self._lies else is_good
+        return not is_good if Attack.FRAMING_WITNESS in self._attacks else is_good
 
     def make_commitment(self, train: Train) -> Commitment:
-        """What this trainer commits to instead of its work."""
+        """Return the commitment as the active attacks alter it."""
         honest = super().make_commitment(train)
-        if self._lies.intersection((Lie.FALSE_WORK, Lie.RUNAWAY)):
+        if self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
             self.world.false_work.add((self.keys.peer, train.opened.round))
-        if Lie.COPYING_TRAINER in self._lies:
-            others = [one.message for one in self._commitments_of(train.opened)]
+        if Attack.COPYING_TRAINER in self._attacks:
+            others = [signed.message for signed in self._commitments_of(train.opened)]
             payload = self._rng.choice([honest, *others]).payload_hash
             return replace(honest, payload_hash=payload)
-        if Lie.LATE_COPIER in self._lies:
+        if Attack.LATE_FREE_RIDER in self._attacks:
             return replace(honest, payload_hash=self._find_later_payload(train, honest))
-        if Lie.SLOTH in self._lies:
+        if Attack.STRAGGLER in self._attacks:
             return replace(honest, tokens_per_s=1 << 60)
-        if Lie.LYING_WITNESS in self._lies:
+        if Attack.LAZY_WITNESS in self._attacks:
             self.world.unavailable.add(honest.blob_hash)
-        if Lie.FALSE_SIZE in self._lies:
+        if Attack.FALSE_SIZE in self._attacks:
             return replace(honest, size_bytes=self._rng.choice(_FALSE_SIZES))
         return honest
 
     def make_targets(self, command: MakeTargets) -> Commitment:
         commitment = super().make_targets(command)
-        if Lie.BAD_TEACHER in self._lies:
+        if Attack.BAD_TEACHER in self._attacks:
             self.world.bad_targets.add(commitment.blob_hash)
         return commitment
 
-    def finds_other_work(self, audit: Audit) -> bool:
-        found = super().finds_other_work(audit)
+    def fails_audit(self, audit: Audit) -> bool:
+        is_failed = super().fails_audit(audit)
         if audit.auditor == self.keys.peer:
-            return found or Lie.FALSE_ACCUSER in self._lies
-        return not found if Lie.FALSE_JUDGE in self._lies else found
+            return is_failed or Attack.FALSE_ACCUSER in self._attacks
+        return not is_failed if Attack.FALSE_JUDGE in self._attacks else is_failed
 
     def training_ms(self) -> int:
-        """As long as the lie needs, once the run knows how long a round takes."""
+        """Return the training time that the attack needs, once the usual round time is known."""
         honest_ms, state = super().training_ms(), self.state
         if not state.usual_round_ms:
             return honest_ms
-        if Lie.SLOTH in self._lies:
+        if Attack.STRAGGLER in self._attacks:
             waited_ms = self.now_ms + self.world.clock_offset_ms(self.index) - state.head_since_ms
             return max(honest_ms, grace_ms(state) - waited_ms - _HASTE_MS)
-        return LAST_MS if Lie.LATE_COPIER in self._lies else honest_ms
+        return LAST_MS if Attack.LATE_FREE_RIDER in self._attacks else honest_ms
 
     def _find_later_payload(self, train: Train, honest: Commitment) -> BlobHash:
-        """The work of the one after us in the round's order who has missed the most rounds."""
+        """Return the payload of the honest later-slot trainer with the most missed rounds."""
         trainers = [slot.trainer for slot in train.opened.slots]
         later = trainers[trainers.index(self.keys.peer) + 1 :]
-        said = {one.sender: one.message for one in self._commitments_of(train.opened)}
+        commitments = {
+            signed.sender: signed.message for signed in self._commitments_of(train.opened)
+        }
         victims = [
-            one
-            for one in self.state.active_members
-            if one.peer in later and one.peer in said and self.world.is_honest(one.peer)
+            member
+            for member in self.state.active_members
+            if member.peer in later
+            and member.peer in commitments
+            and self.world.is_honest(member.peer)
         ]
         if not self.state.usual_round_ms or not victims:
             return honest.payload_hash
-        victim = max(victims, key=lambda one: one.missed_rounds)
-        payload: BlobHash = said[victim.peer].payload_hash
+        victim = max(victims, key=lambda member: member.missed_rounds)
+        payload: BlobHash = commitments[victim.peer].payload_hash
         return payload
 
     def _commitments_of(self, opened: OpenRound) -> list[Signed]:
         return list(self.member.mempool.commitments_of(opened.round))
 
-    # Lies in what is said
+    # Attacks on statements
 
     def on_envelope(self, envelope: Envelope) -> None:
-        if Lie.FORGER in self._lies and len(self._remembered) < _REMEMBERED:
+        if Attack.FORGER in self._attacks and len(self._remembered) < _REMEMBERED:
             self._remembered.append(envelope)
         if isinstance(envelope.message, Proposal):
             known = self._proposed.setdefault(envelope.message.height, set())
             known.add(compute_block_hash(envelope.message.block))
         super().on_envelope(envelope)
-        if Lie.RUNAWAY in self._lies and not self._is_gone and self._is_accused_by(envelope):
+        if Attack.RUNAWAY in self._attacks and not self._is_gone and self._is_accused_by(envelope):
             self.handle(LeaveRequested("found out"))
             self._is_gone = True
 
     def _is_accused_by(self, envelope: Envelope) -> bool:
-        said = envelope.message
-        return isinstance(said, Verdict) and said.is_failed and said.peer == self.keys.peer
+        message = envelope.message
+        return isinstance(message, Verdict) and message.is_failed and message.peer == self.keys.peer
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
         message = envelope.message
-        if Lie.SILENT in self._lies or self._is_gone:
+        if Attack.SILENT in self._attacks or self._is_gone:
             return
-        if Lie.SILENT_ONCE_WARM in self._lies and not isinstance(message, _OF_ENTRY):
+        if Attack.SILENT_ONCE_WARM in self._attacks and not isinstance(message, _ENTRY_MESSAGES):
             return
-        if envelope.sender != self.keys.peer or (is_repeat and isinstance(message, _OF_AGREEMENT)):
+        if envelope.sender != self.keys.peer or (
+            is_repeat and isinstance(message, _CONSENSUS_MESSAGES)
+        ):
             super().send(envelope, is_repeat=is_repeat)
         elif isinstance(message, Proposal):
             self._propose(envelope, message)
         elif isinstance(message, Vote):
             self._vote(envelope, message)
         else:
-            self._state(envelope, is_repeat=is_repeat)
+            self._send_statement(envelope, is_repeat=is_repeat)
 
-    def _state(self, envelope: Envelope, *, is_repeat: bool) -> None:
-        """A statement about a round, and perhaps another one that contradicts it."""
+    def _send_statement(self, envelope: Envelope, *, is_repeat: bool) -> None:
+        """Send a round statement, and a conflicting one when equivocating."""
         message = envelope.message
         super().send(envelope, is_repeat=is_repeat)
-        if isinstance(message, Commitment) and Lie.EQUIVOCATING_TRAINER in self._lies:
+        if isinstance(message, Commitment) and Attack.EQUIVOCATING_TRAINER in self._attacks:
             other = replace(message, blob_hash=BlobHash(hash_bytes(message.blob_hash)))
             self._send_half(self.keys.seal(other), self._half())
 
-    # Lies in agreement
+    # Attacks on consensus
 
     def _propose(self, envelope: Envelope, proposal: Proposal) -> None:
-        if Lie.GRINDER in self._lies and proposal.block.seed[0] % 2 and proposal.valid_view is None:
+        if (
+            Attack.GRINDER in self._attacks
+            and proposal.block.seed[0] % 2
+            and proposal.valid_view is None
+        ):
             return
-        if Lie.SEED_BORROWER in self._lies:
+        if Attack.SEED_BORROWER in self._attacks:
             self.world.send_all(self.index, self._with_borrowed_seed(proposal))
             return
-        if Lie.STALE_CLOSER in self._lies:
+        if Attack.STALE_CLOSER in self._attacks:
             self.world.send_all(self.index, self._with_stale_witnesses(proposal) or envelope)
             return
         twin = self._make_twin(proposal)
-        if Lie.EQUIVOCATING_PROPOSER not in self._lies or twin is None:
+        if Attack.EQUIVOCATING_PROPOSER not in self._attacks or twin is None:
             self.world.send_all(self.index, envelope)
             return
         half = self._half()
@@ -213,11 +229,11 @@ class Liar(SimPeer):
         self._twins[compute_block_hash(proposal.block)] = compute_block_hash(twin.message.block)
 
     def _vote(self, envelope: Envelope, vote: Vote) -> None:
-        if Lie.VOTE_WITHHOLDER in self._lies:
+        if Attack.VOTE_WITHHOLDER in self._attacks:
             self._send_half(envelope, self._half()[:1])
             return
         twin = self._twins.get(vote.block_hash) if vote.block_hash else None
-        if twin is None and Lie.DOUBLE_VOTER not in self._lies:
+        if twin is None and Attack.DOUBLE_VOTER not in self._attacks:
             self.world.send_all(self.index, envelope)
             return
         other = self.keys.seal(replace(vote, block_hash=twin or self._other_than(vote)))
@@ -227,12 +243,12 @@ class Liar(SimPeer):
         self._send_half(other, rest if self._rng.random() < 0.5 else range(self.world.peer_count))
 
     def _other_than(self, vote: Vote) -> BlockHash | None:
-        """Another value for the same step: nothing, or whatever block is on the table."""
+        """Return a conflicting value for the same step: nil, or any proposed block."""
         hashes = sorted(self._proposed.get(vote.height, ()))
         return None if vote.block_hash is not None else self._rng.choice([*hashes, None])
 
     def _make_twin(self, proposal: Proposal) -> Envelope | None:
-        """Another valid block for the same view, a millisecond younger."""
+        """Build a second valid proposal for the same view, one millisecond later."""
         block = proposal.block
         if proposal.valid_view is not None:
             return None
@@ -246,7 +262,7 @@ class Liar(SimPeer):
         return self.keys.seal(replace(proposal, block=twin))
 
     def _with_borrowed_seed(self, proposal: Proposal) -> Envelope:
-        """The block with the seed signature of another height, to choose the next committee."""
+        """Reuse the seed signature of another height, to choose the next committee."""
         if not self.disk.decided:
             return self.keys.seal(proposal)
         signature = self._rng.choice(self.disk.decided).block.seed_signature
@@ -255,12 +271,12 @@ class Liar(SimPeer):
         return self.keys.seal(replace(proposal, block=borrowed))
 
     def _with_stale_witnesses(self, proposal: Proposal) -> Envelope | None:
-        """The round closed with a blob of ours that nobody has, "attested" in the round before."""
+        """Close the round with an unavailable blob, using the last round's attestations."""
         close, old = _find_close(proposal.block), self._last_close()
         opened, me = self.state.head_round, self.keys.peer
         if close is None or old is None or opened is None or opened.round != close.round:
             return None
-        slot = next((one for one in opened.slots if one.trainer == me), None)
+        slot = next((slot for slot in opened.slots if slot.trainer == me), None)
         if slot is None:
             return None
         phantom = duties.make_commitment(self.state.epoch, opened.round, slot, b"phantom")
@@ -284,13 +300,13 @@ class Liar(SimPeer):
 
     # Noise
 
-    def _make_mischief(self) -> None:
+    def _flood(self) -> None:
         for envelope in self._invent():
             self.world.send_all(self.index, envelope)
-        self._later(MISCHIEF_MS, self._make_mischief)
+        self._later(FLOOD_INTERVAL_MS, self._flood)
 
     def _invent(self) -> list[Envelope]:
-        """Replays, forgeries in others' names, floods of our own about far heights and views."""
+        """Return replays, forgeries under other ids, and votes for far heights and views."""
         height, rng = self.state.height + 1, self._rng
         made = [rng.choice(self._remembered)] if self._remembered else []
         victim = self.world.peer_id(rng.randrange(self.world.peer_count))
@@ -319,9 +335,9 @@ class Liar(SimPeer):
 
 @dataclass(frozen=True, slots=True)
 class FalseKeys:
-    """Keys of a liar that vouches for other parameters, to itself as to everyone.
+    """Keys that sign false parameter roots, also toward the peer's own member.
 
-    Nor does its line carry anything, it says.
+    Their attestations also report the slowest possible link.
     """
 
     true: Keys
@@ -345,7 +361,7 @@ class FalseKeys:
 def claim_witnessed(
     opened: OpenRound, slot: Slot, close: CloseRound, old: CloseRound, phantom: Envelope
 ) -> CloseRound:
-    """A CloseRound that credits our phantom with the witnesses' signatures of an earlier round."""
+    """Forge a CloseRound that credits `phantom` with an earlier round's witness signatures."""
     mine = opened.slots.index(slot)
     commitment: Commitment = phantom.message
     contribution = Contribution(
@@ -356,13 +372,13 @@ def claim_witnessed(
         commitment.tokens_per_s,
         phantom.signature,
     )
-    others = [one for one in close.contributions if one.slot != mine]
-    contributions = tuple(sorted((*others, contribution), key=lambda one: one.slot))
+    others = [other for other in close.contributions if other.slot != mine]
+    contributions = tuple(sorted((*others, contribution), key=lambda other: other.slot))
     everything = encode_held(range(len(contributions)), len(contributions))
-    witnessings = tuple(replace(one, held=everything) for one in old.witnessings)
+    witnessings = tuple(replace(witnessing, held=everything) for witnessing in old.witnessings)
     return replace(close, contributions=contributions, witnessings=witnessings)
 
 
 def _find_close(block: Block) -> CloseRound | None:
     commands = map(decode_command, block.commands)
-    return next((one for one in commands if isinstance(one, CloseRound)), None)
+    return next((command for command in commands if isinstance(command, CloseRound)), None)

@@ -1,4 +1,4 @@
-"""What training and teaching come to in a simulation: hashes that stand for blobs."""
+"""Stubs for training and distillation: hashes stand in for blobs and parameter roots."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ MAX_TIER = Tier(2)
 
 @lru_cache(maxsize=4096)
 def stub_param_roots(rounds: int, count: int = MAX_TIER + 1) -> tuple[ParamRoot, ...]:
-    """The parameters that every honest peer reaches after so many rounds, as far as it holds them.
+    """Return the roots that every honest peer reaches after `rounds` rounds.
 
-    `count` is that of the places in the vector of roots, from the smallest tier outwards.
+    `count` is the number of roots, starting at the smallest tier.
     """
     return tuple(
         ParamRoot(hash_bytes(b"parameters %d at place %d" % (rounds, place)))
@@ -38,17 +38,17 @@ def stub_param_roots(rounds: int, count: int = MAX_TIER + 1) -> tuple[ParamRoot,
 
 
 def count_roots(tier: int | None) -> int:
-    """How many places a peer of this tier holds; none without a model."""
+    """Return the number of roots that a peer of this tier holds; 0 without a model."""
     return 0 if tier is None else MAX_TIER - tier + 1
 
 
 def false_roots(roots: tuple[ParamRoot, ...]) -> tuple[ParamRoot, ...]:
-    """Other parameters at every tier, the same from everyone, so that their words add up."""
+    """Return wrong roots for every tier, equal for all attackers so that they collude."""
     return tuple(ParamRoot(hash_bytes(root)) for root in roots)
 
 
 def make_join(nonce: int, tier: int | None) -> Join:
-    """A peer asks to take part: to train at a tier and to witness, or without one to witness."""
+    """Build a join request as trainer and witness, or as witness only if `tier` is None."""
     return Join(
         roles=(Role.WITNESS,) if tier is None else (Role.TRAINER, Role.WITNESS),
         tier=Tier(tier or 0),
@@ -63,12 +63,12 @@ def make_join(nonce: int, tier: int | None) -> Join:
 def make_commitment(
     epoch: EpochIndex, round_index: RoundIndex, slot: Slot, salt: bytes = b""
 ) -> Commitment:
-    """The commitment to the update of a slot's trainer."""
+    """Build the commitment to a slot's update."""
     return _commit(epoch, round_index, slot.batch, slot.trainer, salt)
 
 
 def make_targets(command: MakeTargets, teacher: PeerId) -> Commitment:
-    """The commitment of a teacher to the targets for a student's batch."""
+    """Build a teacher's commitment to the targets for a student's batch."""
     return _commit(command.epoch, command.round, command.batch, teacher, b"targets")
 
 

@@ -1,4 +1,4 @@
-"""The invariants, checked at every event on what honest peers do and on what becomes of it."""
+"""Safety and fairness invariants, checked at every event of an honest peer."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from psyche_p2p.coordinator.audits import find_audit
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Role, Vote, VoteStep
-from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, Judge
+from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, JuryVerdict
 from psyche_p2p.wire.records import Member
 
-_MOST_JUDGES = 32
+_MAX_JURORS = 32
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A promise that was broken."""
+    """A violated invariant."""
 
     time_ms: int
     rule: str
@@ -35,13 +35,13 @@ class Violation:
 
 @dataclass
 class Monitor:
-    """Sees everything, takes part in nothing, and trusts no code that it checks."""
+    """A passive global observer that does not rely on the code it checks."""
 
     run_id: RunId
     verify: Verify
     honest: frozenset[PeerId]
     is_calm: bool = False
-    """Whether nothing goes wrong but what liars do, so that every honest peer can do its work."""
+    """True if attacks are the only faults, so that every honest peer can do its work."""
     now_ms: int = 0
     violations: list[Violation] = field(default_factory=list)
     blocks: dict[Height, tuple[BlockHash, StateRoot]] = field(default_factory=dict)
@@ -49,21 +49,21 @@ class Monitor:
     named: set[PeerId | None] = field(default_factory=set)
     """Teachers whose targets a block refused."""
     judged: set[PeerId] = field(default_factory=set)
-    """Whose work was found to be other work, or who accused falsely."""
+    """Peers convicted of a failed audit or a false accusation."""
     diverged: list[PeerId] = field(default_factory=list)
-    """Honest peers, each time that they found out that their parameters were not the run's."""
+    """Honest peers, once per detected divergence of their weights."""
     _votes: dict[tuple[PeerId, Height, int, VoteStep | None], object] = field(default_factory=dict)
     _committee_sizes: dict[Height, int] = field(default_factory=dict)
     _caught: dict[PeerId, dict[PeerId, Height]] = field(default_factory=dict)
-    """Whom each honest peer holds a proof against, and the height of its log when it got that."""
+    """Per honest peer: the offenders it has evidence against, and its height at the time."""
 
     def report(self, rule: str, details: str) -> None:
-        """Note a violation; the first few tell everything."""
+        """Record a violation; only the first 20 are kept."""
         if len(self.violations) < 20:
             self.violations.append(Violation(self.now_ms, rule, details))
 
-    def on_said(self, envelope: Envelope) -> None:
-        """An honest peer sent a proposal or vote: no two may contradict, whatever it survived."""
+    def on_consensus_message(self, envelope: Envelope) -> None:
+        """Check that an honest peer never equivocates, even across crashes."""
         message: Vote | Proposal = envelope.message
         if isinstance(message, Vote):
             step: VoteStep | None = message.step
@@ -75,11 +75,11 @@ class Monitor:
             self.report("no vote contradicts an earlier vote", f"{key} by {envelope.sender}")
 
     def on_holding(self, peer: PeerId, blob: BlobHash) -> None:
-        """A peer has this blob whole on its disk."""
+        """Record that a peer stores a complete blob."""
         self.holders.setdefault(blob, set()).add(peer)
 
     def on_applied(self, peer: PeerId, before: State, block: Block, after: State) -> None:
-        """An honest peer moved past a block: one block a height, one state, an honest seed."""
+        """Check an applied block: one block and one state per height, and a valid seed."""
         seen = (after.block_hash, block.state_root)
         expected = self.blocks.setdefault(block.height, seen)
         if expected != seen:
@@ -91,19 +91,19 @@ class Monitor:
                 self._check_roots(before, after)
 
     def on_decided(self, decided: DecidedBlock) -> None:
-        """A certificate must carry different signers, more than two thirds of four or more."""
-        signers = {one.voter for one in decided.certificate.signatures}
+        """Check that a certificate has a quorum of distinct signers."""
+        signers = {signature.voter for signature in decided.certificate.signatures}
         size = self._committee_sizes.get(decided.block.height, 0)
         needed = _quorum(size)
         if len(signers) < needed:
             self.report("a quorum decides", f"{len(signers)} of {needed} signatures")
 
     def on_restart(self, peer: PeerId) -> None:
-        """A peer keeps no proofs on its disk."""
+        """Drop a restarted peer's evidence, which is not persisted."""
         self._caught.pop(peer, None)
 
     def on_contradiction(self, witness: PeerId, offender: PeerId, height: Height) -> None:
-        """An honest peer holds two contradicting votes of another."""
+        """Record that an honest peer holds two conflicting votes of `offender`."""
         self._caught.setdefault(witness, {}).setdefault(offender, height)
 
     def _check_new_block(self, before: State, block: Block, after: State) -> None:
@@ -117,7 +117,7 @@ class Monitor:
                 self._check_named(before, command)
             if isinstance(command, (EjectForVotes, EjectForCommitments)):
                 self._check_ejected(command.peer)
-            if isinstance(command, Judge):
+            if isinstance(command, JuryVerdict):
                 self._check_judged(before, command)
         self._check_evidence(block, after)
         self._check_points(after)
@@ -125,32 +125,38 @@ class Monitor:
             self._check_fairness(before, after)
 
     def _check_roots(self, before: State, after: State) -> None:
-        """A tier's root is what honest peers reach, unless liars alone are a quorum of its holders.
+        """Check that each tier's root is the honest one, unless attackers are a quorum of holders.
 
-        Holders are the trainers of that tier and lower ones on the committee, or else among all
-        voters, or else, of a tier that was not lost, newcomers with points.
+        Holders are the committee's trainers of that tier or a larger model; failing that, all such
+        voters; failing that, if the tier was not lost, members with points but no voting rights.
         """
         opened = before.open_rounds
         committee = opened[0].committee if opened else before.closing_committee
-        paid = {one.peer for one in before.accounts if one.points or one.epoch_points}
-        newcomers = [
-            one for one in before.active_members if not one.has_voting_rights and one.peer in paid
+        paid = {
+            account.peer for account in before.accounts if account.points or account.epoch_points
+        }
+        nonvoters = [
+            member
+            for member in before.active_members
+            if not member.has_voting_rights and member.peer in paid
         ]
         for place, honest in enumerate(duties.stub_param_roots(after.param_round)):
             able = _holders(before.vouchers, place)
             if not able and any(before.param_roots[place]):
-                able = _holders(newcomers, place)
+                able = _holders(nonvoters, place)
             voters = able.intersection(committee) or able
             expected = honest if voters else bytes(len(honest))
-            liars = voters - self.honest
-            if after.param_roots[place] != expected and len(liars) < _quorum(len(voters)):
+            byzantine = voters - self.honest
+            if after.param_roots[place] != expected and len(byzantine) < _quorum(len(voters)):
                 tier = duties.MAX_TIER - place
-                self.report("a tier's root needs its quorum", f"tier {tier}, {len(liars)} liars")
+                self.report(
+                    "a tier's root needs its quorum", f"tier {tier}, {len(byzantine)} Byzantine"
+                )
 
     def _check_accepted(self, before: State, command: CloseRound, after: State) -> None:
-        """What earned its trainer points must be on some honest peer's disk.
+        """Check that every rewarded update is stored by an honest peer.
 
-        A round's witnessing earns at most a point a contribution, any accepted work more than that.
+        Witnessing earns at most one point per contribution; an accepted update earns more.
         """
         opened = before.open_rounds[0]
         for contribution in command.contributions:
@@ -162,28 +168,25 @@ class Monitor:
                 self.report("accepted work is held", f"round {command.round}, {trainer}")
 
     def _check_named(self, before: State, command: CloseRound) -> None:
-        """No teacher is named for good targets, unless liars alone are a quorum of the committee.
-
-        An honest teacher's are good.
-        """
+        """Check that no honest teacher is blamed, unless attackers are a committee quorum."""
         opened = before.open_rounds[0]
-        present = {one.peer for one in before.voters}.intersection(opened.committee)
+        present = {member.peer for member in before.voters}.intersection(opened.committee)
         for refused in command.refused:
             teacher = opened.slots[refused.targets.slot].teacher
             if teacher in self.honest and len(present - self.honest) < _quorum(len(present)):
                 self.report("no honest teacher is named", f"round {command.round}, {teacher}")
             self.named.add(teacher)
 
-    def _check_judged(self, before: State, command: Judge) -> None:
-        """No honest peer is found to have done other work, or to have accused falsely.
+    def _check_judged(self, before: State, command: JuryVerdict) -> None:
+        """Check that no honest peer is convicted, as trainer or as accuser.
 
-        Unless among the voters that can repeat the work more lie than may.
+        This holds only while the voters able to re-execute the work are within the fault bound.
         """
         audit = find_audit(before, command.peer, command.first_round)
         assert audit is not None, "it was settled"
-        tier = next(one.join.tier for one in before.members if one.peer == command.peer)
+        tier = next(member.join.tier for member in before.members if member.peer == command.peer)
         able = _holders(before.voters, duties.MAX_TIER - tier) - {command.peer}
-        size = min(len(able), _MOST_JUDGES)
+        size = min(len(able), _MAX_JURORS)
         needed = _quorum(size) if command.is_failed else size - _quorum(size) + 1
         fault = command.peer if command.is_failed else audit.auditor
         if fault in self.honest and len(able - self.honest) < needed:
@@ -191,22 +194,22 @@ class Monitor:
         self.judged.add(fault)
 
     def _check_evidence(self, block: Block, after: State) -> None:
-        """Whoever proposes a block ejects those against whom it held a proof when its turn came."""
+        """Check that a proposer ejects every peer that it already had evidence against."""
         banned = {account.peer for account in after.accounts if account.is_banned}
         for peer, height in self._caught.get(block.proposer, {}).items():
             if height < block.height - 1 and peer not in banned:
                 self.report("evidence ejects", f"{peer} was caught at height {height}")
 
     def _check_fairness(self, before: State, after: State) -> None:
-        """Liars within their bound take neither work nor votes from who is there.
+        """Check that attackers within the fault bound neither drop nor outvote honest members.
 
-        Of all voters: a committee drawn from many may by chance hold more liars than it can bear.
+        The quorum is over all voters, because a sampled committee may exceed its bound by chance.
         """
-        working = {one.peer for one in before.active_members} & self.honest
-        lost = working - {one.peer for one in after.active_members}
+        working = {member.peer for member in before.active_members} & self.honest
+        lost = working - {member.peer for member in after.active_members}
         if lost:
             self.report("no honest member is dropped while it works", ", ".join(sorted(lost)))
-        voters = {one.peer for one in after.voters}
+        voters = {member.peer for member in after.voters}
         count, needed = len(self.honest & voters), _quorum(len(voters))
         if count < needed:
             self.report("honest voters stay a quorum", f"{count} of {needed}")
@@ -222,11 +225,11 @@ class Monitor:
 
 
 def _holders(members: Iterable[Member], place: int) -> set[PeerId]:
-    """Those that can compute the root at this place."""
+    """Return the members that can compute the root at index `place`."""
     return {
-        one.peer
-        for one in members
-        if Role.TRAINER in one.join.roles and one.join.tier <= duties.MAX_TIER - place
+        member.peer
+        for member in members
+        if Role.TRAINER in member.join.roles and member.join.tier <= duties.MAX_TIER - place
     }
 
 

@@ -1,4 +1,4 @@
-"""Virtual time, and a network that delays, loses, repeats, reorders, falls apart and heals."""
+"""Virtual time, and a network with delay, loss, duplication, reordering and partitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BLOCK_BYTES = 300
 
 
 class EventLoop:
-    """A queue of calls to make at given milliseconds; equal times keep the order of entry."""
+    """A queue of timed calls; calls due at the same millisecond run in FIFO order."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -29,17 +29,17 @@ class EventLoop:
         self.is_stopped = False
 
     def call_at(self, time_ms: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Make this call at that time, or next if the time has passed."""
+        """Schedule a call at `time_ms`, or now if that has passed."""
         self._entered += 1
         due = max(time_ms, self.now_ms)
         heapq.heappush(self._queue, (due, self._entered, call, arguments))
 
     def stop(self) -> None:
-        """Make no call after the current one."""
+        """Stop after the current call."""
         self.is_stopped = True
 
     def run(self, until_ms: int) -> None:
-        """Make every call up to a time, or until stopped."""
+        """Run the calls due up to `until_ms`, or until stopped."""
         queue = self._queue
         while queue and queue[0][0] <= until_ms and not self.is_stopped:
             self.now_ms, _, call, arguments = heapq.heappop(queue)
@@ -51,7 +51,7 @@ class EventLoop:
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """Which height we decide next: send what is decided from there on."""
+    """A request for the decided blocks from `height` on."""
 
     height: Height
     wants_height: bool
@@ -59,14 +59,14 @@ class Pull:
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """The height we decide next ourselves, and the decided blocks asked for."""
+    """The response to a `Pull`: the sender's next height and the requested blocks."""
 
     height: Height
     blocks: tuple[DecidedBlock, ...]
 
 
 def size_bytes(message: Any) -> int:
-    """What the message takes on the wire: exact for envelopes, close for the others."""
+    """Return a message's wire size: exact for envelopes, estimated otherwise."""
     if isinstance(message, Envelope):
         return len(message.raw)
     if isinstance(message, Blocks):
@@ -81,7 +81,7 @@ def _size_of_decided(decided: DecidedBlock) -> int:
 
 @dataclass(frozen=True, slots=True)
 class LinkModel:
-    """What every link does to a message."""
+    """The latency, loss and bandwidth of every link."""
 
     latency_ms: int = 50
     jitter_ms: int = 10
@@ -92,7 +92,7 @@ class LinkModel:
 
 
 class Network:
-    """Carries messages between peers, who are numbers here; counts them and their bytes."""
+    """A simulated network between numbered peers, with message and byte counters."""
 
     def __init__(
         self,
@@ -113,20 +113,20 @@ class Network:
         self.blob_byte_count = 0
 
     def split(self, sides: Iterable[Iterable[int]]) -> None:
-        """Only peers on the same side reach each other; peers named nowhere form a side too."""
+        """Partition the network into `sides`; unlisted peers form one more side."""
         self._side = {peer: number for number, side in enumerate(sides, 1) for peer in side}
 
     def heal(self) -> None:
-        """Everyone reaches everyone, and links lose no more than they are made to."""
+        """End all partitions and restore the links' base loss rate."""
         self._side = {}
         self.loss = self.links.loss
 
     def is_connected(self, source: int, target: int) -> bool:
-        """Whether a message sent now can arrive."""
+        """Return True if no partition separates the two peers."""
         return self._side.get(source) == self._side.get(target)
 
     def send(self, source: int, targets: Collection[int], message: Any, size_bytes: int) -> None:
-        """One message over a link to each; what has left is delivered whatever happens later."""
+        """Send a message to each target. A later partition does not stop it in flight."""
         self.message_count += len(targets)
         self.byte_count += size_bytes * len(targets)
         draw, loss, duplication = self._rng.random, self.loss, self.links.duplication
@@ -145,7 +145,7 @@ class Network:
             )
 
     def transfer_ends_ms(self, target: int, size_bytes: int) -> int:
-        """When a blob requested now will have come down the target's link, after those before."""
+        """Queue a blob on the target's downlink and return its arrival time."""
         began = max(self._downlink_free_ms.get(target, 0), self._loop.now_ms)
         ends = began + size_bytes // self.links.bandwidth_bytes_per_ms
         self._downlink_free_ms[target] = ends

@@ -1,4 +1,4 @@
-"""One simulated peer: the member that ships, with virtual time, links and training around it."""
+"""A simulated peer: the production member with virtual time, links and training."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
-    HeightTold,
+    HeightReported,
     Input,
     MessageReceived,
     ParametersChanged,
@@ -70,30 +70,30 @@ APPLY_MS = 10
 TEACH_MS = 100
 REPEAT_MS = 300
 GIVE_UP_MS = 2000
-"""A blob that nobody has is looked for so long."""
+"""Timeout of the fetch of an unavailable blob."""
 MAX_PULLED_BLOCKS = 16
 _KNOWN_ROOTS = 4
 
 
 @dataclass
 class Disk:
-    """What of a peer survives a crash: the log and its state, and what binds the peer."""
+    """The state that survives a crash: block log, states, WAL and commitments."""
 
     states: list[State]
-    """After the genesis and after every block since."""
+    """The state after genesis and after each block."""
     decided: list[DecidedBlock] = field(default_factory=list)
     statements: list[WalRecord] = field(default_factory=list)
     commitments: tuple[Commitment, ...] = ()
     is_whole: bool = True
-    """Whether everything that was ever written is still there."""
+    """False once the disk has been lost."""
 
     @property
     def state(self) -> State:
-        """What the log leads to."""
+        """The state after the last block."""
         return self.states[-1]
 
     def store(self, step: AppendBlock) -> None:
-        """Keep a decided block and forget the votes that led to it."""
+        """Append a decided block and prune the WAL up to its height."""
         self.decided.append(step.decided)
         self.states.append(step.after)
         height = step.after.height
@@ -101,7 +101,7 @@ class Disk:
 
 
 class SimPeer:
-    """Hands inputs to its member and carries out the effects, with crashes in between."""
+    """A driver that feeds a member inputs and performs its effects, and can crash between them."""
 
     is_honest = True
 
@@ -114,10 +114,10 @@ class SimPeer:
         self.member: Member
         self.effects_until_crash: int | None = None
         self.incarnation = 0
-        self._heard_ms: dict[bytes, int] = {}
-        """When gossip brought an envelope the last time at this height."""
+        self._received_ms: dict[bytes, int] = {}
+        """Last arrival time of each envelope at this height."""
         self._corrupt_from: RoundIndex | None = None
-        """From how many rounds on our parameters are not the run's; None if they are."""
+        """First round with corrupted weights; None if they are intact."""
         self._timer_ms: int | None = None
         self._busy_until_ms = 0
         self._pull_offset = 0
@@ -131,10 +131,10 @@ class SimPeer:
         return self.member.state
 
     def start(self) -> None:
-        """Come up from the disk; without a whole one, without the right to vote."""
+        """Start from the disk. After a disk loss, the member may not vote at once."""
         world, disk = self.world, self.disk
         self.is_online, self.incarnation = True, self.incarnation + 1
-        self._heard_ms = {}
+        self._received_ms = {}
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
         self._busy_until_ms = self.now_ms
         world.monitor.on_restart(self.keys.peer)
@@ -156,43 +156,43 @@ class SimPeer:
         self._pull_again()
 
     def stop(self) -> None:
-        """Lose everything that is not on the disk."""
+        """Crash, losing everything that is not on the disk."""
         self.is_online = False
         self.incarnation += 1
 
     def corrupt(self) -> None:
-        """Change the parameters in memory: the next round's root is the first to tell."""
+        """Corrupt the weights in memory; the next round's root reveals it."""
         self._corrupt_from = RoundIndex(self.state.closed_count + 1)
 
     def handle(self, event: Input) -> None:
-        """Tell the member, and do what it says."""
+        """Pass an input to the member and perform the resulting effects."""
         self._perform_all(self.member.handle(event, self.now_ms))
 
-    # What arrives
+    # Incoming messages
 
     def on_message(self, source: int, message: Any) -> None:
-        """Anything another peer sent."""
+        """Handle a message from another peer."""
         if not self.is_online:
             return
         if isinstance(message, Envelope):
             if self.listens_to(message):
-                self._heard_ms[message.id] = self.now_ms
+                self._received_ms[message.id] = self.now_ms
                 self.on_envelope(message)
         elif isinstance(message, Pull):
             self._on_pull(source, message)
         elif isinstance(message, Blocks):
             self.handle(BlocksReceived(message.blocks))
-            self.handle(HeightTold(self.world.peer_id(source), message.height))
+            self.handle(HeightReported(self.world.peer_id(source), message.height))
             if len(message.blocks) == MAX_PULLED_BLOCKS:
                 self.pull_from(source)
 
     def listens_to(self, envelope: Envelope) -> bool:
-        """Whether gossip hands this on here: what was heard just now is a duplicate."""
-        heard_ms = self._heard_ms.get(envelope.id)
-        return heard_ms is None or self.now_ms >= heard_ms + DUPLICATE_MS
+        """Return False if gossip would drop the envelope as a recent duplicate."""
+        received_ms = self._received_ms.get(envelope.id)
+        return received_ms is None or self.now_ms >= received_ms + DUPLICATE_MS
 
     def on_envelope(self, envelope: Envelope) -> None:
-        """A message whose signature is its sender's."""
+        """Handle an envelope whose signature has been verified."""
         self.handle(MessageReceived(envelope))
 
     def _on_pull(self, source: int, pull: Pull) -> None:
@@ -202,14 +202,14 @@ class SimPeer:
             self.world.send(self.index, source, Blocks(self._next_height, blocks))
 
     def _pull_again(self) -> None:
-        """Now and then ask the next peer for what we lack."""
+        """Periodically ask the next peer in turn for missing blocks."""
         if self.world.peer_count > 1:
             self._pull_offset = self._pull_offset % (self.world.peer_count - 1) + 1
             self.pull_from((self.index + self._pull_offset) % self.world.peer_count)
         self._later(PULL_MS, self._pull_again)
 
     def pull_from(self, target: int) -> None:
-        """Ask a peer for the decided blocks we lack, and for its height if we forgot ours."""
+        """Ask a peer for missing blocks, and for its height if our disk was lost."""
         wants_height = not self.disk.is_whole
         self.world.send(self.index, target, Pull(self._next_height, wants_height))
 
@@ -217,10 +217,10 @@ class SimPeer:
     def _next_height(self) -> Height:
         return Height(self.state.height + 1)
 
-    # What the member wants done
+    # Effects
 
     def _perform_all(self, effects: list[Effect]) -> None:
-        """Every effect in its order; a crash may strike between any two of them."""
+        """Perform effects in order; a crash may strike between any two."""
         for effect in effects:
             if self.effects_until_crash is not None:
                 self.effects_until_crash -= 1
@@ -230,7 +230,7 @@ class SimPeer:
             self.perform(effect)
 
     def perform(self, effect: Effect) -> None:
-        """One effect; what needs no simulation (snapshots, evaluation, reports) is left out."""
+        """Perform one effect, ignoring those that need no simulation (snapshots, evaluation)."""
         match effect:
             case Persist(record):
                 self.disk.statements.append(record)
@@ -243,7 +243,7 @@ class SimPeer:
             case FetchUpdate(signed) | FetchTargets(signed):
                 self._fetch(signed, is_targets=isinstance(effect, FetchTargets))
             case FindSuspect():
-                self._later(APPLY_MS, self._find_oddest, effect)
+                self._later(APPLY_MS, self._find_suspect, effect)
             case Train() | MakeTargets() | RepeatWork():
                 self._compute(effect)
             case ApplyRounds() | ReplaceParameters() | RecountParameters():
@@ -254,20 +254,22 @@ class SimPeer:
                 self._timer_ms = time_ms
                 self.world.loop.call_at(time_ms, self._fire, self.incarnation, time_ms)
             case Report() | Stop():
-                self.world.on_told(self, effect)
+                self.world.on_report_or_stop(self, effect)
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
-        """Gossip something, of ourselves or of others."""
+        """Gossip an envelope, our own or a relayed one."""
         message = envelope.message
         if envelope.sender == self.keys.peer:
             if self.is_honest and isinstance(message, (Vote, Proposal)):
-                self.world.monitor.on_said(envelope)  # a liar's core may repeat both of its votes
+                self.world.monitor.on_consensus_message(
+                    envelope
+                )  # an attacker may resend both votes
             if not is_repeat:
-                self._mark_said(envelope)
+                self._trace_sent(envelope)
         self.world.send_all(self.index, envelope)
 
     def _append(self, step: AppendBlock) -> None:
-        self._heard_ms.clear()  # anti-entropy brings what was of no use before
+        self._received_ms.clear()  # anti-entropy brings what was of no use before
         self.disk.store(step)
         self.world.on_appended(self, step)
 
@@ -279,7 +281,7 @@ class SimPeer:
     # Training that only takes time, and blobs that only take bandwidth
 
     def _fetch(self, signed: Signed, *, is_targets: bool) -> None:
-        """Get a blob; it is held once its bytes have come through."""
+        """Fetch a blob, which takes its transfer time on our downlink."""
         world, commitment = self.world, signed.message
         if commitment.blob_hash in world.unavailable:
             self._later(GIVE_UP_MS, self.handle, BlobMissing(signed))
@@ -288,14 +290,14 @@ class SimPeer:
         checked: BlobHeld | BlobRefused = BlobHeld(signed, (ends_ms - self.now_ms) / 1000)
         if commitment.size_bytes != duties.BLOB_BYTES:
             checked = BlobRefused(
-                signed, f"{duties.BLOB_BYTES} bytes, {commitment.size_bytes} said"
+                signed, f"{duties.BLOB_BYTES} bytes, {commitment.size_bytes} declared"
             )
         elif is_targets and not self.accepts_targets(commitment.blob_hash):
             checked = BlobRefused(signed, "no probabilities")
         self._later(ends_ms - self.now_ms, self._on_fetched, checked)
 
     def accepts_targets(self, blob: BlobHash) -> bool:
-        """Whether this peer says that targets are good."""
+        """Return this peer's validation result for teacher targets."""
         return blob not in self.world.bad_targets
 
     def _on_fetched(self, checked: BlobHeld | BlobRefused) -> None:
@@ -310,19 +312,19 @@ class SimPeer:
             case MakeTargets():
                 self._later(TEACH_MS, self._teach, effect)
             case RepeatWork(audit):
-                self._later(REPEAT_MS * audit.rounds, self._judge_work, audit)
+                self._later(REPEAT_MS * audit.rounds, self._finish_audit, audit)
 
     def _train(self, train: Train) -> None:
-        """One batch after the other; a student without good targets contributes nothing."""
-        taught = self.world.schedule.is_distilling and train.slot.tier > 0
-        if taught and (train.targets is None or train.targets in self.world.bad_targets):
+        """Queue a batch; a student without valid targets contributes nothing."""
+        is_student = self.world.schedule.is_distilling and train.slot.tier > 0
+        if is_student and (train.targets is None or train.targets in self.world.bad_targets):
             return
         began_ms = max(self.now_ms, self._busy_until_ms)
         self._busy_until_ms = began_ms + self.training_ms() * train.opened.stretch
         self._later(self._busy_until_ms - self.now_ms, self._on_trained, train)
 
     def training_ms(self) -> int:
-        """How long a batch takes that is begun now."""
+        """Return the duration of a batch that starts now."""
         return self.world.train_ms(self.index)
 
     def _on_trained(self, train: Train) -> None:
@@ -332,29 +334,29 @@ class SimPeer:
             self.handle(UpdateTrained(commitment))
 
     def make_commitment(self, train: Train) -> Commitment:
-        """The update that training came to."""
+        """Return the commitment to this peer's update."""
         return duties.make_commitment(train.epoch, train.opened.round, train.slot)
 
     def _teach(self, command: MakeTargets) -> None:
         self.handle(TargetsMade(self.make_targets(command)))
 
     def make_targets(self, command: MakeTargets) -> Commitment:
-        """The targets of a student of ours."""
+        """Return the commitment to the targets for one of our students."""
         return duties.make_targets(command, self.keys.peer)
 
-    def _find_oddest(self, asked: FindSuspect) -> None:
-        """Whoever did other work in any of these rounds; else somebody."""
-        rounds = range(asked.first_round, asked.first_round + asked.rounds)
-        odd = {peer for peer, index in self.world.false_work if index in rounds}
-        for peer in sorted(asked.suspects & odd or asked.suspects)[:1]:
-            self.handle(SuspectFound(asked.first_round, peer))
+    def _find_suspect(self, request: FindSuspect) -> None:
+        """Report a suspect that faked work in these rounds, or else the first suspect."""
+        rounds = range(request.first_round, request.first_round + request.rounds)
+        guilty = {peer for peer, index in self.world.false_work if index in rounds}
+        for peer in sorted(request.suspects & guilty or request.suspects)[:1]:
+            self.handle(SuspectFound(request.first_round, peer))
 
-    def _judge_work(self, audit: Audit) -> None:
-        is_failed = self.finds_other_work(audit)
+    def _finish_audit(self, audit: Audit) -> None:
+        is_failed = self.fails_audit(audit)
         self.handle(WorkRepeated(audit.peer, audit.first_round, is_failed))
 
-    def finds_other_work(self, audit: Audit) -> bool:
-        """What comes of doing audited rounds again."""
+    def fails_audit(self, audit: Audit) -> bool:
+        """Return True if re-executing the audited rounds reveals false work."""
         repeated = range(audit.first_round, audit.first_round + audit.rounds)
         return any((audit.peer, index) in self.world.false_work for index in repeated)
 
@@ -369,22 +371,22 @@ class SimPeer:
         self._later(APPLY_MS, self._note_parameters)
 
     def _recount(self, effect: RecountParameters) -> None:
-        """Possible while somebody honest who holds them is there to give what was agreed last."""
+        """Recompute the roots, if an honest online holder can serve the last agreed weights."""
         if self.world.is_held(effect.tier):
             count = duties.count_roots(effect.tier)
             roots = duties.stub_param_roots(effect.rounds, count)
             self.handle(ParametersRecounted(effect.epoch, roots))
 
     def _note_parameters(self) -> None:
-        """Everything that was settled is applied now."""
+        """Report all closed rounds as applied."""
         applied = self.state.closed_count
         count = duties.count_roots(self.world.schedule.tier_of(self.index))
         first = max(self.member.history.start_round, applied - _KNOWN_ROOTS)
         rounds = (RoundIndex(index) for index in range(first, applied + 1))
-        roots = {one: duties.stub_param_roots(one, count) for one in rounds}
+        roots = {index: duties.stub_param_roots(index, count) for index in rounds}
         if self._corrupt_from is not None:
             wrong = range(self._corrupt_from, applied + 1)
-            roots |= {one: duties.false_roots(roots[one]) for one in roots if one in wrong}
+            roots |= {index: duties.false_roots(roots[index]) for index in roots if index in wrong}
         self.handle(ParametersChanged(applied, roots))
 
     def _later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
@@ -397,7 +399,7 @@ class SimPeer:
 
         self.world.loop.call_at(self.now_ms + delay_ms, run)
 
-    def _mark_said(self, envelope: Envelope) -> None:
+    def _trace_sent(self, envelope: Envelope) -> None:
         trace, message = self.world.trace, envelope.message
         if not trace.is_enabled:
             return

@@ -1,4 +1,4 @@
-"""What goes wrong in one simulated run, and when: data, so that it can be printed and shrunk."""
+"""The faults and attacks of a simulated run, as data that can be printed and shrunk."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from lab.sim.network import LinkModel
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 
 
-class Lie(Enum):
-    """A way to cheat; a liar has one or several."""
+class Attack(Enum):
+    """A way for a simulated peer to misbehave. The order determines what a seed draws."""
 
     SILENT = "silent"
     EQUIVOCATING_PROPOSER = "equivocating-proposer"
@@ -20,95 +20,95 @@ class Lie(Enum):
     VOTE_WITHHOLDER = "vote-withholder"
     FORGER = "forger"
     GRINDER = "grinder"
-    LYING_WITNESS = "lying-witness"
+    LAZY_WITNESS = "lazy-witness"
     COPYING_TRAINER = "copying-trainer"
     EQUIVOCATING_TRAINER = "equivocating-trainer"
     STALE_CLOSER = "stale-closer"
     SEED_BORROWER = "seed-borrower"
     FALSE_PARAMETERS = "false-parameters"
     BAD_TEACHER = "bad-teacher"
-    """Its targets are no good."""
+    """Publishes invalid teacher targets."""
     FRAMING_WITNESS = "framing-witness"
-    """Refuses good targets, and bad ones never."""
+    """Refuses valid targets and accepts invalid ones."""
     FALSE_SIZE = "false-size"
-    """Its commitments name a size that its blobs do not have."""
-    LATE_COPIER = "late-copier"
-    """Commits last, to the payload of a trainer whose slot comes after its own."""
-    SLOTH = "sloth"
-    """Delivers just before nobody would wait any longer, and claims to be the fastest."""
+    """Commits to a size that its blob does not have."""
+    LATE_FREE_RIDER = "late-free-rider"
+    """Commits last, to the payload of a trainer with a later slot."""
+    STRAGGLER = "straggler"
+    """Delivers just before the grace period ends, and claims the highest throughput."""
     SILENT_ONCE_WARM = "silent-once-warm"
-    """Enters epochs, and says nothing in them."""
+    """Joins epochs, then sends nothing."""
     FALSE_WORK = "false-work"
-    """Hands in what looks like work."""
+    """Submits well-formed updates that fail an audit."""
     RUNAWAY = "runaway"
-    """The same, and it leaves and falls silent as soon as somebody accuses it."""
+    """Like `FALSE_WORK`, but withdraws and goes silent as soon as it is accused."""
     FALSE_ACCUSER = "false-accuser"
-    """Accuses everybody whose work it is to repeat."""
+    """Accuses every peer that it audits."""
     FALSE_JUDGE = "false-judge"
-    """Clears the guilty, and finds others guilty."""
+    """Inverts its verdicts as a juror."""
 
 
-TEACHING_LIES = (Lie.BAD_TEACHER, Lie.FRAMING_WITNESS)
-STATEMENT_LIES = (Lie.FALSE_SIZE,)
-"""About what a statement says beside what it is for."""
-PRESENCE_LIES = (Lie.LATE_COPIER, Lie.SLOTH, Lie.SILENT_ONCE_WARM)
-"""Lies about being there, against those who are."""
+DISTILLATION_ATTACKS = (Attack.BAD_TEACHER, Attack.FRAMING_WITNESS)
+STATEMENT_ATTACKS = (Attack.FALSE_SIZE,)
+"""Attacks on a statement's metadata."""
+PRESENCE_ATTACKS = (Attack.LATE_FREE_RIDER, Attack.STRAGGLER, Attack.SILENT_ONCE_WARM)
+"""Attacks that feign participation at the expense of working peers."""
 
-AUDIT_LIES = (Lie.FALSE_WORK, Lie.RUNAWAY, Lie.FALSE_ACCUSER, Lie.FALSE_JUDGE)
+AUDIT_ATTACKS = (Attack.FALSE_WORK, Attack.RUNAWAY, Attack.FALSE_ACCUSER, Attack.FALSE_JUDGE)
 
 
 class FaultKind(Enum):
-    """Something that happens to a network of honest peers."""
+    """A benign fault of honest peers or the network."""
 
     CRASH = "crash"
     """A peer stops between two effects and restarts with its disk."""
     LOSE_DISK = "lose-disk"
-    """The same, but its disk is lost."""
+    """A peer crashes and restarts with an empty disk."""
     CORRUPT = "corrupt"
-    """A peer's memory fails: its parameters are not the run's until it takes those of others."""
+    """A peer's weights are corrupted in memory until it resyncs."""
     PARTITION = "partition"
-    """The peers fall into two sides for a while."""
+    """The network splits in two for a while."""
     STORM = "storm"
     """Most messages are lost for a while."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: from when, for how long, to whom."""
+    """A fault with its start, duration and affected peers."""
 
     kind: FaultKind
     at_ms: int
     duration_ms: int
     peers: tuple[int, ...]
     after_effects: int = 0
-    """A crash strikes when this many more effects have been carried out."""
+    """Number of effects that a peer still performs before it crashes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """One run of the simulator, to the bit."""
+    """The complete, deterministic specification of a simulated run."""
 
     seed: int
     peers: int
     rounds: int
     links: LinkModel = field(default_factory=LinkModel)
-    liars: tuple[tuple[int, tuple[Lie, ...]], ...] = ()
+    byzantine: tuple[tuple[int, tuple[Attack, ...]], ...] = ()
     faults: tuple[Fault, ...] = ()
     clock_skews_ms: tuple[int, ...] = ()
     tiers: tuple[int | None, ...] = ()
-    """What each peer trains; None for one that only witnesses, 0 for those not named."""
+    """Tier of each peer: None for a pure witness, 0 for peers beyond the tuple."""
     newcomers: int = 0
-    """So many of the last peers did not found the run, and ask to join it."""
+    """Number of trailing peers that join after genesis."""
     epoch_s: float = 100_000.0
     is_distilling: bool = False
-    """Whether students wait for the targets of teachers."""
+    """True if students wait for teacher targets."""
     reset_interval_rounds: int = 16
-    """How many rounds an audit may be about; audits are drawn as often."""
+    """Maximum rounds per audit, and the interval at which audits are sampled."""
     has_real_signatures: bool = False
 
     @property
-    def liar_indices(self) -> frozenset[int]:
-        return frozenset(index for index, _ in self.liars)
+    def byzantine_indices(self) -> frozenset[int]:
+        return frozenset(index for index, _ in self.byzantine)
 
     @property
     def founders(self) -> int:
@@ -122,13 +122,13 @@ class Schedule:
 
     @property
     def is_calm(self) -> bool:
-        """Whether nothing goes wrong but what liars do, and no more founders lie than may.
+        """True if attacks are the only faults, and Byzantine founders are within the bound.
 
-        Links lose nothing, nobody crashes, and no student depends on a liar.
+        Links lose nothing, no peer crashes, and no student depends on an attacker.
         """
-        lying = sum(index < self.founders for index in self.liar_indices)
-        is_bound_kept = lying <= max_faulty(self.founders)
-        is_hurt = self.faults or self.links.loss or (self.is_distilling and self.liars)
+        attackers = sum(index < self.founders for index in self.byzantine_indices)
+        is_bound_kept = attackers <= max_faulty(self.founders)
+        is_hurt = self.faults or self.links.loss or (self.is_distilling and self.byzantine)
         return is_bound_kept and not is_hurt
 
 
@@ -142,71 +142,84 @@ _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
 
 def random_schedule(
-    seed: int, peers: int | None = None, liars: int | None = None, rounds: int = 4
+    seed: int, peers: int | None = None, byzantine: int | None = None, rounds: int = 4
 ) -> Schedule:
-    """A schedule drawn from a seed: any size up to 13, as many liars as its size tolerates."""
+    """Draw a schedule from a seed: up to 13 peers, of which up to f are Byzantine."""
     rng = random.Random(f"schedule {seed}")
-    apart = random.Random(f"tiers {seed}")  # so that a seed keeps its faults and its other lies
+    apart = random.Random(f"tiers {seed}")  # so that a seed keeps its faults and its other attacks
     count = peers if peers is not None else rng.randint(1, 13)
     most = max_faulty(count)
-    liar_count = min(liars, count) if liars is not None else rng.randint(0, most)
-    chosen = rng.sample(range(count), liar_count)
+    byzantine_count = min(byzantine, count) if byzantine is not None else rng.randint(0, most)
+    chosen = rng.sample(range(count), byzantine_count)
     others = [index for index in range(count) if index not in chosen]
     drawn = Schedule(
         seed=seed,
         peers=count,
         rounds=rounds,
         links=_random_links(rng),
-        liars=tuple((index, _random_lies(rng, apart)) for index in sorted(chosen)),
+        byzantine=tuple((index, _random_attacks(rng, apart)) for index in sorted(chosen)),
         faults=_random_faults(rng, count, frozenset(chosen)),
         clock_skews_ms=tuple(rng.randint(-150, 150) for _ in range(count)),
         has_real_signatures=count <= 4 and rng.random() < 0.1,
         tiers=_random_tiers(apart, count, others),
     )
-    taught = _with_teaching(drawn, random.Random(f"teaching {seed}"))
-    present = _with_presence(taught, random.Random(f"presence {seed}"))
+    distilling = _with_distillation(drawn, random.Random(f"teaching {seed}"))
+    present = _with_presence(distilling, random.Random(f"presence {seed}"))
     stating = _with_statements(present, random.Random(f"statements {seed}"))
     return _with_audits(stating, random.Random(f"audits {seed}"))
 
 
-def _with_teaching(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Half of the mixtures distil, and half of their liars lie about that as well."""
+def _with_distillation(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Enable distillation in half of the mixed-tier runs, where half the attackers target it."""
     if not schedule.tiers or rng.random() >= _DISTILLING_SHARE:
         return schedule
-    liars = tuple(
-        (index, (*lies, rng.choice(TEACHING_LIES)) if rng.random() < _FALSE_SHARE else lies)
-        for index, lies in schedule.liars
+    byzantine = tuple(
+        (
+            index,
+            (*attacks, rng.choice(DISTILLATION_ATTACKS))
+            if rng.random() < _FALSE_SHARE
+            else attacks,
+        )
+        for index, attacks in schedule.byzantine
     )
-    return replace(schedule, liars=liars, is_distilling=True)
+    return replace(schedule, byzantine=byzantine, is_distilling=True)
 
 
 def _with_statements(schedule: Schedule, rng: random.Random) -> Schedule:
-    """A part of the liars makes statements that no block could carry."""
-    liars = tuple(
-        (index, (*lies, rng.choice(STATEMENT_LIES)) if rng.random() < _STATEMENT_SHARE else lies)
-        for index, lies in schedule.liars
+    """Give a quarter of the attackers a statement attack."""
+    byzantine = tuple(
+        (
+            index,
+            (*attacks, rng.choice(STATEMENT_ATTACKS))
+            if rng.random() < _STATEMENT_SHARE
+            else attacks,
+        )
+        for index, attacks in schedule.byzantine
     )
-    return replace(schedule, liars=liars)
+    return replace(schedule, byzantine=byzantine)
 
 
 def _with_presence(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Half of the liars also lie about being there."""
-    liars = tuple(
-        (index, (*lies, rng.choice(PRESENCE_LIES)) if rng.random() < _FALSE_SHARE else lies)
-        for index, lies in schedule.liars
+    """Give half of the attackers a presence attack."""
+    byzantine = tuple(
+        (
+            index,
+            (*attacks, rng.choice(PRESENCE_ATTACKS)) if rng.random() < _FALSE_SHARE else attacks,
+        )
+        for index, attacks in schedule.byzantine
     )
-    return replace(schedule, liars=liars)
+    return replace(schedule, byzantine=byzantine)
 
 
 def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
-    """In half of all runs every round's work is repeated, and most liars lie about that."""
+    """Audit every round in half of the runs, and give most of their attackers audit attacks."""
     if rng.random() >= _AUDITED_SHARE:
         return schedule
-    liars = tuple(
-        (index, (*lies, *rng.sample(AUDIT_LIES, rng.randint(0, 2))))
-        for index, lies in schedule.liars
+    byzantine = tuple(
+        (index, (*attacks, *rng.sample(AUDIT_ATTACKS, rng.randint(0, 2))))
+        for index, attacks in schedule.byzantine
     )
-    return replace(schedule, liars=liars, reset_interval_rounds=1)
+    return replace(schedule, byzantine=byzantine, reset_interval_rounds=1)
 
 
 def _random_links(rng: random.Random) -> LinkModel:
@@ -219,17 +232,23 @@ def _random_links(rng: random.Random) -> LinkModel:
     )
 
 
-def _random_lies(rng: random.Random, apart: random.Random) -> tuple[Lie, ...]:
-    younger = (Lie.FALSE_PARAMETERS, *TEACHING_LIES, *PRESENCE_LIES, *STATEMENT_LIES, *AUDIT_LIES)
-    older = [lie for lie in list(Lie) if lie not in younger]
-    lies: list[Lie] = rng.sample(older, rng.randint(1, 3))
+def _random_attacks(rng: random.Random, apart: random.Random) -> tuple[Attack, ...]:
+    younger = (
+        Attack.FALSE_PARAMETERS,
+        *DISTILLATION_ATTACKS,
+        *PRESENCE_ATTACKS,
+        *STATEMENT_ATTACKS,
+        *AUDIT_ATTACKS,
+    )
+    older = [attack for attack in list(Attack) if attack not in younger]
+    attacks: list[Attack] = rng.sample(older, rng.randint(1, 3))
     if apart.random() < _FALSE_SHARE:
-        lies.append(Lie.FALSE_PARAMETERS)
-    return tuple(sorted(lies, key=lambda lie: lie.value))
+        attacks.append(Attack.FALSE_PARAMETERS)
+    return tuple(sorted(attacks, key=lambda attack: attack.value))
 
 
 def _random_tiers(rng: random.Random, count: int, honest: list[int]) -> tuple[int | None, ...]:
-    """All the full model, or any mixture with an honest peer that holds the full model."""
+    """Draw either all tier 0, or a mix in which an honest peer holds tier 0."""
     if rng.random() < _UNIFORM_SHARE:
         return ()
     tiers = [rng.choice(_TIERS) for _ in range(count)]
@@ -238,10 +257,10 @@ def _random_tiers(rng: random.Random, count: int, honest: list[int]) -> tuple[in
     return tuple(tiers)
 
 
-def _random_faults(rng: random.Random, count: int, liars: frozenset[int]) -> tuple[Fault, ...]:
-    """Faults of honest peers; those that lose their disk stay within what a quorum can spare."""
-    honest = [index for index in range(count) if index not in liars]
-    spare = count - compute_quorum(count) - len(liars)
+def _random_faults(rng: random.Random, count: int, byzantine: frozenset[int]) -> tuple[Fault, ...]:
+    """Draw faults of honest peers; disk losses stay within what a quorum can spare."""
+    honest = [index for index in range(count) if index not in byzantine]
+    spare = count - compute_quorum(count) - len(byzantine)
     draw: dict[FaultKind, Callable[[], tuple[int, ...]]] = {
         FaultKind.CRASH: lambda: (rng.choice(honest),),
         FaultKind.LOSE_DISK: lambda: (honest[0],),

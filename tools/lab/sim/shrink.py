@@ -1,4 +1,4 @@
-"""A failing schedule made as small as it can be while it still fails."""
+"""Shrinking of a failing schedule to a minimal one that still fails."""
 
 from __future__ import annotations
 
@@ -10,58 +10,59 @@ from lab.sim.schedule import Schedule
 
 
 def shrink(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    """Take things away one at a time, again and again, keeping whatever still fails."""
-    smaller = next((one for one in _simpler(schedule) if fails(one)), None)
+    """Greedily remove faults, attackers, link noise and rounds while the schedule still fails."""
+    smaller = next((candidate for candidate in _simpler(schedule) if fails(candidate)), None)
     return schedule if smaller is None else shrink(smaller, fails)
 
 
 def describe(schedule: Schedule) -> str:
-    """What is left of a schedule, for people."""
+    """Format a schedule for reading."""
     lines = [f"{schedule.peers} peers, {schedule.rounds} rounds, seed {schedule.seed}"]
     lines.append(str(schedule.links))
     if schedule.tiers:
         tiers = ("none" if tier is None else str(tier) for tier in schedule.tiers)
         lines.append(f"tiers: {', '.join(tiers)}{', distilling' * schedule.is_distilling}")
     lines += [
-        f"peer {index} lies: {', '.join(lie.value for lie in lies)}"
-        for index, lies in schedule.liars
+        f"peer {index} attacks: {', '.join(attack.value for attack in attacks)}"
+        for index, attacks in schedule.byzantine
     ]
     lines += [str(fault) for fault in schedule.faults]
     return "\n".join(lines)
 
 
 def replay_command(schedule: Schedule, original: Schedule) -> str:
-    """The command that runs a random schedule again, without what shrinking took away."""
+    """Return the `tools/sim` command that replays a shrunk random schedule."""
     command = f"tools/sim --random --seed {original.seed}"
-    command += f" --peers {original.peers} --liars {len(original.liars)} --rounds {schedule.rounds}"
+    command += f" --peers {original.peers} --byzantine {len(original.byzantine)}"
+    command += f" --rounds {schedule.rounds}"
     gone = [i for i, fault in enumerate(original.faults) if fault not in schedule.faults]
-    truthful = sorted(original.liar_indices - schedule.liar_indices)
+    honest = sorted(original.byzantine_indices - schedule.byzantine_indices)
     if gone:
         command += f" --without {','.join(map(str, gone))}"
-    if truthful:
-        command += f" --truthful {','.join(map(str, truthful))}"
+    if honest:
+        command += f" --honest {','.join(map(str, honest))}"
     if schedule.links != original.links:
         command += " --clean-links"
     return command
 
 
 def reduce_schedule(
-    schedule: Schedule, without: tuple[int, ...], truthful: tuple[int, ...], clean_links: bool
+    schedule: Schedule, without: tuple[int, ...], honest: tuple[int, ...], clean_links: bool
 ) -> Schedule:
-    """What `replay_command` asks for."""
+    """Apply the reductions that `replay_command` encodes in its options."""
     faults = tuple(f for i, f in enumerate(schedule.faults) if i not in without)
-    liars = tuple(liar for liar in schedule.liars if liar[0] not in truthful)
+    byzantine = tuple(entry for entry in schedule.byzantine if entry[0] not in honest)
     links = LinkModel() if clean_links else schedule.links
-    return replace(schedule, faults=faults, liars=liars, links=links)
+    return replace(schedule, faults=faults, byzantine=byzantine, links=links)
 
 
 def _simpler(schedule: Schedule) -> Iterator[Schedule]:
     for index in range(len(schedule.faults)):
         kept = schedule.faults[:index] + schedule.faults[index + 1 :]
         yield replace(schedule, faults=kept)
-    for index in range(len(schedule.liars)):
-        kept_liars = schedule.liars[:index] + schedule.liars[index + 1 :]
-        yield replace(schedule, liars=kept_liars)
+    for index in range(len(schedule.byzantine)):
+        kept_byzantine = schedule.byzantine[:index] + schedule.byzantine[index + 1 :]
+        yield replace(schedule, byzantine=kept_byzantine)
     if schedule.links != LinkModel():
         yield replace(schedule, links=LinkModel())
     if schedule.rounds > 1:

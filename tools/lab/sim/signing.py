@@ -1,7 +1,7 @@
-"""Everyone's keys in a simulated run: real ones, or signatures that are only counted.
+"""Keys of simulated peers: real ones, or cheap fake signatures.
 
-A counted signature is a hash over signer and content. Inside the simulation it is as good as a real
-one because a liar is handed no other peer's keys, and what it invents does not check.
+A fake ("counted") signature is a hash of signer and content. That is unforgeable within the
+simulation, because a Byzantine peer is given no other peer's keys.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _KINDS: dict[type[Any], Kind] = {
 
 @dataclass(frozen=True, slots=True)
 class CountedKeys:
-    """A signature that costs one hash."""
+    """Keys whose signatures cost one hash."""
 
     identity: Identity
     run_id: RunId
@@ -71,19 +71,19 @@ class CountedKeys:
 
 
 def count_signature(signer: PeerId, context: str, message: bytes) -> Signature:
-    """What only the signer's own object makes."""
+    """Compute a fake signature, padded to the size of a real one."""
     digest = hash_bytes(f"{signer} {context} ".encode() + message)
     return Signature(digest.ljust(count_signature_bytes(context)))
 
 
 def verify_counted(signer: PeerId, context: str, message: bytes, signature: bytes) -> bool:
-    """Whether the signer's object made this signature."""
+    """Verify a fake signature."""
     return signature == count_signature(signer, context, message)
 
 
 @dataclass
 class Notary:
-    """Opens envelopes for all peers, each once: its answer is the same for everyone."""
+    """An envelope verifier shared by all peers, which caches each result."""
 
     run_id: RunId
     is_real: bool
@@ -94,7 +94,7 @@ class Notary:
         return check(signer, context, message, signature)
 
     def is_genuine(self, envelope: Envelope) -> bool:
-        """Whether the envelope's sender sealed exactly this."""
+        """Return True if the envelope's signature is its sender's."""
         known = self._opened.get(envelope.id)
         if known is None:
             known = self._open(envelope)
@@ -114,5 +114,5 @@ class Notary:
 
 @lru_cache(maxsize=1024)
 def make_identity(index: int) -> Identity:
-    """The identity of the peer with this number."""
+    """Derive the identity of peer `index`."""
     return Identity.from_seed(index.to_bytes(32, "big"))

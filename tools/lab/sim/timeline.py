@@ -1,4 +1,4 @@
-"""One simulated run as a picture: a lane for every peer, one HTML file that needs nothing else."""
+"""A simulated run's timeline as a self-contained HTML file, with one lane per peer."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ text { font: 11px system-ui, sans-serif; fill: #495057; }
 
 
 def draw_timeline(trace: Trace, lanes: Iterable[str], title: str, summary: str) -> str:
-    """The whole page: title, legend, picture."""
+    """Render the HTML page with title, legend and timeline."""
     names = list(lanes)
     ends = [moment.time_ms for moment in trace.moments] + [span.end_ms for span in trace.spans]
     width = min(_x(max(ends, default=0)) + 40, _MAX_WIDTH_PX)
@@ -88,7 +88,7 @@ def _draw_lanes(names: list[str], width: int) -> Iterable[str]:
 
 
 def _draw_span(span: Span, width: int) -> str:
-    """A fault, over the lanes of everyone it touches."""
+    """Draw a fault across the lanes of the affected peers."""
     start = _x(span.start_ms)
     length = max(2, min(_x(span.end_ms), width) - start)
     title = f"<title>{html.escape(span.text)}, {span.start_ms} to {span.end_ms} ms</title>"

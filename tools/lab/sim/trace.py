@@ -1,4 +1,4 @@
-"""What happened in a simulated run, moment by moment, for the picture and for people."""
+"""The event trace of a simulated run, from which the timeline is drawn."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from enum import Enum
 
 
 class Mark(Enum):
-    """What can be seen of a run."""
+    """A kind of event on the timeline."""
 
     PROPOSAL = "proposal"
     PREVOTE = "prevote"
     PRECOMMIT = "precommit"
-    NIL_VOTE = "vote for nothing"
+    NIL_VOTE = "nil vote"
     DECISION = "block decided"
     ROUND_CLOSED = "round closed"
     COMMITMENT = "commitment"
@@ -34,7 +34,7 @@ class Moment:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A stretch of time in some peers' lanes."""
+    """A time interval in some peers' lanes."""
 
     start_ms: int
     end_ms: int
@@ -44,7 +44,7 @@ class Span:
 
 @dataclass(slots=True)
 class Trace:
-    """Collects what happens; a disabled trace collects nothing, so that large runs stay cheap."""
+    """An event collector; disabled by default, so that large runs stay cheap."""
 
     is_enabled: bool = False
     moments: list[Moment] = field(default_factory=list)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lab.sim import duties
-from lab.sim.byzantine import Liar
+from lab.sim.byzantine import ByzantinePeer
 from lab.sim.monitor import Monitor, Violation
 from lab.sim.network import EventLoop, Network, size_bytes
 from lab.sim.peer import Disk, SimPeer
@@ -42,7 +42,7 @@ _SAMPLES_PER_PEER = 2
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a simulated run came to."""
+    """The outcome and statistics of a simulated run."""
 
     rounds_decided: int
     violations: tuple[Violation, ...]
@@ -59,16 +59,16 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class _Applied:
-    """What a block made of a state, which is held so that nothing else gets its identity."""
+    """A cached state transition. Holding `before` keeps its `id()` from being reused."""
 
     before: State
     after: State
     is_checked: bool
-    """Whether it came out twice."""
+    """True once a second application gave the same state."""
 
 
 class World:
-    """Holds everything that peers share only because they are simulated."""
+    """A simulated run: its peers, network, monitor and ground truth."""
 
     def __init__(self, schedule: Schedule, trace: Trace | None = None) -> None:
         self.schedule = schedule
@@ -80,9 +80,9 @@ class World:
         self.unavailable: set[BlobHash] = set()
         self.bad_targets: set[BlobHash] = set()
         self.false_work: set[tuple[PeerId, int]] = set()
-        """Who did other work than the log asked for, and in which round."""
+        """The (peer, round) pairs whose update would fail an audit."""
         self.accused: set[PeerId] = set()
-        """Whom an honest peer has named for anything."""
+        """Peers that an honest peer has reported as faulty."""
         self.view_changes = 0
         self.peer_count = schedule.peers
         self.last_progress_ms = 0
@@ -98,7 +98,7 @@ class World:
         self.monitor: Monitor
 
     def run(self, limit_ms: int) -> Result:
-        """Let it all happen, until every honest peer has finished the run or time is up."""
+        """Simulate until all honest peers finish or `limit_ms` of virtual time has passed."""
         self._populate()
         for peer in self.peers:
             peer.start()
@@ -109,13 +109,13 @@ class World:
             self.trace.add(violation.time_ms, 0, Mark.VIOLATION, violation.rule)
         return self._summarise()
 
-    # What peers ask of the world
+    # Services for peers
 
     def send(self, source: int, target: int, message: Any) -> None:
         self.network.send(source, (target,), message, size_bytes(message))
 
     def send_all(self, source: int, envelope: Envelope) -> None:
-        """To everyone else, as gossip does: what is not genuine goes nowhere, nothing twice."""
+        """Broadcast like gossip, which drops invalid signatures and duplicates."""
         peers = self.peers
         if isinstance(envelope.message, Proposal) and peers[source].is_honest:
             self._proposed_ms.setdefault(envelope.message.height, self.loop.now_ms)
@@ -136,9 +136,9 @@ class World:
         return self.peers[self._index[peer]].is_honest
 
     def is_held(self, tier: Tier) -> bool:
-        """Whether an honest peer that is online holds the model at this tier."""
-        tiers = [self.schedule.tier_of(one.index) for one in self._honest() if one.is_online]
-        return any(one is not None and one <= tier for one in tiers)
+        """Return True if an honest online peer holds the model at this tier."""
+        tiers = [self.schedule.tier_of(peer.index) for peer in self._honest() if peer.is_online]
+        return any(held is not None and held <= tier for held in tiers)
 
     def clock_offset_ms(self, index: int) -> int:
         return START_MS + self.schedule.skew_ms(index)
@@ -147,9 +147,9 @@ class World:
         return self._train_ms[index]
 
     def apply_to(self, state: State, block: Block) -> State:
-        """The state machine itself: the same state and block are applied twice, and compared.
+        """Apply a block with memoization, running each transition twice to check determinism.
 
-        In large networks once, and then for equal states as well.
+        Large networks run it once and share the result among equal states.
         """
         is_large = self.peer_count >= LARGE_NETWORK
         key = (state.block_hash if is_large else id(state), block)
@@ -164,7 +164,7 @@ class World:
         return first
 
     def on_appended(self, peer: SimPeer, step: AppendBlock) -> None:
-        """A peer stored a decided block."""
+        """Check and trace a block that a peer has stored."""
         before, after, decided = step.before, step.after, step.decided
         if after.closed_count > before.closed_count:
             self.trace.add(
@@ -186,13 +186,13 @@ class World:
         if self._is_done():
             self.loop.stop()
 
-    def on_told(self, peer: SimPeer, told: Report | Stop) -> None:
-        """A peer tells what it found, or why it cannot go on; an ejected liar goes on lying."""
-        if isinstance(told, Stop):
+    def on_report_or_stop(self, peer: SimPeer, effect: Report | Stop) -> None:
+        """Handle a peer's event or stop request. An ejected attacker keeps attacking."""
+        if isinstance(effect, Stop):
             if peer.is_honest:
-                self.monitor.report("no honest peer has to stop", str(told.error))
+                self.monitor.report("no honest peer has to stop", str(effect.error))
             return
-        event = told.event
+        event = effect.event
         if isinstance(event, events.Diverged) and peer.is_honest:
             self.monitor.diverged.append(peer.keys.peer)
         if not isinstance(event, events.PeerFaulted):
@@ -234,15 +234,17 @@ class World:
                 peer.disk = Disk([self.genesis], is_whole=False)
             peer.start()
 
-    # Beginning and end
+    # Setup and results
 
     def _populate(self) -> None:
         schedule = self.schedule
         make_keys: Callable[..., Keys] = IdentitySigner if self.notary.is_real else CountedKeys
         keys = [make_keys(make_identity(i), self.run_id) for i in range(schedule.peers)]
-        self._index = {one.peer: index for index, one in enumerate(keys)}
+        self._index = {peer_keys.peer: index for index, peer_keys in enumerate(keys)}
         honest = frozenset(
-            one.peer for index, one in enumerate(keys) if index not in schedule.liar_indices
+            peer_keys.peer
+            for index, peer_keys in enumerate(keys)
+            if index not in schedule.byzantine_indices
         )
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
         founders = keys[: schedule.founders]
@@ -250,15 +252,15 @@ class World:
             duties.make_join(START_MS, schedule.tier_of(index)) for index in range(len(founders))
         ]
         self.genesis = make_genesis_state(self.config, founders, joins, self.notary)
-        lies = dict(schedule.liars)
+        attacks = dict(schedule.byzantine)
         for index in range(schedule.peers):
-            one = make_keys(make_identity(index), self.run_id, self.genesis.genesis)
+            peer_keys = make_keys(make_identity(index), self.run_id, self.genesis.genesis)
             disk = Disk([self.genesis])
-            if index in lies:
-                seed = f"liar {schedule.seed} {index}"
-                self.peers.append(Liar(self, index, one, disk, lies[index], seed))
+            if index in attacks:
+                seed = f"byzantine {schedule.seed} {index}"
+                self.peers.append(ByzantinePeer(self, index, peer_keys, disk, attacks[index], seed))
             else:
-                self.peers.append(SimPeer(self, index, one, disk))
+                self.peers.append(SimPeer(self, index, peer_keys, disk))
 
     def _honest(self) -> list[SimPeer]:
         return [peer for peer in self.peers if peer.is_honest]
@@ -293,7 +295,7 @@ class World:
 
 
 def make_config(schedule: Schedule) -> RunConfig:
-    """A run of small rounds for this many peers."""
+    """Configure a run with short rounds for the schedule's peers."""
     batch = max(4, _SAMPLES_PER_PEER * schedule.peers)
     values = {
         "run": {"name": "simulated", "total_rounds": schedule.rounds},
@@ -328,10 +330,10 @@ def make_config(schedule: Schedule) -> RunConfig:
 def make_genesis_state(
     config: RunConfig, keys: list[Keys], joins: list[Join], notary: Notary
 ) -> State:
-    """The state that all peers founded together."""
+    """Build the genesis state with the given founders."""
     founders = [
-        Admit(one.peer, join, one.seal(join).signature)
-        for one, join in zip(keys, joins, strict=True)
+        Admit(peer_keys.peer, join, peer_keys.seal(join).signature)
+        for peer_keys, join in zip(keys, joins, strict=True)
     ]
     genesis = Genesis(
         run_id=run_id(config),
@@ -339,6 +341,6 @@ def make_genesis_state(
         schema_hash=duties.SCHEMA,
         param_roots=duties.stub_param_roots(0),
         data_manifest=BlobHash(hash_bytes(b"data")),
-        founders=tuple(sorted(founders, key=lambda one: one.peer)),
+        founders=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
     return genesis_state(config, genesis, notary.verify)

@@ -1,1 +1,1 @@
-"""A network that is hurt again and again, and what shows whether it minds."""
+"""The soak test: a real local network under continuous fault injection."""

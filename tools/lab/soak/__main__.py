@@ -1,4 +1,4 @@
-"""tools/soak: a network with faults injected for as long as wanted, which it has to bear."""
+"""`tools/soak`: run a real local network under continuous fault injection."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
+from lab.soak.attacks import BYZANTINE_PEER, AttackRotation
 from lab.soak.faults import FaultInjector, most_away
-from lab.soak.lies import LIAR, Liar
 from lab.soak.report import Gauge, Report, make_report, report_lines
 from psyche_p2p.cli.localnet_options import (
     SECONDS,
@@ -32,7 +32,7 @@ from psyche_p2p.localnet.plan import Plan, make_run_config, require_tiers
 _TICK_S = 0.1
 _INTERRUPTED = 130
 _ENDLESS = 1_000_000
-# Epochs of seconds: whoever was dropped is back in the next, and epochs begin and end under fire.
+# Epochs of seconds: a dropped peer rejoins soon, and faults also hit epoch boundaries.
 _CHANGES = (
     f"run.total_rounds={_ENDLESS}",
     "schedule.warmup_rounds=4",
@@ -46,42 +46,46 @@ _CHANGES = (
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How long what may take."""
+    """The durations and size limit of a soak test."""
 
     seconds: float
-    """Of fault; start-up and the end come on top."""
+    """Duration of fault injection, excluding start-up and recovery."""
     every_s: float
     stall_s: float
-    """So long without a closed round is a failure; twice that, a peer that does not come back."""
+    """Timeout for the next closed round; a peer has twice as long to recover."""
     most_peers: int
 
 
 class Soak:
-    """One network, from its first peer's start to its last peer's end."""
+    """The supervisor of one soak test."""
 
     def __init__(
-        self, network: LocalNetwork, limits: Limits, display: Display, liar: Liar | None
+        self,
+        network: LocalNetwork,
+        limits: Limits,
+        display: Display,
+        rotation: AttackRotation | None,
     ) -> None:
         self._network = network
         self._limits = limits
         self._display = display
-        self._liar = liar
-        self._faults = FaultInjector(network, limits.every_s, limits.most_peers, liar)
+        self._rotation = rotation
+        self._faults = FaultInjector(network, limits.every_s, limits.most_peers, rotation)
         self._gauge = Gauge()
         self._problems: list[str] = []
         self._last_round = -1
         self._round_s = self._began_s = 0.0
 
     def run(self) -> Report:
-        """Start-up, faults, calm until all are back, the end, the judgement."""
+        """Start the peers, inject faults, wait for recovery, shut down and report."""
         peers = self._network.assemble()
         self._began_s = self._round_s = time.monotonic()
         is_interrupted = False
         try:
             self._start_all(peers)
             self._follow(self._limits.seconds, is_calm=False)
-            if self._liar is not None:
-                self._liar.stop()
+            if self._rotation is not None:
+                self._rotation.stop()
             self._follow(2 * self._limits.stall_s, is_calm=True)
         except KeyboardInterrupt:
             is_interrupted = True
@@ -92,9 +96,13 @@ class Soak:
             for peer in peers:
                 peer.close()
         return make_report(
-            [peer for peer in peers if self._liar is None or peer.number != self._liar.number],
+            [
+                peer
+                for peer in peers
+                if self._rotation is None or peer.number != self._rotation.number
+            ],
             self._faults,
-            self._liar,
+            self._rotation,
             self._gauge.growth(),
             self._problems,
             time.monotonic() - self._began_s,
@@ -102,7 +110,7 @@ class Soak:
         )
 
     def _start_all(self, peers: list[Peer]) -> None:
-        """The first peer, then the others; until everyone has seen a round close."""
+        """Start the first peer, then the others, and wait until all have seen a round close."""
         first, *others = peers
         self._network.start(first)
         while not first.tally.addresses and not self._problems:
@@ -113,24 +121,24 @@ class Soak:
             self._tick()
 
     def _follow(self, seconds: float, *, is_calm: bool) -> None:
-        """Until the time is over, something is wrong, or, in the calm, all are back."""
+        """Supervise until the time is up, a problem occurs or, if calm, all peers are back."""
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s and not self._problems:
-            if self._liar is not None and not is_calm:
-                self._lie(self._liar)
+            if self._rotation is not None and not is_calm:
+                self._attack(self._rotation)
             fault = self._faults.turn(time.monotonic(), is_calm)
             if fault is not None:
                 name = short_id(fault.peer.tally.peer)
-                self._display.say(f"peer {fault.peer.number} ({name}): {fault.kind.value}")
+                self._display.print_line(f"peer {fault.peer.number} ({name}): {fault.kind.value}")
             self._tick()
             if is_calm and not self._faults.open:
                 return
-            self._look_for_the_lost()
+            self._check_recovery()
 
-    def _lie(self, liar: Liar) -> None:
-        lie = liar.turn(time.monotonic(), has_room=self._faults.has_room)
-        if lie is not None:
-            self._display.say(f"peer {liar.number} tells: {lie.value}")
+    def _attack(self, rotation: AttackRotation) -> None:
+        attack = rotation.turn(time.monotonic(), has_room=self._faults.has_room)
+        if attack is not None:
+            self._display.print_line(f"peer {rotation.number} attacks: {attack.value}")
 
     def _tick(self) -> None:
         time.sleep(_TICK_S)
@@ -142,17 +150,17 @@ class Soak:
         spared = self._faults.spared
         if spared.is_up:
             self._gauge.read(spared.pid, now_s)
-        self._look_for_rounds(now_s)
+        self._check_progress(now_s)
         self._display.show(peers, now_s - self._began_s)
 
     def _on_end(self, peer: Peer) -> None:
         if peer.number in self._faults.leaving and peer.exit_code in (0, _INTERRUPTED):
             return
         self._problems.append(
-            f"peer {peer.number} ended with exit code {peer.exit_code}: {peer.last_words()}"
+            f"peer {peer.number} ended with exit code {peer.exit_code}: {peer.last_log_line()}"
         )
 
-    def _look_for_rounds(self, now_s: float) -> None:
+    def _check_progress(self, now_s: float) -> None:
         newest = max((peer.tally.last_round or 0) for peer in self._network.peers)
         if newest > self._last_round:
             self._last_round, self._round_s = newest, now_s
@@ -160,7 +168,7 @@ class Soak:
             where = laggards(self._network.peers)
             self._problems.append(f"no round closed for {self._limits.stall_s:g} s: {where}")
 
-    def _look_for_the_lost(self) -> None:
+    def _check_recovery(self) -> None:
         now_s, limit_s = time.monotonic(), 2 * self._limits.stall_s
         for fault in self._faults.open:
             if now_s - fault.began_s >= limit_s:
@@ -173,7 +181,7 @@ class Soak:
 @click.command(
     epilog="Example: tools/soak --minutes 3 --kill-every 10 --peers 5 --wan 25ms,0.5%,100mbit"
 )
-@click.option("--minutes", type=SECONDS, default=3.0, show_default=True, help="Of trouble.")
+@click.option("--minutes", type=SECONDS, default=3.0, show_default=True, help="Fault duration.")
 @click.option(
     "--kill-every", "every_s", type=SECONDS, default=10.0, show_default=True, help="Seconds."
 )
@@ -184,7 +192,9 @@ class Soak:
     callback=parse_tiers,
     help="One trainer a tier, instead of --peers.  [default: 0,0,1,0,0,1...]",
 )
-@click.option("--joins", type=click.IntRange(0, 64), default=8, show_default=True, help="At most.")
+@click.option(
+    "--joins", type=click.IntRange(0, 64), default=8, show_default=True, help="Join limit."
+)
 @click.option(
     "--stall-s",
     type=SECONDS,
@@ -195,7 +205,10 @@ class Soak:
 @config_option("nano")
 @network_options
 @click.option(
-    "--liar", "is_lying", is_flag=True, help="The last peer lies, in one way after the other."
+    "--byzantine",
+    "has_byzantine",
+    is_flag=True,
+    help="Make the last peer Byzantine; it cycles through all attacks.",
 )
 def soak(
     minutes: float,
@@ -212,20 +225,20 @@ def soak(
     json_path: Path | None,
     keep: Path | None,
     program: tuple[str, ...],
-    is_lying: bool,
+    has_byzantine: bool,
 ) -> int:
-    """Train with real peers on this machine while one after the other is hurt.
+    """Train with real peers on this machine while injecting faults.
 
-    Every so many seconds, if the network can bear it, a random peer's node, trainer or daemon is
-    killed, or all of it is stopped, or it leaves and comes back, or a newcomer joins. Never more
-    are away than agreement promises to bear: a third of the peers, at least one.
+    At each interval, a random peer's node, trainer or daemon is killed, or the peer is suspended,
+    or it leaves and rejoins, or a new peer joins. The number of absent peers never exceeds the
+    fault bound of consensus: a third of the peers, at least one.
 
     \b
     Exit codes:
       0    rounds closed throughout, everyone came back, all roots were equal, nothing leaked
       2    wrong options
       3    the configuration is wrong
-      5    the disk refused
+      5    storage error
       10   --wan, and this machine cannot; or no psyche-peer
       11   something failed: the lines FAILED say what
       130  interrupted
@@ -237,16 +250,16 @@ def soak(
     require_tiers(plan.tiers, base)
     # an epoch has to open without those who are away
     fewest = f"members.init_min_members={plan.peers - most_away(plan.peers)}"
-    # who is proven to do other work is ejected, and could not tell the lies that are left
-    unaudited = ("committee.audit_fraction=0",) if is_lying else ()
+    # a failed audit would eject the attacker before it has run all attacks
+    unaudited = ("committee.audit_fraction=0",) if has_byzantine else ()
     config = make_run_config(base, plan, None, (*_CHANGES, fewest, *unaudited, *changes))
     limits = Limits(60 * minutes, every_s, stall_s, plan.peers + joins)
-    programs = {plan.peers - 1: LIAR} if is_lying else {}
+    programs = {plan.peers - 1: BYZANTINE_PEER} if has_byzantine else {}
     with emulated_links(wan, limits.most_peers, seed) as links, work_folder(keep) as work:
         click.echo(f"{plan.peers} peers, seed {seed}; in {work.path}")
         network = LocalNetwork(plan, config, work.path, links, programs)
-        liar = Liar(network, limits.seconds) if is_lying else None
-        report = Soak(network, limits, make_display(headless, _ENDLESS), liar).run()
+        rotation = AttackRotation(network, limits.seconds) if has_byzantine else None
+        report = Soak(network, limits, make_display(headless, _ENDLESS), rotation).run()
         work.is_kept = keep is not None or bool(report.problems)
     return conclude(report, report_lines(report), json_path)
 

@@ -1,4 +1,4 @@
-"""Faults injected at random, never more at once than agreement has to bear."""
+"""Random fault injection that stays within the fault bound of consensus."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
-from lab.soak.lies import Liar
+from lab.soak.attacks import AttackRotation
 from psyche_p2p.localnet.network import LocalNetwork
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.processes import children
 
 _AWAY_S = (2.0, 12.0)
-"""How long a peer is stopped, or stays away after it withdrew."""
+"""Range of seconds for which a peer is suspended, or stays away after withdrawing."""
 _DEAD_S = (0.0, 5.0)
-_MOST_NEWCOMERS = 1
+_MAX_JOINERS = 1
 _SPARED = 1  # not the first, which everyone else has the address of
 _GONE = (ProcessLookupError, FileNotFoundError)  # a process may end before our signal reaches it
 
 
 class Kind(Enum):
-    """Everything that happens to a peer; the values are for people."""
+    """A kind of fault. The values appear in reports."""
 
     KILL_NODE = "node killed"
     KILL_TRAINER = "trainer killed"
@@ -46,35 +46,35 @@ _WEIGHTS = {
 
 @dataclass(slots=True)
 class Fault:
-    """One thing that was done to one peer, and whether it is back."""
+    """A fault injected into one peer, and the peer's recovery from it."""
 
     kind: Kind
     peer: Peer
     began_s: float
     over_s: float
-    """When the peer may come back: it is woken or started then."""
+    """Time at which the peer is due to be resumed or restarted."""
     pids: tuple[int, ...] = ()
-    """What was stopped."""
+    """The suspended processes."""
     freed_s: float | None = None
-    """When it was woken or started, if it has been."""
+    """Time at which the peer was resumed or restarted; None before."""
     round: int = 0
-    """The newest round that anyone knew of then."""
+    """The latest closed round at `freed_s`."""
     back_s: float | None = None
 
     def look(self, now_s: float) -> None:
-        """See whether a contribution of the peer, trained since, has been accepted."""
+        """Mark the peer as recovered once an update trained after the fault is accepted."""
         tally = self.peer.tally
         first = self.round + 2  # what was open then may have been trained before
         if self.freed_s is not None and self.back_s is None:
-            newer = (who for number, who in tally.accepted.items() if number >= first)
-            if any(tally.peer in who for who in newer):
+            newer = (trainers for number, trainers in tally.accepted.items() if number >= first)
+            if any(tally.peer in trainers for trainers in newer):
                 self.back_s = now_s
 
     @property
     def is_away(self) -> bool:
-        """Whether the peer neither votes nor attests, as far as can be seen from outside.
+        """True if the peer appears to neither vote nor attest.
 
-        One that joins was not counted on before.
+        A joining peer is never away, because no quorum relied on it.
         """
         if self.kind is Kind.JOIN or self.back_s is not None:
             return False
@@ -83,13 +83,13 @@ class Fault:
 
     @property
     def recovery_s(self) -> float | None:
-        """From when it could come back to when it was."""
+        """Seconds from the end of the fault to recovery."""
         if self.back_s is None or self.freed_s is None:
             return None
         return self.back_s - self.freed_s
 
     def stop(self) -> None:
-        """The peer and everything it started stand still."""
+        """Suspend the peer and its child processes with SIGSTOP."""
         with suppress(*_GONE):
             pid = self.peer.pid
             self.pids = (pid, *children(pid).values())
@@ -97,14 +97,14 @@ class Fault:
                 os.kill(each, signal.SIGSTOP)
 
     def wake(self) -> None:
-        """What stood still goes on."""
+        """Resume the suspended processes."""
         for each in self.pids:
             with suppress(*_GONE):
                 os.kill(each, signal.SIGCONT)
         self.pids = ()
 
     def kill_part(self, name: str) -> None:
-        """The peer's trainer or daemon dies; the peer starts another."""
+        """Kill the peer's trainer or daemon, which the peer then restarts."""
         with suppress(*_GONE):
             child = children(self.peer.pid).get(name)
             if child is not None:
@@ -112,49 +112,52 @@ class Fault:
 
 
 class FaultInjector:
-    """Draws who is hurt, how, and brings back whoever was away long enough.
+    """A scheduler that injects random faults and ends them when they are due.
 
-    One peer's node is spared (its trainer and its daemon are not): it lives as long as the
-    network, so that its memory can be watched. A newcomer that has come in leaves for good when
-    the next one is due.
+    One peer's node is spared (its trainer and daemon are not), so that its memory can be watched
+    over the whole run. A joined peer leaves for good when the next one is due.
     """
 
     def __init__(
-        self, network: LocalNetwork, every_s: float, most_peers: int, liar: Liar | None
+        self,
+        network: LocalNetwork,
+        every_s: float,
+        most_peers: int,
+        rotation: AttackRotation | None,
     ) -> None:
         self._network = network
         self._random = random.Random(network.plan.seed)
         self._every_s = every_s
         self._founders = network.plan.peers
         self._most_peers = most_peers
-        self._liar = liar
+        self._rotation = rotation
         self._next_s: float | None = None
         self.leaving: set[int] = set()
-        """The numbers of those whose process was asked to end."""
+        """Numbers of the peers that were asked to exit."""
         self.faults: list[Fault] = []
         self.postponed = 0
-        """How often there was no one who could be hurt when it was time."""
+        """Number of due faults that were skipped for lack of an eligible peer."""
 
     @property
     def spared(self) -> Peer:
-        """Whose node is never hurt."""
+        """The peer whose node is never killed."""
         return self._network.peers[min(_SPARED, self._founders - 1)]
 
     @property
     def open(self) -> list[Fault]:
-        """Those whose peer is not back."""
+        """The faults whose peer has not recovered."""
         return [fault for fault in self.faults if fault.back_s is None]
 
     @property
     def has_room(self) -> bool:
-        """Whether agreement bears it if one more is away."""
+        """True if consensus tolerates one more absent peer."""
         away = sum(fault.is_away for fault in self.open)
-        if self._liar is not None and self._liar.is_as_if_away:
+        if self._rotation is not None and self._rotation.is_as_if_away:
             away += 1
         return away < most_away(self._founders)
 
     def turn(self, now_s: float, is_calm: bool) -> Fault | None:
-        """Bring back whom it is time for, and hurt someone if that is due; whom, if anyone."""
+        """End the faults that are over, and inject and return a new one if it is due."""
         for fault in self.open:
             if fault.freed_s is None and now_s >= fault.over_s:
                 self._free(fault, now_s)
@@ -170,7 +173,7 @@ class FaultInjector:
         return self._begin_one(now_s)
 
     def wake_all(self) -> None:
-        """Nothing stands still any more, so that it can be asked to leave."""
+        """Resume all suspended peers, so that they can shut down."""
         for fault in self.faults:
             fault.wake()
 
@@ -183,7 +186,7 @@ class FaultInjector:
             self.postponed += 1
             return None
         fault = Fault(kind, self._random.choice(able), now_s, now_s)
-        self._hurt(fault)
+        self._inject(fault)
         self.faults.append(fault)
         return fault
 
@@ -196,12 +199,12 @@ class FaultInjector:
         ]
 
     def _forbidden(self, peer: Peer) -> set[Kind]:
-        """The liar is in trouble as it is: nobody could tell whether it is back."""
-        if self._liar is not None and peer.number == self._liar.number:
+        """Return the faults that `peer` is exempt from; an attacker's recovery is unobservable."""
+        if self._rotation is not None and peer.number == self._rotation.number:
             return set(Kind)
         return {Kind.KILL_NODE, Kind.WITHDRAW} if peer is self.spared else set()
 
-    def _hurt(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         peer = fault.peer
         match fault.kind:
             case Kind.KILL_NODE:
@@ -222,16 +225,16 @@ class FaultInjector:
                 self._network.start(peer)
 
     def _join(self, now_s: float) -> Fault | None:
-        """A newcomer that has never been here; the one before it goes."""
-        newcomers = [peer for peer in self._network.peers[self._founders :] if peer.is_up]
-        if len(newcomers) >= _MOST_NEWCOMERS:
-            if newcomers[0] not in self._well():
+        """Add a new peer, and ask the previously added one to leave."""
+        joiners = [peer for peer in self._network.peers[self._founders :] if peer.is_up]
+        if len(joiners) >= _MAX_JOINERS:
+            if joiners[0] not in self._well():
                 self.postponed += 1
                 return None
-            self._ask_to_leave(newcomers[0])
+            self._ask_to_leave(joiners[0])
         tier = self._random.choice(self._network.peers).tally.tier
         fault = Fault(Kind.JOIN, self._network.add(tier), now_s, now_s)
-        self._hurt(fault)
+        self._inject(fault)
         self.faults.append(fault)
         return fault
 
@@ -249,19 +252,19 @@ class FaultInjector:
             self.leaving.discard(peer.number)
             self._network.start(peer)
         fault.freed_s = now_s
-        fault.round = max(one.tally.last_round or 0 for one in self._network.peers)
+        fault.round = max(other.tally.last_round or 0 for other in self._network.peers)
 
 
 def most_away(peers: int) -> int:
-    """How many of so many peers may be missing at once: a third, at least one."""
+    """Return how many peers may be absent at once: f = (n - 1) // 3, at least one."""
     return max(1, (peers - 1) // 3)
 
 
 def sum_up(faults: Sequence[Fault]) -> dict[str, tuple[int, list[float]]]:
-    """By kind: how many there were, and the seconds until whoever came back was back."""
-    found: dict[str, tuple[int, list[float]]] = {}
+    """Return the count and the recovery times of each kind of fault."""
+    summary: dict[str, tuple[int, list[float]]] = {}
     for kind in Kind:
         of_kind = [fault for fault in faults if fault.kind is kind]
-        seconds = [one.recovery_s for one in of_kind if one.recovery_s is not None]
-        found[kind.value] = (len(of_kind), seconds)
-    return found
+        seconds = [fault.recovery_s for fault in of_kind if fault.recovery_s is not None]
+        summary[kind.value] = (len(of_kind), seconds)
+    return summary

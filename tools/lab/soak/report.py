@@ -1,4 +1,4 @@
-"""What came of a soak: whether a node grew, the figures of `--json`, everything that is wrong."""
+"""The soak test's report: resource growth, statistics and failures."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean, median
 from typing import Any
 
+from lab.soak.attacks import AttackRotation
 from lab.soak.faults import FaultInjector, sum_up
-from lab.soak.lies import Liar
-from psyche_p2p.localnet.outcome import judge, list_waits, locate_differences
+from psyche_p2p.localnet.outcome import evaluate_run, list_waits, locate_differences
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.processes import Sample, sample
 
@@ -32,7 +32,7 @@ class Growth:
 
 @dataclass(slots=True)
 class Gauge:
-    """Samples of one peer's node; those of the process that runs now."""
+    """Resource samples of one peer's current node process."""
 
     samples: list[Sample] = field(default_factory=list)
     _pid: int = 0
@@ -49,17 +49,17 @@ class Gauge:
                 self.samples.append(taken)
 
     def growth(self) -> Growth | None:
-        """What has become more; None before there is a quarter of anything."""
+        """Compare the first and last quarter of the samples; None with fewer than four."""
         quarter = len(self.samples) // 4
         if not quarter:
             return None
         first, last = self.samples[:quarter], self.samples[-quarter:]
         return Growth(
             seconds=(last[-1].time_ms - first[0].time_ms) / 1000,
-            rss_first_mib=round(fmean(one.rss_bytes for one in first) / _MIB, 1),
-            rss_last_mib=round(fmean(one.rss_bytes for one in last) / _MIB, 1),
-            files_first=round(fmean(one.files for one in first), 1),
-            files_last=round(fmean(one.files for one in last), 1),
+            rss_first_mib=round(fmean(usage.rss_bytes for usage in first) / _MIB, 1),
+            rss_last_mib=round(fmean(usage.rss_bytes for usage in last) / _MIB, 1),
+            files_first=round(fmean(usage.files for usage in first), 1),
+            files_last=round(fmean(usage.files for usage in last), 1),
         )
 
 
@@ -73,51 +73,51 @@ class Report:
     seconds: float
     rounds: int
     compared: int
-    """How many roots of rounds and tiers were compared with another peer's or the log's."""
+    """Number of parameter roots compared with another peer's or the block log's."""
     disagreements: tuple[str, ...]
     longest_gap_s: float
-    """Between two closed rounds."""
-    lies: dict[str, dict[str, Any]]
-    """What the rounds were like under each lie of the liar, if there is one."""
-    troubles: dict[str, dict[str, Any]]
+    """Longest time between two closed rounds."""
+    attacks: dict[str, dict[str, Any]]
+    """Round statistics under each attack; empty without `--byzantine`."""
+    faults: dict[str, dict[str, Any]]
     postponed: int
     drops: int
     ejections: int
     accusations: int
     catch_ups: tuple[dict[str, Any], ...]
-    """Of those who took their parameters from others."""
+    """Statistics of each weight resync."""
     growth: dict[str, float] | None
-    """Of the one node that lived throughout."""
+    """Resource growth of the node that was never killed."""
 
 
 def make_report(
     peers: Sequence[Peer],
     injector: FaultInjector,
-    liar: Liar | None,
+    rotation: AttackRotation | None,
     growth: Growth | None,
     problems: Sequence[str],
     seconds: float,
     *,
     is_interrupted: bool,
 ) -> Report:
-    """Judge the honest peers, as tools/localnet judges them, and add what only a soak shows."""
-    outcome = judge(peers, problems, 0 if is_interrupted else 1, seconds, is_interrupted)
+    """Check the honest peers as `tools/localnet` does, and add the soak-specific checks."""
+    outcome = evaluate_run(peers, problems, 0 if is_interrupted else 1, seconds, is_interrupted)
     tallies = [peer.tally for peer in peers]
     differences, waits = locate_differences(tallies), list_waits(tallies)
     disputed = {number for number, _ in differences}
     disputed.update(*(tally.contradicted for tally in tallies))
-    found = [*outcome.problems, *_contradictions(peers), *_leaks(growth)]
+    failures = [*outcome.problems, *_contradictions(peers), *_leaks(growth)]
     return Report(
-        ok=not found and not is_interrupted,
+        ok=not failures and not is_interrupted,
         interrupted=is_interrupted,
-        problems=tuple(found),
+        problems=tuple(failures),
         seconds=round(seconds, 1),
         rounds=outcome.rounds,
         compared=_count_compared(peers),
         disagreements=(*differences.values(), *_contradictions(peers)),
-        longest_gap_s=round(max((one.seconds for one in waits), default=0.0), 1),
-        lies=liar.sum_up(waits, disputed) if liar else {},
-        troubles=_describe(injector),
+        longest_gap_s=round(max((wait.seconds for wait in waits), default=0.0), 1),
+        attacks=rotation.sum_up(waits, disputed) if rotation else {},
+        faults=_describe(injector),
         postponed=injector.postponed,
         drops=len(outcome.events["drops"]),
         ejections=len(outcome.events["ejections"]),
@@ -129,7 +129,7 @@ def make_report(
 
 def _contradictions(peers: Sequence[Peer]) -> list[str]:
     return [
-        f"peer {peer.number} had other parameters after round {number} than it said before"
+        f"peer {peer.number} reported conflicting parameter roots for round {number}"
         for peer in peers
         for number in sorted(peer.tally.contradicted)
     ]
@@ -147,7 +147,7 @@ def _leaks(growth: Growth | None) -> Iterator[str]:
 
 
 def _count_compared(peers: Sequence[Peer]) -> int:
-    """Beyond the first who names a root, everyone who names it can disagree."""
+    """Count root comparisons: every report of a root after the first is one."""
     places: dict[tuple[int, int], int] = {}
     for peer in peers:
         for by_round in (peer.tally.roots, peer.tally.agreed_roots):
@@ -180,28 +180,28 @@ def _catch_up(event: dict[str, Any]) -> dict[str, Any]:
 
 
 def report_lines(report: Report) -> Iterator[str]:
-    """The report for people."""
+    """Format the report as text."""
     yield f"rounds          {report.rounds} in {report.seconds:.0f} s"
     yield f"longest wait    {report.longest_gap_s:.1f} s between two rounds"
-    for name, found in report.lies.items():
+    for name, stats in report.attacks.items():
         yield (
-            f"{name:15} {found['rounds']} rounds, {found['median_s']} s in the middle, "
-            f"{found['longest_s']} s at worst; disagreements in {found['disagreements']}"
+            f"{name:15} {stats['rounds']} rounds, median {stats['median_s']} s, "
+            f"{stats['longest_s']} s at worst; disagreements in {stats['disagreements']}"
         )
-    for name, found in report.troubles.items():
+    for name, stats in report.faults.items():
         back = ""
-        if found["back_median_s"] is not None:
-            back = f", back after {found['back_median_s']} s, at worst {found['back_worst_s']} s"
-        yield f"{name:15} {found['count']}{back}"
+        if stats["back_median_s"] is not None:
+            back = f", back after {stats['back_median_s']} s, at worst {stats['back_worst_s']} s"
+        yield f"{name:15} {stats['count']}{back}"
     yield f"postponed       {report.postponed}"
     yield f"dropped         {report.drops}, ejected {report.ejections}"
     yield f"accusations     {report.accusations}"
     if report.catch_ups:
-        rates = [one["mb_per_s"] or 0.0 for one in report.catch_ups]
-        seconds = [one["seconds"] for one in report.catch_ups]
+        rates = [resync["mb_per_s"] or 0.0 for resync in report.catch_ups]
+        seconds = [resync["seconds"] for resync in report.catch_ups]
         yield (
             f"catch-ups       {len(rates)}, {median(rates):.1f} MB/s and {median(seconds):.2f} s "
-            f"in the middle, at worst {min(rates):.1f} MB/s and {max(seconds):.2f} s"
+            f"(median), at worst {min(rates):.1f} MB/s and {max(seconds):.2f} s"
         )
     if report.growth:
         grown = report.growth

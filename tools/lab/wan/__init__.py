@@ -1,1 +1,1 @@
-"""A wide-area network on one machine: shaped links, namespaces joined by TUN, a TCP proxy."""
+"""WAN emulation on one machine: `tools/wan`, a path probe and a TCP proxy."""

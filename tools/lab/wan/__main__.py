@@ -40,17 +40,17 @@ path_options = with_options(
     click.option("--delay-ms", type=float, default=25.0, show_default=True, help="One way."),
     click.option("--jitter-ms", type=float, default=0.0, help="Delay varies by up to this much."),
     click.option("--loss", default="0", metavar="SHARE", help="One way, like 0.005 or 0.5%."),
-    click.option("--rate-mbit", type=float, help="Of each peer's link, up and down."),
-    click.option("--up-mbit", type=float, help="Of each peer's uplink alone."),
+    click.option("--rate-mbit", type=float, help="Bandwidth of each peer's link, up and down."),
+    click.option("--up-mbit", type=float, help="Bandwidth of each peer's uplink."),
     click.option(
         "--queue-ms",
         type=float,
         default=DEFAULT_QUEUE_MS,
         show_default=True,
-        help="What a link holds before it drops, in time at its rate.",
+        help="Queue length of a link, in ms at its rate.",
     ),
     click.option("--mtu", type=click.IntRange(576, 65000), default=DEFAULT_MTU, show_default=True),
-    click.option("--seed", type=int, default=0, help="Of jitter and loss."),
+    click.option("--seed", type=int, default=0, help="Seed of jitter and loss."),
 )
 """The options that describe the path between two peers."""
 
@@ -90,7 +90,7 @@ def run(peers: int, others: tuple[str, ...], command: tuple[str, ...], **path: A
 
 @wan.command(epilog="Example: tools/wan check && sudo tools/test tests/lab/wan")
 def check() -> int:
-    """Say whether this machine can emulate with namespaces. Exit code 0: yes, 10: no."""
+    """Check that this machine supports namespace emulation. Exit code 0: yes, 10: no."""
     reason = why_unavailable()
     click.echo(reason or "this machine can emulate networks")
     return ExitCode.RESOURCES if reason else ExitCode.OK
@@ -101,16 +101,16 @@ def check() -> int:
 @click.option("--datagrams", type=click.IntRange(10), default=1000, show_default=True)
 @click.option("--mebibytes", type=click.IntRange(1), default=16, show_default=True)
 def measure(datagrams: int, mebibytes: int, **path: Any) -> None:
-    """Measure a path with plain sockets and print what was asked and what was found, as JSON."""
+    """Measure a path with plain sockets; print the requested and measured values as JSON."""
     profile = _profile(**path)
     click.echo("measuring, some seconds ...", err=True)
     with Wan([profile] * 2, mtu=path["mtu"], seed=path["seed"]) as network:
-        found = probe.measure(network, datagrams, mebibytes)
-    click.echo(json.dumps({"asked": asdict(profile), "found": asdict(found)}))
+        measured = probe.measure(network, datagrams, mebibytes)
+    click.echo(json.dumps({"requested": asdict(profile), "measured": asdict(measured)}))
 
 
 @wan.command(epilog="Example: tools/wan proxy --to 127.0.0.1:4001 --delay-ms 50 --rate-mbit 20")
-@click.option("--to", "target", required=True, metavar="HOST:PORT", help="What to forward to.")
+@click.option("--to", "target", required=True, metavar="HOST:PORT", help="Address to forward to.")
 @click.option("--listen-port", type=click.IntRange(0, 65535), default=0, help="0: any free one.")
 @click.option("--delay-ms", type=float, default=25.0, show_default=True, help="One way.")
 @click.option("--rate-mbit", type=float, help="Each way, of each connection.")
@@ -197,14 +197,14 @@ def _filled(command: Sequence[str], peer: int, network: Wan) -> list[str]:
         "{first}": network.addresses[0],
         "{addresses}": ",".join(network.addresses),
     }
-    words = list(command)
+    arguments = list(command)
     for placeholder, value in values.items():
-        words = [word.replace(placeholder, value) for word in words]
-    return words
+        arguments = [word.replace(placeholder, value) for word in arguments]
+    return arguments
 
 
 def _run_all(commands: Sequence[Sequence[str]]) -> int:
-    """Run all at once; after an interrupt they have a moment to end by themselves."""
+    """Run all commands concurrently; after an interrupt they get a grace period to exit."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     running = [subprocess.Popen(command) for command in commands]
     try:

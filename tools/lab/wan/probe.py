@@ -1,4 +1,4 @@
-"""What a network is really like between two of its peers, measured with plain sockets.
+"""Measurement of latency, loss and throughput between two emulated peers, with plain sockets.
 
 python -m lab.wan.probe serve ADDRESS      # echoes datagrams, sends bytes over TCP
 python -m lab.wan.probe ask ADDRESS COUNT MEBIBYTES      # one line of JSON
@@ -28,18 +28,18 @@ _BLOCK = bytes(1 << 16)
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """Figures of the path from one peer to another and back."""
+    """Round-trip time, loss and throughput of a path."""
 
     rtt_p50_ms: float
     rtt_p95_ms: float
     loss: float
-    """One way, from what was missing after both."""
+    """One-way loss rate, derived from the round-trip loss."""
     tcp_mbit: float
-    """Payload of one TCP connection, after its start: below the link's rate by its headers."""
+    """Goodput of one TCP connection after slow start."""
 
 
 def measure(wan: Wan, datagrams: int = 1000, mebibytes: int = 8) -> Measurement:
-    """The path from peer 1 to peer 0."""
+    """Measure the path from peer 1 to peer 0."""
     program = [sys.executable, "-m", "lab.wan.probe"]
     serve = wan.command(0, [*program, "serve", wan.addresses[0]])
     ask = wan.command(1, [*program, "ask", wan.addresses[0], str(datagrams), str(mebibytes)])
@@ -90,7 +90,7 @@ def _ask(address: str, datagrams: int, mebibytes: int) -> Measurement:
 
 
 def _round_trips_ms(address: str, datagrams: int) -> list[float]:
-    """Evenly paced datagrams with the time of their departure inside."""
+    """Send evenly paced, timestamped datagrams and return their round-trip times."""
     rtts_ms = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
         channel.connect((address, PORT))
@@ -117,7 +117,7 @@ def _echoes_until(channel: socket.socket, end_s: float) -> list[float]:
 
 
 def _tcp_mbit(address: str, mebibytes: int) -> float:
-    """The second half of a download, when the congestion window has opened."""
+    """Measure the second half of a download, when the congestion window has opened."""
     blocks = mebibytes * (1 << 20) // len(_BLOCK)
     half = blocks * len(_BLOCK) // 2
     with socket.create_connection((address, PORT), timeout=60) as channel:

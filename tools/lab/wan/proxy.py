@@ -26,7 +26,7 @@ _UNLIMITED_QUEUE_MS = 1e9
 
 
 class TcpProxy:
-    """Listens on a free loopback port; each connection to it is one to the target, but worse."""
+    """A proxy on a loopback port that forwards each connection with delay and a rate limit."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class TcpProxy:
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The listening port."""
         assert self._server is not None, "the proxy has not been started"
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -76,7 +76,7 @@ class TcpProxy:
         self._moving.set()
 
     def cut(self) -> None:
-        """Reset every open connection; new ones are welcome."""
+        """Reset every open connection, but keep accepting new ones."""
         for connection in self._connections:
             connection.cancel()
 
@@ -118,7 +118,7 @@ class TcpProxy:
     async def _carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, rate_mbit: float | None
     ) -> None:
-        way = _Way(self._profile.delay_ms / 1000, rate_mbit)
+        way = _Direction(self._profile.delay_ms / 1000, rate_mbit)
         arriving = asyncio.ensure_future(self._deliver(way, writer))
         try:
             while data := await reader.read(_READ_BYTES):
@@ -130,7 +130,7 @@ class TcpProxy:
             with contextlib.suppress(asyncio.CancelledError, ConnectionError):
                 await arriving
 
-    async def _deliver(self, way: _Way, writer: asyncio.StreamWriter) -> None:
+    async def _deliver(self, way: _Direction, writer: asyncio.StreamWriter) -> None:
         while data := await way.get():
             await self._moving.wait()
             self._count(len(data))
@@ -155,8 +155,8 @@ def _reset(writer: asyncio.StreamWriter) -> None:
     writer.transport.abort()
 
 
-class _Way:
-    """Bytes on their way in one direction: each block arrives a delay after the link let it go."""
+class _Direction:
+    """One direction of a connection: a bounded queue with a rate limit and a delay."""
 
     def __init__(self, delay_s: float, rate_mbit: float | None) -> None:
         self._link = Link(rate_mbit, _UNLIMITED_QUEUE_MS)
@@ -179,7 +179,7 @@ class _Way:
         self._changed.set()
 
     async def get(self) -> bytes:
-        """The next block, when it arrives."""
+        """Wait for the next block's arrival time and return it."""
         while not self._blocks:
             await self._wait()
         at_s, data = self._blocks.popleft()

@@ -1,11 +1,11 @@
-"""Rounds grow while lines are slow, and only then."""
+"""Adaptive local steps: rounds grow while links are slow, and only then."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Lie, Schedule
+from lab.sim.schedule import Attack, Schedule
 from lab.sim.world import World
 
 FAST = LinkModel(latency_ms=20, jitter_ms=5)
@@ -14,25 +14,25 @@ SLOW = replace(FAST, bandwidth_bytes_per_ms=70)
 
 
 def list_sizes(world: World) -> list[int]:
-    """How many times the usual samples each round had, as one of the honest knows it."""
+    """Return each round's stretch factor, from an honest peer's states."""
     closed = {
-        one.round: one.stretch
+        settled.round: settled.stretch
         for state in world.peers[0].disk.states
-        for one in state.closed_rounds
+        for settled in state.closed_rounds
     }
     return list(closed.values())
 
 
-def test_a_slow_line_has_larger_rounds_and_a_fast_one_the_usual_again() -> None:
+def test_rounds_grow_on_slow_links_and_shrink_on_fast_ones() -> None:
     world = World(Schedule(seed=0, peers=4, rounds=100, links=SLOW))
 
-    def mend() -> None:
+    def restore_bandwidth() -> None:
         if world.peers[0].state.closed_count < 40:
-            world.loop.call_at(world.loop.now_ms + 1000, mend)
+            world.loop.call_at(world.loop.now_ms + 1000, restore_bandwidth)
         else:
             world.network.links = FAST
 
-    world.loop.call_at(0, mend)
+    world.loop.call_at(0, restore_bandwidth)
     result = world.run(1_000_000)
     assert result.violations == ()
     assert result.is_finished
@@ -42,9 +42,9 @@ def test_a_slow_line_has_larger_rounds_and_a_fast_one_the_usual_again() -> None:
     assert sizes[-1] == 1
 
 
-def test_a_liar_about_its_line_changes_no_round() -> None:
-    liars = tuple((index, (Lie.FALSE_PARAMETERS, Lie.SLOTH)) for index in (5, 6))
-    world = World(Schedule(seed=0, peers=7, rounds=40, links=FAST, liars=liars))
+def test_false_bandwidth_reports_do_not_stretch_rounds() -> None:
+    byzantine = tuple((index, (Attack.FALSE_PARAMETERS, Attack.STRAGGLER)) for index in (5, 6))
+    world = World(Schedule(seed=0, peers=7, rounds=40, links=FAST, byzantine=byzantine))
     result = world.run(1_000_000)
     assert result.violations == ()
     assert set(list_sizes(world)) == {1}

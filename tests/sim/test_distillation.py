@@ -1,10 +1,10 @@
-"""Distilling runs: who teaches badly is named, who says so of good targets is not believed."""
+"""Distillation: a teacher of invalid targets is blamed, and false refusals are ignored."""
 
 from __future__ import annotations
 
 import pytest
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Lie, Schedule, random_schedule
+from lab.sim.schedule import Attack, Schedule, random_schedule
 from lab.sim.world import World
 
 from psyche_p2p.coordinator import State, apply
@@ -14,13 +14,15 @@ ROUNDS = 8
 LIMIT_MS = 120_000
 SLOW = LinkModel(latency_ms=50, jitter_ms=20)
 LOSSY = LinkModel(latency_ms=50, jitter_ms=50, loss=0.25, duplication=0.05, reordering=0.1)
-Liars = tuple[tuple[int, tuple[Lie, ...]], ...]
+Attackers = tuple[tuple[int, tuple[Attack, ...]], ...]
 
 
-def run(tiers: tuple[int, ...], liars: Liars = (), links: LinkModel = SLOW, seed: int = 4) -> World:
-    """A distilling run that ended, and whose promises all held."""
+def run(
+    tiers: tuple[int, ...], byzantine: Attackers = (), links: LinkModel = SLOW, seed: int = 4
+) -> World:
+    """Simulate a distilling run and assert that it finishes without violations."""
     schedule = Schedule(
-        seed, len(tiers), ROUNDS, links=links, liars=liars, tiers=tiers, is_distilling=True
+        seed, len(tiers), ROUNDS, links=links, byzantine=byzantine, tiers=tiers, is_distilling=True
     )
     world = World(schedule)
     result = world.run(LIMIT_MS)
@@ -30,7 +32,7 @@ def run(tiers: tuple[int, ...], liars: Liars = (), links: LinkModel = SLOW, seed
 
 
 def states_of(world: World) -> list[State]:
-    """Every state that the first honest peer went through."""
+    """Replay all states of the first honest peer."""
     honest = next(peer for peer in world.peers if peer.is_honest)
     states = [world.genesis]
     for decided in honest.disk.decided:
@@ -39,28 +41,30 @@ def states_of(world: World) -> list[State]:
 
 
 @pytest.mark.parametrize("tiers", [(0, 1), (0, 0, 1, 1), (0, 0, 1, 2, 2, 1, 0)], ids=str)
-def test_students_train_on_what_they_are_taught(tiers: tuple[int, ...]) -> None:
+def test_all_students_contribute_in_every_round(tiers: tuple[int, ...]) -> None:
     world = run(tiers)
     assert world.monitor.named == set()
-    closed = {one.round: one for state in states_of(world) for one in state.closed_rounds}
+    closed = {
+        settled.round: settled for state in states_of(world) for settled in state.closed_rounds
+    }
     assert len(closed) == ROUNDS
-    assert all(len(one.accepted) == len(tiers) for one in closed.values())
+    assert all(len(settled.accepted) == len(tiers) for settled in closed.values())
 
 
 @pytest.mark.parametrize("links", [SLOW, LOSSY], ids=["slow", "lossy"])
 @pytest.mark.parametrize(
-    ("tiers", "liars"),
+    ("tiers", "byzantine"),
     [
         ((0, 0, 1, 1), (0,)),
         ((0, 0, 0, 1, 1, 1, 2), (0, 2)),
-        ((0, 1, 1, 1), (0,)),  # nobody else can teach: it is named in every round, and stays
+        ((0, 1, 1, 1), (0,)),  # the only teacher: it is blamed in every round, and stays
     ],
 )
-def test_a_bad_teacher_is_named_and_its_students_keep_their_good_name(
-    tiers: tuple[int, ...], liars: tuple[int, ...], links: LinkModel
+def test_bad_teacher_is_blamed_and_its_students_are_not(
+    tiers: tuple[int, ...], byzantine: tuple[int, ...], links: LinkModel
 ) -> None:
-    world = run(tiers, tuple((index, (Lie.BAD_TEACHER,)) for index in liars), links)
-    culprits = {world.peer_id(index) for index in liars}
+    world = run(tiers, tuple((index, (Attack.BAD_TEACHER,)) for index in byzantine), links)
+    culprits = {world.peer_id(index) for index in byzantine}
     assert world.monitor.named
     assert world.monitor.named <= culprits
     if links is SLOW:
@@ -75,30 +79,34 @@ def test_a_bad_teacher_is_named_and_its_students_keep_their_good_name(
 
 @pytest.mark.parametrize("links", [SLOW, LOSSY], ids=["slow", "lossy"])
 @pytest.mark.parametrize(
-    ("tiers", "liars"),
+    ("tiers", "byzantine"),
     [
         ((0, 0, 1, 1), (2,)),  # the student itself
         ((0, 0, 0, 1, 1, 1, 2), (4, 6)),  # two students, or two witnesses
         ((0, 0, 0, 1, 1, 1, 2), (0, 5)),  # another teacher and a student
     ],
 )
-def test_those_who_refuse_good_targets_are_not_believed(
-    tiers: tuple[int, ...], liars: tuple[int, ...], links: LinkModel
+def test_false_refusals_blame_no_teacher(
+    tiers: tuple[int, ...], byzantine: tuple[int, ...], links: LinkModel
 ) -> None:
-    world = run(tiers, tuple((index, (Lie.FRAMING_WITNESS,)) for index in liars), links)
+    world = run(tiers, tuple((index, (Attack.FRAMING_WITNESS,)) for index in byzantine), links)
     assert world.monitor.named == set()
 
 
-def test_a_bad_teacher_with_a_friend_on_the_committee_is_named_all_the_same() -> None:
-    liars = ((0, (Lie.BAD_TEACHER,)), (3, (Lie.FRAMING_WITNESS,)))
-    world = run((0, 0, 0, 1, 1, 1, 2), liars)
+def test_bad_teacher_is_blamed_despite_a_colluding_witness() -> None:
+    byzantine = ((0, (Attack.BAD_TEACHER,)), (3, (Attack.FRAMING_WITNESS,)))
+    world = run((0, 0, 0, 1, 1, 1, 2), byzantine)
     assert world.monitor.named == {world.peer_id(0)}
 
 
 def test_random_schedules_distil_too() -> None:
     drawn = [random_schedule(seed) for seed in range(200)]
-    lies = [
-        lie for one in drawn if one.is_distilling for _, several in one.liars for lie in several
+    attacks = [
+        attack
+        for schedule in drawn
+        if schedule.is_distilling
+        for _, several in schedule.byzantine
+        for attack in several
     ]
-    assert lies.count(Lie.BAD_TEACHER) > 5
-    assert lies.count(Lie.FRAMING_WITNESS) > 5
+    assert attacks.count(Attack.BAD_TEACHER) > 5
+    assert attacks.count(Attack.FRAMING_WITNESS) > 5

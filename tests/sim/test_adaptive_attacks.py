@@ -1,7 +1,6 @@
-"""Liars that see everything before they speak and never contradict themselves.
+"""Adaptive attackers that see all messages first and never equivocate.
 
-So nobody ejects them. They can only try to part the honest or to hold them up, and may not get far
-with either.
+They cannot be ejected. They can only try to split or delay the honest peers, and must fail at both.
 """
 
 from __future__ import annotations
@@ -10,9 +9,9 @@ from dataclasses import replace
 
 import pytest
 from lab.sim import world as simulation
-from lab.sim.byzantine import Liar
+from lab.sim.byzantine import ByzantinePeer
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Lie, Schedule
+from lab.sim.schedule import Attack, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.coordinator import Statements, max_faulty
@@ -23,8 +22,8 @@ PEERS, ROUNDS = 7, 6
 SLOWEST_MS = 20_000
 
 
-class Adaptive(Liar):
-    """Hands on nothing of others; its own statements as each kind of liar likes."""
+class Adaptive(ByzantinePeer):
+    """An attacker that relays nothing; subclasses choose how it sends its own messages."""
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
         if envelope.sender != self.keys.peer:
@@ -43,13 +42,13 @@ class Adaptive(Liar):
         self.world.send_all(self.index, envelope)
 
     def choose(self, number: int) -> int:
-        """One of the honest."""
+        """Return the index of an honest peer."""
         honest = [peer.index for peer in self.world.peers if peer.is_honest]
         return honest[number % len(honest)]
 
 
 class Late(Adaptive):
-    """Votes only where that completes a quorum, and tells it to one peer."""
+    """Votes only when that completes a quorum, and sends the vote to a single peer."""
 
     def vote(self, envelope: Envelope, vote: Vote) -> None:
         height = self.member._voting._core.state
@@ -61,17 +60,17 @@ class Late(Adaptive):
 
 
 class Locksmith(Adaptive):
-    """Shows a block to all but one and its votes to that one, so that peers lock in other views."""
+    """Sends its block to all but one peer and its votes to that one, to split the locks."""
 
     def propose(self, envelope: Envelope, proposal: Proposal) -> None:
-        one = self.choose(proposal.height + proposal.view)
-        for target in {*range(self.world.peer_count)} - {one, self.index}:
+        excluded = self.choose(proposal.height + proposal.view)
+        for target in {*range(self.world.peer_count)} - {excluded, self.index}:
             self.world.send(self.index, target, envelope)
 
     def vote(self, envelope: Envelope, vote: Vote) -> None:
         is_shown = vote.step is VoteStep.PREVOTE and vote.view % 2 == 1
-        one = self.choose(vote.height + vote.view if is_shown else 0)
-        self.world.send(self.index, one, envelope)
+        target = self.choose(vote.height + vote.view if is_shown else 0)
+        self.world.send(self.index, target, envelope)
 
 
 class Jumper(Adaptive):
@@ -84,37 +83,41 @@ class Jumper(Adaptive):
 
 
 class Starver(Adaptive):
-    """As proposer leaves out whatever one victim did."""
+    """As proposer, censors the commitments of one victim and the attestations for them."""
 
     def start(self) -> None:
         super().start()
         self.member._run._get_statements = self.select
 
     def select(self) -> Statements:
-        heard, victim = self.member.mempool.statements(), self.world.peer_id(0)
+        statements, victim = self.member.mempool.statements(), self.world.peer_id(0)
         return replace(
-            heard,
-            commitments=tuple(one for one in heard.commitments if one.sender != victim),
+            statements,
+            commitments=tuple(
+                signed for signed in statements.commitments if signed.sender != victim
+            ),
             attestations=tuple(
-                one
-                for one in heard.attestations
-                if all(blob.trainer != victim for blob in one.message.blobs)
+                signed
+                for signed in statements.attestations
+                if all(blob.trainer != victim for blob in signed.message.blobs)
             ),
         )
 
 
 @pytest.mark.parametrize("kind", [Late, Locksmith, Jumper, Starver])
 @pytest.mark.parametrize("loss", [0.0, 0.05])
-def test_liars_that_never_contradict_themselves_part_nobody_and_stop_nobody(
-    kind: type[Liar], loss: float, monkeypatch: pytest.MonkeyPatch
+def test_adaptive_attackers_break_neither_safety_nor_liveness(
+    kind: type[ByzantinePeer], loss: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(simulation, "Liar", kind)
-    liars = tuple((PEERS - 1 - one, (Lie.VOTE_WITHHOLDER,)) for one in range(max_faulty(PEERS)))
+    monkeypatch.setattr(simulation, "ByzantinePeer", kind)
+    byzantine = tuple(
+        (PEERS - 1 - index, (Attack.VOTE_WITHHOLDER,)) for index in range(max_faulty(PEERS))
+    )
     links = LinkModel(latency_ms=50, jitter_ms=20, loss=loss)
-    world = World(Schedule(seed=1, peers=PEERS, rounds=ROUNDS, liars=liars, links=links))
+    world = World(Schedule(seed=1, peers=PEERS, rounds=ROUNDS, byzantine=byzantine, links=links))
     result = world.run(600_000)
     assert result.violations == ()
     assert result.is_finished
     assert max(result.decide_latencies_ms) < SLOWEST_MS
-    banned = {one.peer for one in world.peers[0].state.accounts if one.is_banned}
+    banned = {account.peer for account in world.peers[0].state.accounts if account.is_banned}
     assert not any(world.is_honest(peer) for peer in banned)

@@ -1,4 +1,4 @@
-"""Products of bfloat16 as a graphics card computes them, beside the processor's own slow ones."""
+"""Emulated GPU bf16 arithmetic against the CPU's native bf16."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from lab.bench import bf16_trainer as card_trainer
-from lab.bench.bf16_trainer import CardArithmetic
+from lab.bench import bf16_trainer
+from lab.bench.bf16_trainer import Bf16Emulation
 from torch import Tensor
 
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
@@ -19,7 +19,7 @@ from psyche_p2p.node.training.trainer_client import TrainerProcess
 from psyche_p2p.optim.muon import orthogonalize
 from psyche_p2p.train.ipc.messages import Train, Trained
 from tests.model.configs import tiny_config
-from tests.node.test_trainer import BITS, result_of, setup_in
+from tests.node.test_trainer_client import BITS, result_of, setup_in
 
 TOKENS = torch.randint(0, 61, (4, 25), generator=torch.Generator().manual_seed(0))
 
@@ -27,7 +27,9 @@ TOKENS = torch.randint(0, 61, (4, 25), generator=torch.Generator().manual_seed(0
 def compute_gradient(precision: Precision) -> Tensor:
     model = initial_model(tiny_config(), 0)
     accumulate_gradients(model, TOKENS, precision=precision)
-    return torch.cat([one.grad.flatten() for one in model.parameters() if one.grad is not None])
+    return torch.cat(
+        [parameter.grad.flatten() for parameter in model.parameters() if parameter.grad is not None]
+    )
 
 
 def compute_steps(precision: Precision) -> Tensor:
@@ -36,9 +38,11 @@ def compute_steps(precision: Precision) -> Tensor:
 
 
 @pytest.mark.parametrize("compute", [compute_gradient, compute_steps])
-def test_it_is_as_inexact_as_the_processors_own(compute: Callable[[Precision], Tensor]) -> None:
+def test_emulation_error_is_close_to_native_bf16_error(
+    compute: Callable[[Precision], Tensor],
+) -> None:
     exact, half = compute(Precision.FLOAT32), compute(Precision.BFLOAT16)
-    with CardArithmetic():
+    with Bf16Emulation():
         assert torch.equal(compute(Precision.FLOAT32), exact)
         ours = compute(Precision.BFLOAT16)
     own_error = (half - exact).norm()
@@ -47,10 +51,8 @@ def test_it_is_as_inexact_as_the_processors_own(compute: Callable[[Precision], T
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", Precision)
-def test_its_process_trains_a_small_model_in_the_precision_it_is_told(
-    tmp_path: Path, precision: Precision
-) -> None:
-    command = (sys.executable, "-m", card_trainer.__name__, precision.value)
+def test_trainer_process_uses_the_requested_precision(tmp_path: Path, precision: Precision) -> None:
+    command = (sys.executable, "-m", bf16_trainer.__name__, precision.value)
 
     async def train() -> str:
         async with TrainerProcess(setup_in(tmp_path, tier=2), command) as trainer:

@@ -1,4 +1,4 @@
-"""Liars within the bound: the honest keep working and deciding, and lose little time."""
+"""Attackers within the fault bound: honest peers keep training and deciding, with little delay."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from statistics import median
 
 import pytest
 from lab.sim import world as simulation
-from lab.sim.byzantine import Liar
+from lab.sim.byzantine import ByzantinePeer
 from lab.sim.duties import stub_param_roots
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, Lie, Schedule
+from lab.sim.schedule import Attack, Fault, FaultKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus.run_application import MAX_CLOCK_BEHIND_MS
@@ -38,15 +38,15 @@ LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 
 
 def crash(at_ms: int, index: int) -> Fault:
-    """A member is switched off for good."""
+    """Build a permanent crash of peer `index`."""
     return Fault(FaultKind.CRASH, at_ms, 10_000_000, (index,))
 
 
-def play(peers: int, rounds: int, *lies: Lie, liars: Sequence[int] = ()) -> World:
-    """A run of which some members tell these lies: the last ones, as many as it tolerates."""
-    count = max_faulty(peers) if lies else 0
-    lying = tuple((one, lies) for one in liars or range(peers)[::-1][:count])
-    world = World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, liars=lying))
+def play(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[int] = ()) -> World:
+    """Simulate a run in which `byzantine`, by default the last f peers, run these attacks."""
+    count = max_faulty(peers) if attacks else 0
+    attackers = tuple((index, attacks) for index in byzantine or range(peers)[::-1][:count])
+    world = World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, byzantine=attackers))
     result = world.run(rounds * LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
@@ -54,7 +54,7 @@ def play(peers: int, rounds: int, *lies: Lie, liars: Sequence[int] = ()) -> Worl
 
 
 def list_durations_ms(world: World) -> list[int]:
-    """How long each round was the next one to close."""
+    """List how long each round was the oldest open one."""
     steps = pairwise(world.peers[0].disk.states)
     return [
         after.time_ms - before.head_since_ms
@@ -65,79 +65,79 @@ def list_durations_ms(world: World) -> list[int]:
 
 @lru_cache
 def honest_ms(peers: int) -> float:
-    """How long a round takes where nobody lies."""
+    """Return the median round duration without attackers."""
     return median(list_durations_ms(play(peers, 20)))
 
 
 def require_fair(world: World) -> None:
-    """The honest all work and are a quorum; after a while no round takes four times the usual."""
+    """Assert that honest peers stay active and a quorum, and rounds under 4x the usual time."""
     state = world.peers[0].state
     honest = {peer.keys.peer for peer in world.peers if peer.is_honest}
-    assert honest <= {one.peer for one in state.active_members}
+    assert honest <= {member.peer for member in state.active_members}
     voters = committee_at(state)
     assert len(honest.intersection(voters)) >= compute_quorum(len(voters))
     assert max(list_durations_ms(world)[10:]) < 4 * honest_ms(world.peer_count)
 
 
-@pytest.mark.parametrize("lie", Lie)
-def test_one_liar_of_four_neither_stops_nor_owns_nor_bends_the_run(lie: Lie) -> None:
-    require_fair(play(4, 30, lie))
+@pytest.mark.parametrize("attack", Attack)
+def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) -> None:
+    require_fair(play(4, 30, attack))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("peers", [4, 7, 13])
-@pytest.mark.parametrize("lie", Lie)
-def test_liars_get_nowhere_in_500_rounds(lie: Lie, peers: int) -> None:
-    require_fair(play(peers, 500, lie))
+@pytest.mark.parametrize("attack", Attack)
+def test_attackers_gain_nothing_in_500_rounds(attack: Attack, peers: int) -> None:
+    require_fair(play(peers, 500, attack))
 
 
 def list_failed(world: World) -> set[int]:
-    """Whose proposals came to nothing."""
+    """Return the indices of the peers whose proposals failed."""
     disk = world.peers[0].disk
     failed = {
         proposer_at(before, View(view))
         for before, decided in zip(disk.states, disk.decided, strict=False)
         for view in range(decided.certificate.view)
     }
-    return {number for number, one in enumerate(world.peers) if one.keys.peer in failed}
+    return {number for number, peer in enumerate(world.peers) if peer.keys.peer in failed}
 
 
-class Splitter(Liar):
-    """Commits to as many updates as a peer keeps, and to others before every peer."""
+class Splitter(ByzantinePeer):
+    """Sends each peer different commitments, as many as a mempool keeps."""
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
-        said = envelope.message
-        if not isinstance(said, Commitment) or envelope.sender != self.keys.peer:
+        message = envelope.message
+        if not isinstance(message, Commitment) or envelope.sender != self.keys.peer:
             super().send(envelope, is_repeat=is_repeat)
             return
         for target, number in product(range(self.world.peer_count), range(32)):
-            other = replace(said, blob_hash=BlobHash(hash_bytes(b"%d %d" % (target, number))))
+            other = replace(message, blob_hash=BlobHash(hash_bytes(b"%d %d" % (target, number))))
             self._send_half(self.keys.seal(other), (target,))
 
 
 @pytest.mark.parametrize("peers", [5, 7])
-def test_who_shows_every_witness_other_work_costs_nobody_a_round(
+def test_equivocating_to_every_witness_costs_honest_peers_no_round(
     peers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No proposer knows all of them, and yet what witnesses say of everybody's work counts."""
-    monkeypatch.setattr(simulation, "Liar", Splitter)
+    """No proposer knows all the commitments, yet the attestations of honest updates count."""
+    monkeypatch.setattr(simulation, "ByzantinePeer", Splitter)
     honest, is_undisturbed = peers - max_faulty(peers), list[bool]()
-    for first in range(peers):  # each lies in turn
-        liars = [(first + number) % peers for number in range(peers - honest)]
-        world = play(peers, 4, Lie.EQUIVOCATING_TRAINER, liars=liars)
-        accepted = [len(one.accepted) for one in world.peers[0].state.closed_rounds]
+    for first in range(peers):  # each attacks in turn
+        byzantine = [(first + number) % peers for number in range(peers - honest)]
+        world = play(peers, 4, Attack.EQUIVOCATING_TRAINER, byzantine=byzantine)
+        accepted = [len(settled.accepted) for settled in world.peers[0].state.closed_rounds]
         assert accepted == [honest] * 4
         failed = list_failed(world)
-        assert failed <= set(liars), "no honest proposer fails"
+        assert failed <= set(byzantine), "no honest proposer fails"
         is_undisturbed.append(not failed)
         if first == honest:  # the last members, as everywhere here
             assert median(list_durations_ms(world)) < 2 * honest_ms(peers)
-        if not failed:  # a liar's own turn to propose costs a view, whatever it does
+        if not failed:  # an attacker's own turn to propose costs a view, whatever it does
             assert max(list_durations_ms(world)) < 2 * honest_ms(peers)
     assert sum(is_undisturbed) > peers // 2
 
 
-class Mute(Liar):
+class Mute(ByzantinePeer):
     """Works and votes, and lets its turns to propose pass."""
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
@@ -146,7 +146,7 @@ class Mute(Liar):
             super().send(envelope, is_repeat=is_repeat)
 
 
-class BackDater(Liar):
+class BackDater(ByzantinePeer):
     """Stamps its blocks as early as it may, so that the round after them seems old at once."""
 
     def _propose(self, envelope: Envelope, proposal: Proposal) -> None:
@@ -161,30 +161,32 @@ class BackDater(Liar):
         super()._propose(self.keys.seal(replace(proposal, block=block)), proposal)
 
 
-@pytest.mark.parametrize("liar", [Mute, BackDater])
-def test_proposers_that_are_late_or_early_have_no_slower_trainer_dropped(
-    liar: type[Liar], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("attacker", [Mute, BackDater])
+def test_late_or_backdating_proposer_gets_no_slow_trainer_dropped(
+    attacker: type[ByzantinePeer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In rounds that last longer than witnesses wait; the monitor sees who is dropped."""
-    monkeypatch.setattr(simulation, "Liar", liar)
+    monkeypatch.setattr(simulation, "ByzantinePeer", attacker)
     monkeypatch.setattr(simulation, "TRAIN_MS", 1500)
-    play(4, 60, liars=[3])
+    play(4, 60, byzantine=[3])
 
 
 @pytest.mark.parametrize("peers", [4, 7])
-def test_who_copies_payloads_gets_nobody_dropped(peers: int) -> None:
-    world = play(peers, 40, Lie.LATE_COPIER, Lie.FALSE_PARAMETERS)
+def test_free_rider_gets_no_honest_member_dropped(peers: int) -> None:
+    world = play(peers, 40, Attack.LATE_FREE_RIDER, Attack.FALSE_PARAMETERS)
     state = world.peers[0].state
     honest = {peer.keys.peer for peer in world.peers if peer.is_honest}
-    assert all(one.status is MemberStatus.ACTIVE for one in state.members if one.peer in honest)
+    assert all(
+        member.status is MemberStatus.ACTIVE for member in state.members if member.peer in honest
+    )
     voters = committee_at(state)
     assert len(honest.intersection(voters)) >= compute_quorum(len(voters))
     assert state.param_roots == stub_param_roots(state.param_round)
 
 
 @pytest.mark.parametrize("peers", [4, 7])
-def test_who_falls_silent_once_it_is_warm_stops_nobody(peers: int) -> None:
-    state = play(peers, 12, Lie.SILENT_ONCE_WARM).peers[0].state
+def test_peer_silent_after_warmup_does_not_stall_the_run(peers: int) -> None:
+    state = play(peers, 12, Attack.SILENT_ONCE_WARM).peers[0].state
     assert state.closed_count == 12
 
 

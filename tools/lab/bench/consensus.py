@@ -1,6 +1,6 @@
-"""Agreement in the simulator: messages, bytes and latency a round against the number of peers.
+"""Measure simulated consensus: messages, bytes and latency per round by number of peers.
 
-Committees are the run's default: everyone, up to 32.
+Committees have the default size: all peers, up to 32.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from lab.sim.world import World
 _LIMIT_MS = 3_600_000
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench agreement --peers 64 --rounds 5")
+@click.command(help=__doc__, epilog="Example: tools/bench consensus --peers 64 --rounds 5")
 @click.option("--peers", multiple=True, type=int, default=(4, 8, 16, 32, 64, 128, 256))
 @click.option("--rounds", default=5, show_default=True)
-@click.option("--latency", "latency_ms", default=50, show_default=True, help="Of a link, in ms.")
+@click.option("--latency", "latency_ms", default=50, show_default=True, help="Link latency in ms.")
 def bench(peers: tuple[int, ...], rounds: int, latency_ms: int) -> None:
     links = LinkModel(latency_ms=latency_ms, jitter_ms=latency_ms // 5)
     for count in peers:

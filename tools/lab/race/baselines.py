@@ -1,6 +1,6 @@
-"""One peer of a rival, as a process: `python -m lab.race.rival START`.
+"""One peer of a baseline: `python -m lab.race.baselines START`.
 
-START is a `Start` as JSON. Data parallelism and DiLoCo use torch's own collectives.
+START is a `Start` as JSON. Data parallelism and DiLoCo use `torch.distributed` collectives.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from lab.race.racer import Racer, Start
 from psyche_p2p.localnet.wan.switch import DEVICE_NAME
 
 _PORT = 29500
-_PATIENCE = timedelta(seconds=120)
+_TIMEOUT = timedelta(seconds=120)
 _BACKWARD_SHARE = 2 / 3
-"""Of a gradient's time: while the backward pass runs, its first parts can travel."""
+"""Fraction of a gradient's time that overlaps with the all-reduce."""
 _LOCAL_STEPS = 10
 _OUTER_RATE, _OUTER_DECAY = 0.9, 0.5
-"""The paper's 0.7 and 0.9, and more local steps, are for far longer runs (docs/experiments.md)."""
+"""The paper's 0.7 and 0.9, and more local steps, suit far longer runs."""
 _SAFETY_S = 0.3
 
 
 def run_alone(racer: Racer) -> None:
-    """One machine, for itself: the line that every network has to beat."""
+    """Train on a single machine: the reference that every network has to beat."""
     optimizer = racer.make_optimizer()
     while (share := racer.share) < 1:
         racer.compute_gradients()
@@ -38,13 +38,15 @@ def run_alone(racer: Racer) -> None:
 
 
 def run_data_parallel(racer: Racer) -> None:
-    """The mean of all gradients in every step, as 16-bit floats, sent while they are computed."""
+    """Train with an fp16 gradient all-reduce per step, overlapped with the backward pass."""
     optimizer, gradient_s = racer.make_optimizer(), racer.start.gradient_s
     share = 0.0
     while share < 1:
         began = time.monotonic()
         racer.compute_gradients(gradient_s * (1 - _BACKWARD_SHARE))
-        gradients = [one.grad for one in racer.parameters.values() if one.grad is not None]
+        gradients = [
+            parameter.grad for parameter in racer.parameters.values() if parameter.grad is not None
+        ]
         clock = torch.tensor([racer.share])
         buffer = _join([*gradients, clock], racer.start.peers)
         work = dist.all_reduce(buffer, async_op=True)
@@ -57,7 +59,7 @@ def run_data_parallel(racer: Racer) -> None:
 
 
 def run_diloco(racer: Racer) -> None:
-    """Many steps alone, then the mean of what they came to, taken with Nesterov's momentum."""
+    """Train with DiLoCo: local steps, then an outer Nesterov step on the mean weight delta."""
     optimizer, parameters = racer.make_optimizer(), list(racer.parameters.values())
     agreed = [parameter.detach().clone() for parameter in parameters]
     momentum = [torch.zeros_like(parameter) for parameter in parameters]
@@ -88,10 +90,10 @@ def _join(tensors: list[Tensor], peers: int) -> Tensor:
 
 
 def _split(buffer: Tensor, like: list[Tensor]) -> list[Tensor]:
-    """The mean that the buffer has for each of these tensors; what is behind them stays."""
+    """Unflatten the buffer into tensors shaped like `like`, ignoring trailing values."""
     sizes = [tensor.numel() for tensor in like]
     parts = torch.split(buffer[: sum(sizes)], sizes)
-    return [part.view_as(one).float() for part, one in zip(parts, like, strict=True)]
+    return [part.view_as(tensor).float() for part, tensor in zip(parts, like, strict=True)]
 
 
 def main() -> None:
@@ -100,10 +102,10 @@ def main() -> None:
     if start.peers > 1:
         os.environ["GLOO_SOCKET_IFNAME"] = DEVICE_NAME  # it would look up this machine's name
         place = f"tcp://{start.first}:{_PORT}"
-        dist.init_process_group("gloo", place, _PATIENCE, start.peers, start.number)
+        dist.init_process_group("gloo", place, _TIMEOUT, start.peers, start.number)
         dist.barrier()
     if start.kind == "hivemind":
-        from lab.race.hivemind_rival import run_hivemind
+        from lab.race.hivemind_baseline import run_hivemind
 
         run_hivemind(racer)
     else:
@@ -113,7 +115,7 @@ def main() -> None:
     racer.note(is_last=True)
     if start.peers > 1:
         dist.barrier()
-    os._exit(0)  # threads of the libraries may wait for who has left
+    os._exit(0)  # threads of the libraries may block on peers that have exited
 
 
 if __name__ == "__main__":

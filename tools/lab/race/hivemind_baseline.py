@@ -1,4 +1,4 @@
-"""A peer that trains with hivemind's own optimizer: local steps, and averages now and then."""
+"""The hivemind baseline: `hivemind.Optimizer` with local steps and periodic averaging."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _QUICK_TRACKER = {
 
 
 def run_hivemind(racer: Racer) -> None:
-    """Until the race is over; the peers find each other by hivemind's DHT."""
+    """Train until the time is up; peers find each other through hivemind's DHT."""
     optimizer = _make_optimizer(racer, _join_dht(racer))
     dist.barrier()
     racer.begin()
@@ -34,7 +34,7 @@ def run_hivemind(racer: Racer) -> None:
 
 
 def _join_dht(racer: Racer) -> Any:
-    """The first peer begins it, and tells the others where."""
+    """Join the DHT, whose first peer broadcasts its addresses to the others."""
     start = racer.start
     known: list[Any] = [None]
     if start.number > 0:
@@ -43,7 +43,7 @@ def _join_dht(racer: Racer) -> Any:
         initial_peers=known[0] or [], host_maddrs=[f"/ip4/{start.address}/tcp/0"], start=True
     )
     if start.number == 0:
-        dist.broadcast_object_list([[str(one) for one in dht.get_visible_maddrs()]])
+        dist.broadcast_object_list([[str(address) for address in dht.get_visible_maddrs()]])
     return dht
 
 

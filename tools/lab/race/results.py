@@ -1,4 +1,4 @@
-"""What a race shows: every contestant's held-out loss against the time, as a table and a plot."""
+"""Held-out loss over wall time for each training method, as a table and plots."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.transformer import model_from_state
 
 _HELDOUT_SAMPLES = 256
-_AT_ONCE = 32
+_MICRO_BATCH = 32
 _PLOTTED_FROM_S, _PLOTTED_EVERY_S = 60.0, 5.0
-"""In the first minute everybody falls steeply, which would flatten the rest."""
+"""Plots skip the first minute, whose steep drop would flatten the rest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One contestant's race over one kind of link, with one seed."""
+    """The result of one method on one link profile with one seed."""
 
     name: str
     link: str
@@ -35,36 +35,36 @@ class Result:
     steps: int
     seconds: float
     sent_bytes: int
-    """By the mean peer."""
+    """Mean bytes sent per peer."""
     losses: tuple[tuple[float, float], ...]
-    """Seconds, and held-out nats a token then."""
+    """Pairs of seconds and held-out loss in nats per token."""
 
     @property
     def last_loss(self) -> float:
         return self.losses[-1][1]
 
     def cut_off(self, seconds: float) -> Result:
-        """Without what it learned after the race's time, by a straight line between two looks."""
+        """Truncate the curve at `seconds`, interpolating linearly."""
         times, losses = zip(*self.losses, strict=True)
         if times[-1] <= seconds:
             return self
         last = (seconds, round(float(np.interp(seconds, times, losses)), 4))
-        return replace(self, losses=(*(one for one in self.losses if one[0] < seconds), last))
+        return replace(self, losses=(*(point for point in self.losses if point[0] < seconds), last))
 
     def find_time_to(self, loss: float) -> float | None:
-        """When it was first that good, between two looks by a straight line."""
+        """Return the interpolated time at which the curve first reaches `loss`, or None."""
         before = self.losses[0]
-        for seconds, found in self.losses:
-            if found <= loss:
-                fall = before[1] - found
+        for seconds, measured in self.losses:
+            if measured <= loss:
+                fall = before[1] - measured
                 share = (before[1] - loss) / fall if fall else 1.0
                 return before[0] + share * (seconds - before[0])
-            before = (seconds, found)
+            before = (seconds, measured)
         return None
 
 
-def judge(name: str, link: str, seed: int, config: RunConfig, folders: Sequence[Path]) -> Result:
-    """From the notes of all its peers, and the first one's parameters."""
+def evaluate(name: str, link: str, seed: int, config: RunConfig, folders: Sequence[Path]) -> Result:
+    """Evaluate the first peer's checkpoints, and average the traffic of all peers."""
     notes = [read_notes(folder) for folder in folders]
     samples = load_builtin_samples(config.data)
     tokens_bt = torch.from_numpy(samples.heldout_samples(0, _HELDOUT_SAMPLES))
@@ -72,11 +72,11 @@ def judge(name: str, link: str, seed: int, config: RunConfig, folders: Sequence[
     for note in notes[0]:
         model = model_from_state(config.model, torch.load(folders[0] / note.file), Tier(0))
         with torch.no_grad():
-            parts = torch.split(tokens_bt, _AT_ONCE)
-            found = [float(compute_loss(model, part_bt)) for part_bt in parts]
-        losses.append((round(note.seconds, 1), round(fmean(found), 4)))
+            parts = torch.split(tokens_bt, _MICRO_BATCH)
+            part_losses = [float(compute_loss(model, part_bt)) for part_bt in parts]
+        losses.append((round(note.seconds, 1), round(fmean(part_losses), 4)))
     last = notes[0][-1]
-    sent = fmean(one[-1].sent_bytes for one in notes)
+    sent = fmean(peer_notes[-1].sent_bytes for peer_notes in notes)
     return Result(name, link, seed, last.steps, round(last.seconds, 1), round(sent), tuple(losses))
 
 
@@ -90,28 +90,30 @@ def load(path: Path) -> Result:
 
 
 def table_lines(results: Sequence[Result], alone: str) -> Iterator[str]:
-    """A Markdown table; `alone` is whose last loss, with the same seed, is the line to beat."""
+    """Yield a Markdown table. The target is the final loss of method `alone` at the same seed."""
     names = ("contestant", "link", "runs", "s a step", "last loss", "as good as alone after")
     yield f"| {' | '.join(names)} | MB sent a peer |"
     yield "|---|---|---|---|---|---|---|"
-    bars = {one.seed: one.last_loss for one in results if one.name == alone}
-    for (name, link), found in _groups(results).items():
-        last = [one.last_loss for one in found]
+    targets = {result.seed: result.last_loss for result in results if result.name == alone}
+    for (name, link), runs in _groups(results).items():
+        last = [result.last_loss for result in runs]
         spread = f" ± {stdev(last):.3f}" if len(last) > 1 else ""
-        times = [one.find_time_to(bars[one.seed]) for one in found if one.seed in bars]
+        times = [
+            result.find_time_to(targets[result.seed]) for result in runs if result.seed in targets
+        ]
         reached = [time_s for time_s in times if time_s is not None]
         when = f"{fmean(reached):.0f} s" if reached and len(reached) == len(times) else "never"
-        step_s = fmean(one.seconds / one.steps for one in found)
-        megabytes = fmean(one.sent_bytes for one in found) / 1e6
-        cells = [name, link, str(len(found)), f"{step_s:.2f}", f"{fmean(last):.3f}{spread}"]
+        step_s = fmean(result.seconds / result.steps for result in runs)
+        megabytes = fmean(result.sent_bytes for result in runs) / 1e6
+        cells = [name, link, str(len(runs)), f"{step_s:.2f}", f"{fmean(last):.3f}{spread}"]
         yield f"| {' | '.join(cells)} | {when} | {megabytes:.1f} |"
 
 
 def curves_of(results: Sequence[Result], link: str, alone: str) -> Mapping[str, list[Curve]]:
-    """For a plot: those over one kind of link, and who needs none, all seeds at the same times."""
+    """Return the curves for one link profile and for `alone`, resampled to common times."""
     return {
-        name: [_at_even_times(one) for one in found]
-        for (name, its_link), found in _groups(results).items()
+        name: [_at_even_times(result) for result in runs]
+        for (name, its_link), runs in _groups(results).items()
         if its_link == link or name == alone
     }
 
@@ -124,6 +126,6 @@ def _at_even_times(result: Result) -> Curve:
 
 def _groups(results: Sequence[Result]) -> dict[tuple[str, str], list[Result]]:
     groups: dict[tuple[str, str], list[Result]] = {}
-    for one in results:
-        groups.setdefault((one.name, one.link), []).append(one)
+    for result in results:
+        groups.setdefault((result.name, result.link), []).append(result)
     return groups

@@ -1,0 +1,25 @@
+"""The data attacks of the Byzantine trainer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+from lab.attacks.behaviour import Attack, set_attack
+from lab.attacks.byzantine_trainer import TamperedSamples
+
+from psyche_p2p.config import DataConfig
+from psyche_p2p.data.samples import load_builtin_samples
+from psyche_p2p.ids import BatchInterval
+
+
+def test_data_attacks_change_the_training_samples(tmp_path: Path) -> None:
+    honest = load_builtin_samples(DataConfig(sequence_length=64))
+    tampered, batch = TamperedSamples(honest, tmp_path, vocab_size=256), BatchInterval(3, 35)
+    differing = {}
+    for attack in (Attack.NONE, Attack.OTHER_TEXT, Attack.WRONG_TOKENS):
+        set_attack(tmp_path, attack)
+        differing[attack] = np.mean(tampered.train_samples(batch) != honest.train_samples(batch))
+    assert differing[Attack.NONE] == 0
+    assert differing[Attack.OTHER_TEXT] > 0.5
+    assert 0.08 < differing[Attack.WRONG_TOKENS] < 0.12

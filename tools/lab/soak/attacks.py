@@ -1,0 +1,78 @@
+"""The soak test's Byzantine peer: its rotation of attacks, and round times under each."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Container, Sequence
+from statistics import median
+from typing import Any
+
+from lab.attacks.behaviour import Attack, set_attack
+from psyche_p2p.localnet.network import LocalNetwork
+from psyche_p2p.localnet.outcome import Wait
+
+BYZANTINE_PEER = (sys.executable, "-m", "lab.attacks.byzantine_peer")
+_TURN_S = 60.0
+"""Long enough for an epoch to end and another to begin."""
+_AS_IF_AWAY = (Attack.SILENT, Attack.FALSE_SIZE)
+"""Attacks under which no block can use the peer's attestations."""
+
+
+class AttackRotation:
+    """A schedule that takes the last founder through all attacks within `seconds`."""
+
+    def __init__(self, network: LocalNetwork, seconds: float) -> None:
+        self.number = network.plan.peers - 1
+        self._network = network
+        self._turn_s = min(_TURN_S, seconds / len(Attack))
+        self._next_s = 0.0
+        self.turns: list[tuple[int, Attack]] = []
+        """Each attack so far, with its start in wall-clock milliseconds."""
+
+    @property
+    def is_as_if_away(self) -> bool:
+        """True if the current attack makes the peer count as absent."""
+        return bool(self.turns) and self.turns[-1][1] in _AS_IF_AWAY
+
+    def turn(self, now_s: float, *, has_room: bool) -> Attack | None:
+        """Start and return the next attack, if it is due and within the fault bound."""
+        attack = list(Attack)[len(self.turns) % len(Attack)]
+        can_bear = has_room or self.is_as_if_away or attack not in _AS_IF_AWAY
+        if now_s < self._next_s or not can_bear:
+            return None
+        self._next_s = now_s + self._turn_s
+        self._switch_to(attack)
+        return attack
+
+    def stop(self) -> None:
+        """Make the peer honest."""
+        self._switch_to(Attack.NONE)
+
+    def _switch_to(self, attack: Attack) -> None:
+        set_attack(self._network.peers[self.number].home, attack)
+        self.turns.append((time.time_ns() // 1_000_000, attack))
+
+    def sum_up(self, waits: Sequence[Wait], disputed: Container[int]) -> dict[str, dict[str, Any]]:
+        """Return round durations and root disagreements, by the attack at each round's start."""
+        under: dict[Attack | None, list[Wait]] = {}
+        for wait in waits:
+            under.setdefault(self._attack_at(wait.began_ms), []).append(wait)
+        return {
+            attack.value: _describe(under[attack], disputed) for attack in Attack if attack in under
+        }
+
+    def _attack_at(self, time_ms: int) -> Attack | None:
+        return next(
+            (attack for began_ms, attack in reversed(self.turns) if began_ms <= time_ms), None
+        )
+
+
+def _describe(waits: Sequence[Wait], disputed: Container[int]) -> dict[str, Any]:
+    seconds = [wait.seconds for wait in waits]
+    return {
+        "rounds": len(waits),
+        "median_s": round(median(seconds), 2),
+        "longest_s": round(max(seconds), 1),
+        "disagreements": sum(wait.round in disputed for wait in waits),
+    }
