@@ -1,4 +1,4 @@
-"""The documents: the pages, sections, tests and commands that they name exist."""
+"""The links, sections, files, commands and limits that the documentation names match the code."""
 
 from __future__ import annotations
 
@@ -22,36 +22,47 @@ from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.relay.registry import RelayLimits
 from psyche_p2p.net.transport.protocol import MAX_DESCRIPTION_PIECES, MIB
 from psyche_p2p.node.network import bulk_endpoint
-from psyche_p2p.node.network.peer_directory import MAX_STRANGERS
+from psyche_p2p.node.network.peer_directory import MAX_NON_MEMBERS
 from psyche_p2p.node.sync import genesis
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
+DOCS = ROOT / "docs"
+PAGES = [
+    *(ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md")),
+    *sorted(DOCS.rglob("*.md")),
+]
 SOURCES = [
     path
-    for folder, ending in (("psyche_p2p", "py"), ("tests", "py"), ("proto", "proto"))
+    for folder, ending in (
+        ("psyche_p2p", "py"),
+        ("tests", "py"),
+        ("tools", "py"),
+        ("proto", "proto"),
+        ("configs", "toml"),
+    )
     for path in (ROOT / folder).rglob(f"*.{ending}")
 ]
 
 
 def _headings(page: Path) -> list[str]:
-    return re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+    return re.findall(r"^#+ (.*)$", prose, re.MULTILINE)
 
 
 def _anchor(heading: str) -> str:
-    """As GitHub makes it."""
+    """Return the anchor that GitHub gives a heading."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_leads_somewhere(page: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+def test_relative_links_resolve(page: Path) -> None:
     broken = []
     for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
-        if target.startswith("https://"):
+        if target.startswith(("https://", "http://", "mailto:")):
             continue
         name, _, anchor = target.partition("#")
-        found = page.parent / name if name else page
-        if not found.exists() or (anchor and anchor not in map(_anchor, _headings(found))):
+        linked = page.parent / name if name else page
+        if not linked.exists() or (anchor and anchor not in map(_anchor, _headings(linked))):
             broken.append(target)
     assert broken == []
 
@@ -60,8 +71,8 @@ def test_sections_that_the_code_names_exist() -> None:
     missing = []
     for source in SOURCES:
         text = re.sub(r"\n\s*(?:#|//)?\s*", " ", source.read_text())
-        for name, section in re.findall(r'docs/(\w+\.md)(?:, "([^"]+)")?', text):
-            page = ROOT / "docs" / name
+        for name, section in re.findall(r'docs/([\w/-]+\.md)(?:, "([^"]+)")?', text):
+            page = DOCS / name
             if not page.exists() or (section and section.rstrip(",.") not in _headings(page)):
                 missing.append(f"{source.relative_to(ROOT)}: {name} {section}")
     assert missing == []
@@ -82,45 +93,47 @@ def test_commands_that_the_documents_write_exist() -> None:
     lines = [
         line.strip().rstrip(".")
         for page in PAGES
-        for line in page.read_text().splitlines()
-        if line.startswith("    psyche-peer ")
+        if page.name != "cli.md"  # generated, and its usage lines have placeholders
+        for line in page.read_text().replace("\\\n", " ").splitlines()
+        if line.startswith(("psyche-peer ", "    psyche-peer "))
     ]
     assert len(lines) > 20
     assert [line for line in lines if not _is_command(line)] == []
 
 
 def _is_command(line: str) -> bool:
-    """Whether the command exists, and has these options."""
+    """Check that the line's command exists and has the options that the line uses."""
     words = shlex.split(line, comments=True)[1:]
     command: click.Command | None = cli
     context = click.Context(cli)
-    while isinstance(command, click.Group):
+    while isinstance(command, click.Group) and words and not words[0].startswith(("-", "[")):
         command = command.get_command(context, words.pop(0))
     if command is None:
         return False
     known = {option for parameter in command.params for option in parameter.opts}
-    return all(word in known for word in words if word.startswith("--"))
+    known |= {option for parameter in command.params for option in parameter.secondary_opts}
+    return all(word in known | {"--help"} for word in words if word.startswith("--"))
 
 
 def _find_definition(path: Path, name: str) -> str:
-    """The text of a class, a function or a method in a module."""
+    """Return the source of a class, a function or a method in a module."""
     text = path.read_text()
     nodes: list[ast.AST] = [ast.parse(text)]
     for part in name.split("."):
         nodes = [
-            one
+            child
             for node in nodes
-            for one in ast.iter_child_nodes(node)
-            if getattr(one, "name", None) == part
+            for child in ast.iter_child_nodes(node)
+            if getattr(child, "name", None) == part
         ]
     assert nodes, f"{path.name} has no {name}"
     return ast.get_source_segment(text, nodes[0]) or ""
 
 
-def test_the_way_of_an_update_is_as_the_design_says_and_short() -> None:
-    """The word by which a row is reached stands there, and in a file further up."""
-    text = (ROOT / "docs" / "design.md").read_text()
-    section = text.split("### From a gradient to the applied update")[1].split("\n#")[0]
+def test_code_tour_follows_the_path_of_an_update() -> None:
+    """Each row's "reached by" name occurs in its definition, and in a file further up."""
+    text = (DOCS / "internals" / "code-tour.md").read_text()
+    section = text.split("## The path of an update")[1].split("\n#")[0]
     rows = re.findall(
         r"^\| `([\w/]+\.py)` \| `([\w.]+)`.*\| (?:`(\w+)` )?\|$", section, re.MULTILINE
     )
@@ -135,17 +148,17 @@ def test_the_way_of_an_update_is_as_the_design_says_and_short() -> None:
         above += path.read_text()
 
 
-def test_what_an_attack_can_cost_is_as_the_documents_say() -> None:
+def test_threat_model_states_the_resource_bounds_of_the_code() -> None:
     gossip, calls, guests = GossipLimits(), CallLimits(), bulk_endpoint.JOINER_LIMITS
     members, relay = ServerLimits(), RelayLimits()
     views = height.MAX_VIEWS_AHEAD + height.MAX_VIEWS_BEHIND
     proposals = height.MAX_PROPOSAL_VIEWS_AHEAD + height.MAX_PROPOSAL_VIEWS_BEHIND
-    said = [
+    bounds = [
         f"{gossip.messages_per_s:.0f} messages and {gossip.bytes_per_s / MIB:.0f} MiB a second",
         f"{MAX_APPLICANTS}; {MAX_ACCOUNTS:,}, closed {JOIN_LIFE_MS // 60_000} minutes after",
         f"{genesis.MAX_READY:,}, {genesis.MAX_DOCUMENTS} and {genesis.EARLY_VOTES}",
         f"{MAX_KEYS} keys with {MAX_ENTRIES} entries of 4 KiB: {MAX_KEYS * MAX_ENTRIES >> 8} MiB",
-        f"{MAX_STRANGERS} at a time, of {MAX_DESCRIPTION_PIECES} MiB",
+        f"{MAX_NON_MEMBERS} at a time, of {MAX_DESCRIPTION_PIECES} MiB",
         f"with {guests.total_calls} calls of 4 MiB: {4 * guests.total_calls} MiB",
         f"{members.max_connections:,}, closed after {members.handshake_s:.0f} s",
         f"{relay.half_open} connections without a ticket, for {relay.handshake_s:.0f} s; "
@@ -155,5 +168,5 @@ def test_what_an_attack_can_cost_is_as_the_documents_say() -> None:
         f"{calls.concurrent_calls} at a time and {calls.calls_per_s:.0f} a second; "
         f"half of all {calls.total_calls}",
     ]
-    text = (ROOT / "docs" / "assumptions.md").read_text()
-    assert [one for one in said if one not in text] == []
+    text = (DOCS / "concepts" / "threat-model.md").read_text()
+    assert [bound for bound in bounds if bound not in text] == []

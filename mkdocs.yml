@@ -1,0 +1,62 @@
+site_name: psyche-p2p
+site_description: Decentralized transformer training on heterogeneous, untrusted machines
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+validation:
+  omitted_files: warn
+  anchors: warn
+markdown_extensions:
+  - toc: {permalink: true}
+  - pymdownx.arithmatex: {generic: true}
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+extra_javascript:
+  - https://unpkg.com/mathjax@3.2.2/es5/tex-mml-chtml.js
+nav:
+  - index.md
+  - install.md
+  - quickstart.md
+  - Tutorials:
+      - tutorials/fine-tune.md
+      - tutorials/lora.md
+      - tutorials/pretrain.md
+  - How-to:
+      - how-to/create.md
+      - how-to/join.md
+      - how-to/invite.md
+      - how-to/nat.md
+      - how-to/data.md
+      - how-to/monitor.md
+      - how-to/service.md
+      - how-to/administer.md
+      - how-to/export.md
+      - how-to/distill.md
+      - how-to/check-gpu.md
+      - how-to/troubleshoot.md
+  - Concepts:
+      - concepts/architecture.md
+      - concepts/round.md
+      - concepts/optimizer.md
+      - concepts/tiers.md
+      - concepts/consensus.md
+      - concepts/audits.md
+      - concepts/threat-model.md
+      - concepts/related-work.md
+      - concepts/glossary.md
+  - Reference:
+      - reference/cli.md
+      - reference/config.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/python-api.md
+      - reference/exit-codes.md
+      - reference/protocol.md
+  - benchmarks.md
+  - Internals:
+      - internals/code-tour.md
+      - internals/decisions.md
