@@ -19,6 +19,7 @@ STATIC_CHECKS = {
     "types": ["mypy", "--no-error-summary"],
     "imports": ["lint-imports"],
     "unused": ["vulture"],
+    "vocabulary": ["python", "tools/_vocabulary.py"],
 }
 _MOST_WORKERS = 4
 _MARKERS = {"fast": "not slow and not long", "default": "not long", "long": ""}
@@ -42,7 +43,7 @@ def main() -> int:
 def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         prog="tools/test",
-        description="Format, lint, types, imports, unused code, then tests, warnings as errors.",
+        description="Format, lint, types, imports, unused code, vocabulary, then tests.",
         epilog="Other arguments go to pytest: tools/test --fast tests/wire -k envelope",
     )
     samples = parser.add_mutually_exclusive_group()
@@ -54,7 +55,7 @@ def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
 
 @dataclass(frozen=True)
 class Checked:
-    """What came of a static check."""
+    """The result of a static check."""
 
     ok: bool
     text: str

@@ -3,7 +3,7 @@
 The environment is made again when the lock, the package's requirements or the Python version
 change. Two tools that start at once are safe: one makes the environment, the other waits for it.
 
-    PSYCHE_TORCH_INDEX=URL    take torch from this package index (a CUDA build, say), now and later
+    PSYCHE_TORCH_INDEX=URL    override the index that torch comes from, now and later
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ ROOT = Path(__file__).resolve().parent.parent
 OLDEST_PYTHON = (3, 10)
 EXIT_RESOURCES = 10
 _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
+_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 _INPUTS = ("constraints.txt", "setup.cfg")
 _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
 
@@ -38,6 +39,7 @@ TOOLS = {
     "distill-on-network": ("dev", "-m", "lab.distill_on_network"),
     "experiments": ("run", "-m", "lab.experiments"),
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
+    "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),
     "gpu-check": ("run", "-m", "lab.gpu_check"),
     "inspect-blob": ("run", "-m", "psyche_p2p.cli", "inspect-blob"),
     "localnet": ("run", "-m", "psyche_p2p.cli.localnet"),
@@ -73,7 +75,7 @@ class Environment:
         """The interpreter of an environment that holds the profile, made now if need be."""
         if not self._holds(profile):
             with self._lock():
-                if not self._holds(profile):  # nobody made it while we waited
+                if not self._holds(profile):  # another tool may have made it
                     self._make(profile)
         return self.python
 
@@ -131,13 +133,38 @@ def install_profile(environment: Environment, profile: str) -> None:
         # not sys.executable: in an activated .venv that is the one just removed
         base = getattr(sys, "_base_executable", sys.executable)
         _run([base, "-m", "venv", str(environment.folder)], _venv_cure())
-        index = environment.torch_index
-        torch = ["torch", *(["--index-url", index] if index else [])]
-        _pip(environment, "torch", torch)
+        _install_torch(environment)
     package = f"{environment.root}[dev]" if profile == "dev" else str(environment.root)
     _pip(environment, f"psyche-p2p ({profile})", ["--editable", package])
     if profile == "dev":
         _install_observer(environment)
+
+
+def _install_torch(environment: Environment) -> None:
+    """Install torch: from the named index, else without CUDA's gigabytes if there is no GPU."""
+    if environment.torch_index:
+        _pip(environment, "torch", ["torch", "--index-url", environment.torch_index])
+        return
+    if not _has_gpu() and not _has_own_package_source(environment):
+        try:
+            _pip(environment, "torch for CPUs", ["torch", "--index-url", _CPU_INDEX, "--retries=1"])
+            return
+        except SetupError:
+            _say("PyTorch's CPU index did not work: using the default index")
+    _pip(environment, "torch", ["torch"])
+
+
+def _has_gpu() -> bool:
+    """Return True with an NVIDIA driver (also under WSL2), or on macOS, which has one build."""
+    is_wsl_gpu = Path("/usr/lib/wsl/lib/libcuda.so").exists()
+    return sys.platform == "darwin" or is_wsl_gpu or Path("/proc/driver/nvidia").exists()
+
+
+def _has_own_package_source(environment: Environment) -> bool:
+    """Return True if pip is configured for a mirror or a wheel directory, which we respect."""
+    command = [str(environment.python), "-m", "pip", "config", "list"]
+    settings = subprocess.run(command, text=True, capture_output=True, check=False).stdout
+    return ".index-url=" in settings or ".find-links=" in settings
 
 
 def _install_observer(environment: Environment) -> None:
@@ -224,7 +251,7 @@ def launch(launcher: str) -> NoReturn:
     except KeyboardInterrupt:
         _say("interrupted: the next start makes .venv again")
         sys.exit(130)
-    # The lab is not installed: its programs, and the processes that they start, import it from here.
+    # The lab is not installed: its programs and their child processes import it from here.
     paths = [str(ROOT / "tools"), *filter(None, [os.environ.get("PYTHONPATH")])]
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
     os.execv(python, [python, *words, *sys.argv[1:]])

@@ -44,7 +44,7 @@ def main() -> int:
 
 
 def _without_local_version(line: str) -> str:
-    """torch==2.13.0+cpu is torch==2.13.0 to whoever reads the lock."""
+    """Strip a local version: the lock lists torch==2.13.0+cpu as torch==2.13.0."""
     return re.sub(r"\+[a-z0-9.]+$", "", line)
 
 

@@ -17,7 +17,7 @@ from _environment import Environment, SetupError  # noqa: E402
 
 
 def test_every_launcher_is_known_and_like_the_others() -> None:
-    launchers = [path for path in TOOLS.iterdir() if not path.name.startswith("_")]
+    launchers = [path for path in TOOLS.iterdir() if path.is_file() and path.name[0] != "_"]
     assert sorted(path.name for path in launchers) == sorted(_environment.TOOLS)
     for path in launchers:
         first, docstring, code = path.read_text().split('"""')
@@ -151,3 +151,34 @@ def test_missing_headers_are_named_with_the_command_that_installs_them(
 ) -> None:
     monkeypatch.setattr(_environment, "_OBSERVER_NEEDS", "#include <no/such/header.h>\n")
     assert "libgmp-dev python3-dev" in _environment._missing_for_observer()
+
+
+CPU, DEFAULT, OWN = _environment._CPU_INDEX, "default", "https://example.org/cu130"
+
+
+@pytest.mark.parametrize(
+    ("machine", "tried"),
+    [
+        ("no GPU", [CPU]),
+        ("no GPU, CPU index unreachable", [CPU, DEFAULT]),
+        ("no GPU, pip mirror", [DEFAULT]),
+        ("GPU", [DEFAULT]),
+        ("no GPU, named index", [OWN]),
+    ],
+)
+def test_torch_index_suits_the_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, machine: str, tried: list[str]
+) -> None:
+    indexes = []
+
+    def pip(_: Environment, _what: str, arguments: list[str]) -> None:
+        indexes.append(arguments[2] if "--index-url" in arguments else DEFAULT)
+        if indexes == [CPU] and "unreachable" in machine:
+            raise SetupError("no route")
+
+    monkeypatch.setenv("PSYCHE_TORCH_INDEX", OWN if "named" in machine else "")
+    monkeypatch.setattr(_environment, "_pip", pip)
+    monkeypatch.setattr(_environment, "_has_gpu", lambda: machine == "GPU")
+    monkeypatch.setattr(_environment, "_has_own_package_source", lambda _: "mirror" in machine)
+    _environment._install_torch(Environment(project(tmp_path), counting_install))
+    assert indexes == tried

@@ -1,4 +1,4 @@
-"""What the README says, word for word, on machines that have only the wheel."""
+"""The README's commands, run word for word on machines that have only the wheel."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def install_wheel(folder: Path) -> Path:
-    """An environment with the package as anybody would install it, and the libraries from ours."""
+    """Install the wheel into a new environment that borrows its dependencies from ours."""
     source = folder / "source"
     shutil.copytree(ROOT / "psyche_p2p", source / "psyche_p2p")
     for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
@@ -64,7 +64,7 @@ def read_command(name: str) -> str:
 
 
 class Machine:
-    """Somebody's computer: a home, a shell that knows the wheel's commands, and a network."""
+    """A user's computer: a home directory, the wheel's commands and a network namespace."""
 
     def __init__(self, wan: Wan, number: int, folder: Path, programs: Path) -> None:
         self._wan = wan
@@ -163,7 +163,7 @@ def test_plain_join_on_a_lan_takes_one_confirmation_on_each_side(
 
 @pytest.mark.long
 @needs_namespaces
-def test_three_machines_teach_a_model_new_text(programs: Path, tmp_path: Path) -> None:
+def test_three_machines_fine_tune_a_model(programs: Path, tmp_path: Path) -> None:
     create, start = read_command("run create"), read_command("start")
     profile = PathProfile(delay_ms=5.0, up_mbit=100.0, down_mbit=100.0)
     with Wan([profile] * 3) as wan:
@@ -174,9 +174,10 @@ def test_three_machines_teach_a_model_new_text(programs: Path, tmp_path: Path) -
         train_small_model(base)
         books = first.home / "books"
         books.mkdir()
-        for path in (ROOT / "docs").glob("*.md"):
-            if path.name != "guide.md":  # which is what it is examined in
-                shutil.copy(path, books)
+        held_out = sorted((ROOT / "docs" / "how-to").glob("*.md"))
+        for path in (ROOT / "docs").rglob("*.md"):
+            if path not in held_out:
+                shutil.copy(path, books / f"{path.parent.name}-{path.name}")
         help_text = Path(sysconfig.get_path("stdlib")) / "pydoc_data" / "topics.py"
         (books / "help.txt").write_text(help_text.read_text()[:150_000])
         first.do(f"{create} --trainers 3")
@@ -187,16 +188,16 @@ def test_three_machines_teach_a_model_new_text(programs: Path, tmp_path: Path) -
                     (founder, second, third), (first, *others), strict=True
                 ):
                     assert process.wait(LIMIT_S) == 0, machine.output.read_text()[-5000:]
-    text = (ROOT / "docs" / "guide.md").read_text()
+    text = "\n".join(path.read_text() for path in held_out)
     before, after = loss_of(base, text), loss_of(others[0].find_checkpoint(), text)
     assert after < before - 0.1, f"{before:.3f} before, {after:.3f} after"
-    ends = {one.find_checkpoint().name for one in (first, *others)}
+    ends = {machine.find_checkpoint().name for machine in (first, *others)}
     assert len(ends) == 1, "all end with the same round"
     assert int(ends.pop().rpartition("-")[2]) >= ROUNDS
 
 
 def wait_for_line(machine: Machine, process: subprocess.Popen[bytes], pattern: str) -> str:
-    """What stands in the brackets of a pattern, once a machine has printed such a line."""
+    """Wait until a machine prints a line that matches; return the pattern's first group."""
     end_s = time.monotonic() + LIMIT_S
     while time.monotonic() < end_s and process.poll() is None:
         found = re.search(pattern, machine.output.read_text())

@@ -1,0 +1,75 @@
+"""Check that code and documents use the field's terms (CONTRIBUTING.md, "Vocabulary").
+
+python tools/_vocabulary.py [PATH ...]
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+_CHECKED = ("psyche_p2p", "tests", "tools", "docs", "proto", "configs")
+_SUFFIXES = (".py", ".md", ".proto", ".toml", ".js", ".html", "")
+_EXEMPT = ("psyche_p2p/wire/generated", "tools/_vocabulary.py", "tests/tools/test_vocabulary.py")
+_BANNED = {
+    r"whoever|nobody|somebody|anybody|everybody": "name the actor",
+    r"liars?": "write Byzantine peer, or attacker",
+    r"(?<!model )(?<!model's )cards?": "write GPU, or model card",
+    r"half the precision": "write bf16",
+    r"main memory": "write host memory",
+    r"(slow|fast|home) lines?": "write link or bandwidth",
+    r"mend(s|ed|ing)?|spoilt": "write repair, or corrupted",
+    r"oddest|oddness": "write anomaly score",
+}
+_TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|offline_distill|optim|train)/")
+_BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write sign update"}
+_VAGUE_OPENING = re.compile(r"(What|Whether|Who|Whom|Whose|Those|The same)\b")
+
+
+def find_violations(name: str, text: str) -> Iterator[tuple[int, str]]:
+    """Yield the line and the remedy of each violation. `name` is relative to the repository."""
+    rules = _BANNED | (_BANNED_IN_TRAINING if _TRAINING.match(name) else {})
+    patterns = {re.compile(rf"\b({words})\b"): remedy for words, remedy in rules.items()}
+    for number, line in enumerate(text.splitlines(), 1):
+        words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()  # also inside identifiers
+        for pattern, remedy in patterns.items():
+            if found := pattern.search(words):
+                yield number, f"{found[0]!r}: {remedy}"
+    if name.endswith(".py"):
+        yield from _check_python(ast.parse(text))
+
+
+def _check_python(tree: ast.Module) -> Iterator[tuple[int, str]]:
+    for node in ast.walk(tree):
+        match node:
+            case ast.Name(id="one", ctx=ast.Store()) | ast.arg(arg="one"):
+                yield node.lineno, "a variable named 'one': name what it holds"
+            case ast.Expr(value=ast.Constant(value=str(text))) if _VAGUE_OPENING.match(text):
+                yield node.lineno, "a docstring should open with its operation or its subject"
+
+
+def _list_files(places: list[Path]) -> Iterator[Path]:
+    for place in places:
+        for path in sorted(place.rglob("*")) if place.is_dir() else [place]:
+            is_exempt = path.relative_to(ROOT).as_posix().startswith(_EXEMPT)
+            if path.is_file() and path.suffix in _SUFFIXES and not is_exempt:
+                yield path
+
+
+def main() -> int:
+    named = [Path(argument).resolve() for argument in sys.argv[1:]]
+    count = 0
+    for path in _list_files(named or [*(ROOT / name for name in _CHECKED), *ROOT.glob("*.md")]):
+        name = path.relative_to(ROOT).as_posix()
+        for number, remedy in sorted(find_violations(name, path.read_text())):
+            print(f"{name}:{number}: {remedy}")
+            count += 1
+    return int(count > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
