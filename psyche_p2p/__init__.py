@@ -1,3 +1,3 @@
-"""Peer-to-peer training of transformers: agreement, exchange and bit-identical updates."""
+"""Decentralized training of transformers: BFT consensus, sign updates, bit-identical weights."""
 
 __version__ = "0.1.0"

@@ -30,7 +30,7 @@ _WIDE_SECRET_BYTES = 40
 
 @dataclass(frozen=True)
 class TlsCertificate:
-    """A certificate, its private key, and the identity's word that it is its own."""
+    """A certificate, its private key, and the identity's signature over its fingerprint."""
 
     certificate_der: bytes
     certificate_pem: bytes
@@ -40,7 +40,7 @@ class TlsCertificate:
 
 
 def make_certificate(identity: Identity, not_before_s: int, not_after_s: int) -> TlsCertificate:
-    """The identity's certificate for a span of Unix time: the same bytes for the same span."""
+    """Derive an identity's certificate for a validity period, deterministically."""
     secret = int.from_bytes(identity.derive_secret("tls-key", _WIDE_SECRET_BYTES), "big")
     private_key = ec.derive_private_key(secret % (_P256_ORDER - 1) + 1, ec.SECP256R1())
     certificate = _self_signed(identity.peer_id, private_key, not_before_s, not_after_s)
@@ -58,12 +58,12 @@ def make_certificate(identity: Identity, not_before_s: int, not_after_s: int) ->
 
 
 def certificate_fingerprint(certificate_der: bytes) -> bytes:
-    """What the identity signs and the membership records: BLAKE3 of the DER form."""
+    """Return the BLAKE3 of a DER certificate, which a peer signs and its join records."""
     return hash_bytes(certificate_der)
 
 
 def is_certificate_of(peer: PeerId, certificate_der: bytes, signature: bytes) -> bool:
-    """Whether this peer vouched for this certificate, and the certificate names this peer alone."""
+    """Return True if the peer signed this certificate and is its only subject."""
     fingerprint = certificate_fingerprint(certificate_der)
     if not verify(peer, FINGERPRINT_CONTEXT, fingerprint, signature):
         return False
@@ -96,6 +96,6 @@ def _self_signed(
 
 
 def _serial_number(peer: PeerId, not_before_s: int, not_after_s: int) -> int:
-    """Another validity is another certificate, and so needs another number."""
+    """Derive a serial number that differs for each validity period."""
     validity = f"{not_before_s} {not_after_s}".encode()
     return int.from_bytes(hash_parts("certificate-serial", peer.encode(), validity)[:16], "big") | 1

@@ -1,29 +1,29 @@
-"""The clock that pure cores never own: they are handed `now`, only their drivers read it."""
+"""The clock interface. Sans-IO cores are passed `now`; only their drivers read a clock."""
 
 from __future__ import annotations
 
 import time
 from typing import Protocol
 
-_ALSO_ASLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Goes on while a laptop sleeps, as other machines do: Linux has a clock of its own for that."""
+_SUSPEND_AWARE = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""A monotonic clock that keeps running while the machine is suspended, where there is one."""
 
 
 class Clock(Protocol):
-    """Where a driver reads the time."""
+    """A source of wall-clock and monotonic time."""
 
     def time_ms(self) -> int:
-        """Milliseconds since the Unix epoch, for what other machines will see."""
+        """Return Unix time in milliseconds, for timestamps that other machines see."""
 
     def monotonic_s(self) -> float:
-        """Seconds that never run backwards, for deadlines on this machine."""
+        """Return monotonic seconds, for local deadlines."""
 
 
 class SystemClock:
-    """The machine's own clock."""
+    """The operating system's clock."""
 
     def time_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
     def monotonic_s(self) -> float:
-        return time.clock_gettime(_ALSO_ASLEEP)
+        return time.clock_gettime(_SUSPEND_AWARE)

@@ -2,7 +2,7 @@
 
     PsycheError                what went wrong (`cause`) and what to do about it (`cure`)
     |-- LocalError             this machine: our bug, our operator, our disk
-    |   |-- ConfigError        a run configuration that means nothing
+    |   |-- ConfigError        an invalid run configuration
     |   |   `-- VersionError   a run of another protocol version
     |   |-- IdentityError      a key file that cannot be used
     |   |-- StorageError       the disk is full, read-only, or holds damaged data
@@ -27,7 +27,7 @@ from typing import Any
 
 
 class ExitCode(IntEnum):
-    """Exit codes of every command, as documented in docs/guide.md."""
+    """Exit codes of every command, as documented in docs/reference/exit-codes.md."""
 
     OK = 0
     BUG = 1
@@ -46,7 +46,7 @@ class ExitCode(IntEnum):
 
 
 class PsycheError(Exception):
-    """An error a person can read: one line that names the cause and, where known, the cure."""
+    """An error for a person to read: one line with the cause and, where known, the remedy."""
 
     exit_code: ExitCode = ExitCode.BUG
 
@@ -60,7 +60,7 @@ class PsycheError(Exception):
 
 
 class LocalError(PsycheError):
-    """Something on this machine: our bug, our operator, our disk."""
+    """A fault on this machine: a bug, an operator's mistake, or the disk."""
 
 
 class ConfigError(LocalError):
@@ -116,12 +116,12 @@ _KINDS: dict[ExitCode, type[LocalError]] = {
 
 
 def local_error(exit_code: ExitCode, cause: str, cure: str = "") -> LocalError:
-    """The error that a child process had, from what it said of it."""
+    """Rebuild the error that a child process reported."""
     return _KINDS.get(exit_code, LocalError)(cause, cure)
 
 
 def require_library(module: str, extra: str, purpose: str) -> Any:
-    """A module that only some users need; a ResourceError that says how to get it."""
+    """Import an optional dependency; raises a ResourceError that says how to install it."""
     try:
         return importlib.import_module(module)
     except ImportError as error:
@@ -137,7 +137,7 @@ class RemoteError(PsycheError):
 
 
 class WireCode(Enum):
-    """Why bytes from outside were refused. The names are protocol (docs/protocol.md)."""
+    """A reason to refuse untrusted bytes, as the protocol names it (docs/reference/protocol.md)."""
 
     TOO_LARGE = "too_large"
     MALFORMED = "malformed"
@@ -164,6 +164,6 @@ class Rejected(PsycheError):
 
 
 class Unavailable(PsycheError):
-    """Nothing is wrong here, but the other side is not there: try again."""
+    """The remote side cannot be reached for now; the caller may retry."""
 
     exit_code = ExitCode.NETWORK

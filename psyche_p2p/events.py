@@ -1,9 +1,9 @@
-"""What a peer reports about itself: one JSON object a line, in a file that others may follow.
+"""Structured events of a peer, written as JSON lines that other programs can tail.
 
     {"time_ms": 1760000000000, "event": "round_closed", "round": 3, "height": 5, ...}
 
-Whoever watches a peer (a supervisor, a terminal view, a web page) reads this and never its log,
-which is for people. A peer that cannot write its events goes on training.
+Supervisors, the terminal view and the dashboard read events and never parse the log, which is for
+people. A peer that cannot write its events keeps training.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from psyche_p2p.ids import PeerId
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """What all events share: the name that stands in the line."""
+    """The base class of events. `NAME` is the value of the JSON key `event`."""
 
     NAME: ClassVar[str] = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Started(Event):
-    """The peer listens: where, as libp2p multiaddrs that end in its id, and where for blobs."""
+    """The peer is listening, at these libp2p multiaddrs and gRPC addresses."""
 
     NAME: ClassVar[str] = "started"
     peer: PeerId
@@ -39,7 +39,7 @@ class Started(Event):
 
 @dataclass(frozen=True, slots=True)
 class RunFound(Event):
-    """The peer has the run's configuration, and its hash is the run's id."""
+    """The peer has the run's configuration, whose hash is the run id."""
 
     NAME: ClassVar[str] = "run_found"
     run_id: str
@@ -49,7 +49,7 @@ class RunFound(Event):
 
 @dataclass(frozen=True, slots=True)
 class Continued(Event):
-    """The run that is found next goes on from this peer's last one, after so many rounds."""
+    """The next run resumes from this peer's checkpoint of its last run, at `param_round`."""
 
     NAME: ClassVar[str] = "continued"
     param_round: int
@@ -67,27 +67,27 @@ class Invited(Event):
 
 @dataclass(frozen=True, slots=True)
 class MembersListed(Event):
-    """Who is in the run, as its log has it: told when an epoch begins and now and then.
+    """The run's active members, emitted at each phase change and every few rounds.
 
-    One entry a member in each of the others' tuples, in the order of `peers`.
+    All tuples have one entry per member, in the order of `peers`.
     """
 
     NAME: ClassVar[str] = "members"
     peers: tuple[PeerId, ...]
     names: tuple[str, ...]
-    """What each calls itself: anybody may take any name."""
+    """Self-chosen display names; they are not authenticated."""
     tiers: tuple[int, ...]
-    """-1 for who only witnesses."""
+    """-1 for a witness."""
     devices: tuple[str, ...]
     tokens_per_s: tuple[int, ...]
     samples: tuple[int, ...]
-    """What each trains in the newest round."""
+    """The batch size of each member in the newest round."""
     points: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseEntered(Event):
-    """The run's state entered a phase (WAITING_FOR_MEMBERS, WARMUP, TRAIN, ...)."""
+    """The run entered a phase (WAITING_FOR_MEMBERS, WARMUP, TRAIN, ...)."""
 
     NAME: ClassVar[str] = "phase"
     phase: str
@@ -97,21 +97,21 @@ class PhaseEntered(Event):
 
 @dataclass(frozen=True, slots=True)
 class RoundClosed(Event):
-    """The run's log accepted these trainers' contributions, and does without the others'."""
+    """The block log closed a round with the updates of `trainers`, and without `missed`."""
 
     NAME: ClassVar[str] = "round_closed"
     round: int
     height: int
     accepted: int
     slots: int
-    """How many contributions were asked for."""
+    """The number of updates that the round asked for."""
     trainers: tuple[PeerId, ...]
     missed: tuple[PeerId, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Trained(Event):
-    """This peer's trainer finished its batch of a round, in so many seconds of training."""
+    """This peer's trainer finished its batch of a round."""
 
     NAME: ClassVar[str] = "trained"
     round: int
@@ -124,9 +124,9 @@ class Trained(Event):
 
 @dataclass(frozen=True, slots=True)
 class ExpertLoadMeasured(Event):
-    """How many tokens the experts of a mixture had in this peer's last portion, of their mean.
+    """Tokens per MoE expert in the last micro-batch, relative to the mean.
 
-    Those of all layers in order: the idlest, then the one after each tenth, up to the busiest.
+    `loads` holds the minimum, the deciles and the maximum over the experts of all layers.
     """
 
     NAME: ClassVar[str] = "expert_load"
@@ -136,7 +136,7 @@ class ExpertLoadMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class DeviceMemoryMeasured(Event):
-    """What nobody had taken of the trainer's device when its last portion was done."""
+    """Free memory of the trainer's device after its last micro-batch."""
 
     NAME: ClassVar[str] = "device_memory"
     round: int
@@ -145,7 +145,7 @@ class DeviceMemoryMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class DistillStatsMeasured(Event):
-    """This peer learned its last portion from a teacher: `distill.stats.DistillationStats`."""
+    """The terms of the distillation loss on this peer's last micro-batch."""
 
     NAME: ClassVar[str] = "distill_stats"
     round: int
@@ -161,9 +161,9 @@ class DistillStatsMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class RolloutStatsMeasured(Event):
-    """The model answered a batch of questions for a teacher to judge: `distill.stats.AnswerStats`.
+    """The student generated a batch of on-policy rollouts for a teacher to score.
 
-    Told by a run's teacher, and by `psyche-peer distill`, where `round` counts such batches.
+    Emitted by a run's teacher, and by `psyche-peer distill`, where `round` counts such batches.
     """
 
     NAME: ClassVar[str] = "rollout_stats"
@@ -176,7 +176,7 @@ class RolloutStatsMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class Received(Event):
-    """Another trainer's update is here and was found good; the loss is what that trainer says."""
+    """Another trainer's update arrived and is valid. `loss` is that trainer's own claim."""
 
     NAME: ClassVar[str] = "received"
     round: int
@@ -189,9 +189,9 @@ class Received(Event):
 
 @dataclass(frozen=True, slots=True)
 class Attested(Event):
-    """This peer said which contributions to a round it holds and found good.
+    """This peer attested the updates of a round that it holds and has validated.
 
-    One took so long on average to get here and so long to be checked, others' only.
+    `fetch_s` and `check_s` are the mean download and validation times of other peers' updates.
     """
 
     NAME: ClassVar[str] = "attested"
@@ -204,10 +204,10 @@ class Attested(Event):
 
 @dataclass(frozen=True, slots=True)
 class Applied(Event):
-    """This peer has applied `param_round` rounds; its roots by tier, the smallest model first.
+    """This peer has applied `param_round` rounds, and reached these parameter roots.
 
-    A peer of tier 0 in a run of three tiers lists those of tiers 2, 1 and 0; one of tier 2 only
-    that of tier 2: entries of two lists at one place are roots of the same tensors.
+    Roots are listed from the smallest tier up to the peer's own. With three tiers, a tier-0 peer
+    lists tiers 2, 1 and 0, and a tier-2 peer only tier 2, so equal positions are comparable.
     """
 
     NAME: ClassVar[str] = "applied"
@@ -218,7 +218,7 @@ class Applied(Event):
 
 @dataclass(frozen=True, slots=True)
 class RootAgreed(Event):
-    """The run's log holds these roots, one a tier; zeros where nobody holds that tier."""
+    """The block log holds these parameter roots, one per tier; zeros for a lost tier."""
 
     NAME: ClassVar[str] = "root_agreed"
     param_round: int
@@ -227,7 +227,7 @@ class RootAgreed(Event):
 
 @dataclass(frozen=True, slots=True)
 class Evaluated(Event):
-    """The held-out loss of the parameters, as the model of one tier."""
+    """The held-out loss of the model at one tier."""
 
     NAME: ClassVar[str] = "evaluated"
     param_round: int
@@ -237,7 +237,7 @@ class Evaluated(Event):
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged(Event):
-    """A member came or went, as the run's log has it."""
+    """A member joined, left, or began or ended its probation, according to the block log."""
 
     NAME: ClassVar[str] = "member"
     peer: PeerId
@@ -247,7 +247,7 @@ class MemberChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class JoinRefused(Event):
-    """A peer, this one or another, asked to take part, and the run's rules do not let it."""
+    """The run's rules refused the join of this or another peer."""
 
     NAME: ClassVar[str] = "join_refused"
     peer: PeerId
@@ -256,7 +256,7 @@ class JoinRefused(Event):
 
 @dataclass(frozen=True, slots=True)
 class PeerFaulted(Event):
-    """This peer found another doing something wrong."""
+    """This peer detected misbehaviour of another peer."""
 
     NAME: ClassVar[str] = "peer_fault"
     peer: PeerId
@@ -265,21 +265,21 @@ class PeerFaulted(Event):
 
 @dataclass(frozen=True, slots=True)
 class Audited(Event):
-    """This peer did rounds of another's work again, as the run's log had drawn."""
+    """This peer re-executed rounds of another trainer for an audit."""
 
     NAME: ClassVar[str] = "audit_result"
     peer: PeerId
     first_round: int
     rounds: int
     differing: float
-    """The largest share of a round's votes that were others."""
+    """The largest fraction of signs that differed in any round."""
     verdict: Literal["pass", "fail"]
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateExcluded(Event):
-    """A round was applied without the votes of these trainers, as it is by every peer."""
+    """Aggregation excluded the updates of these trainers, as it does on every peer."""
 
     NAME: ClassVar[str] = "update_excluded"
     round: int
@@ -288,7 +288,7 @@ class UpdateExcluded(Event):
 
 @dataclass(frozen=True, slots=True)
 class Restarted(Event):
-    """A part of this peer, or all of it, began again."""
+    """The trainer process, the libp2p daemon or the whole node restarted."""
 
     NAME: ClassVar[str] = "restarted"
     what: Literal["trainer", "daemon", "node"]
@@ -297,7 +297,7 @@ class Restarted(Event):
 
 @dataclass(frozen=True, slots=True)
 class Resynced(Event):
-    """This peer took its parameters from others and checked them against the run's log."""
+    """This peer downloaded the weights from other peers and verified them against the log."""
 
     NAME: ClassVar[str] = "resynced"
     param_round: int
@@ -308,9 +308,9 @@ class Resynced(Event):
 
 @dataclass(frozen=True, slots=True)
 class WeightsDownloadProgressed(Event):
-    """So many chunks (of a MiB) of the parameters are here, and who gave how many of them.
+    """The progress of a weights download, in chunks of 1 MiB.
 
-    Those that were here before the download began, or went on, nobody is said to have given.
+    Chunks that were present before the download began or resumed are credited to no source.
     """
 
     NAME: ClassVar[str] = "weights_download_progress"
@@ -319,12 +319,12 @@ class WeightsDownloadProgressed(Event):
     chunks_total: int
     sources: tuple[PeerId, ...]
     chunks_given: tuple[int, ...]
-    """By each of `sources`; one that came twice counts for the first."""
+    """Chunks per entry of `sources`; a duplicate counts for its first sender."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diverged(Event):
-    """This peer's parameters are not those the quorum has."""
+    """This peer's parameter root differs from the quorum's."""
 
     NAME: ClassVar[str] = "diverged"
     param_round: int
@@ -334,7 +334,7 @@ class Diverged(Event):
 
 @dataclass(frozen=True, slots=True)
 class Traffic(Event):
-    """What went over this peer's network since its process started."""
+    """Network bytes of this peer since its process started."""
 
     NAME: ClassVar[str] = "traffic"
     sent_bytes: int
@@ -343,7 +343,7 @@ class Traffic(Event):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointWritten(Event):
-    """The parameters after so many rounds are in a folder, and the log vouches for them."""
+    """A checkpoint was written, and its root matches the block log."""
 
     NAME: ClassVar[str] = "checkpoint_written"
     param_round: int
@@ -352,7 +352,7 @@ class CheckpointWritten(Event):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointUploaded(Event):
-    """The checkpoint is on a hub as well; `commit` names it there."""
+    """A checkpoint was uploaded to the Hugging Face hub as `commit`."""
 
     NAME: ClassVar[str] = "checkpoint_uploaded"
     param_round: int
@@ -361,7 +361,7 @@ class CheckpointUploaded(Event):
 
 @dataclass(frozen=True, slots=True)
 class Finished(Event):
-    """The run is over, and this peer holds its last parameters."""
+    """The run is finished, and this peer holds its final weights."""
 
     NAME: ClassVar[str] = "finished"
     param_round: int
@@ -369,27 +369,27 @@ class Finished(Event):
 
 @dataclass(frozen=True, slots=True)
 class DistillProgressed(Event):
-    """How `psyche-peer distill` is doing: told every so many steps, and when a stage is over."""
+    """Progress of `psyche-peer distill`, emitted at each evaluation and after each stage."""
 
     NAME: ClassVar[str] = "distill_progress"
     stage: str
     step: int
     tokens: int
-    """That the stage has learned from."""
+    """Tokens trained on in this stage."""
     tokens_per_s: int
     loss: float
     heldout: float
     canary: float
-    """The loss of text that is nothing like the data; null if there is none."""
+    """The loss on out-of-distribution text; null if there is none."""
     expert_loads: tuple[float, ...]
-    """Of the last step, as `ExpertLoadMeasured` has them."""
+    """The expert loads of the last step, as in `expert_load`."""
     free_bytes: int
-    """As `DeviceMemoryMeasured` has them."""
+    """Free device memory, as in `device_memory`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scored(Event):
-    """The mean log-probability that a teacher gives the data that `distill` learns from."""
+    """The teacher's mean logprob on the data of `psyche-peer distill`, by span."""
 
     NAME: ClassVar[str] = "scored"
     reasoning: float
@@ -398,9 +398,9 @@ class Scored(Event):
 
 @dataclass(frozen=True, slots=True)
 class TeacherStatsMeasured(Event):
-    """What a teacher thinks of the answers of the same number, which `distill` learns from.
+    """The teacher scored the rollouts of this batch of `psyche-peer distill`.
 
-    The gaps say how much larger its log-probability of a word is than the student's, on average.
+    Each gap is the teacher's mean logprob per token minus the student's.
     """
 
     NAME: ClassVar[str] = "teacher_stats"
@@ -408,12 +408,12 @@ class TeacherStatsMeasured(Event):
     reasoning_gap: float
     answer_gap: float
     waited_s: float
-    """How long the student could not learn because they were not there."""
+    """The time that the student waited for these scores."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped(Event):
-    """The last line of a process that ended in order."""
+    """The last event of a process that shut down cleanly."""
 
     NAME: ClassVar[str] = "stopped"
     reason: str
@@ -425,35 +425,35 @@ EVENTS: dict[str, type[Event]] = {kind.NAME: kind for kind in Event.__subclasses
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """An event and when it was written."""
+    """An event with its timestamp."""
 
     time_ms: int
     event: Event
 
 
 def encode_event(time_ms: int, event: Event) -> bytes:
-    """The line of an event, its end included. JSON knows no infinities: they become null."""
+    """Encode an event as one JSON line. Non-finite floats become null."""
     values: dict[str, Any] = {"time_ms": time_ms, "event": event.NAME}
     for name, value in asdict(event).items():
-        is_odd = isinstance(value, float) and not math.isfinite(value)
-        values[name] = None if is_odd else value
+        is_non_finite = isinstance(value, float) and not math.isfinite(value)
+        values[name] = None if is_non_finite else value
     return json.dumps(values, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
 def decode_event(line: bytes) -> Recorded:
-    """The event in a line; ValueError for a line, an event or a field that is not known."""
+    """Decode a JSON line; raises ValueError for an unknown event or an invalid field."""
     values = json.loads(line)
     name = values.get("event") if isinstance(values, dict) else None
     if not isinstance(name, str) or name not in EVENTS:
         raise ValueError("not a line of an event")
     time_ms = _decode_integer(values.get("time_ms"))
-    found = {key: decode(values.get(key)) for key, decode in _decoders_of(name)}
-    return Recorded(time_ms, EVENTS[name](**found))
+    decoded = {key: decode(values.get(key)) for key, decode in _decoders_of(name)}
+    return Recorded(time_ms, EVENTS[name](**decoded))
 
 
 @cache
 def _decoders_of(name: str) -> tuple[tuple[str, Callable[[Any], Any]], ...]:
-    """How the fields of an event are read: found out once, because there are millions of lines."""
+    """Return an event's field decoders, cached because event logs have millions of lines."""
     kind = EVENTS[name]
     hints = get_type_hints(kind)
     return tuple((field.name, _decoder_of(hints[field.name])) for field in fields(kind))
@@ -463,7 +463,7 @@ def _decoder_of(hint: Any) -> Callable[[Any], Any]:
     if get_origin(hint) is tuple:
         return partial(_decode_tuple, _decoder_of(get_args(hint)[0]))
     if get_origin(hint) is Literal:
-        return partial(_decode_word, get_args(hint))
+        return partial(_decode_literal, get_args(hint))
     return {int: _decode_integer, float: _decode_number, str: _decode_text}[
         str if hint is PeerId else hint
     ]
@@ -475,7 +475,7 @@ def _decode_tuple(decode: Callable[[Any], Any], value: Any) -> tuple[Any, ...]:
     return tuple(map(decode, value))
 
 
-def _decode_word(words: tuple[str, ...], value: Any) -> Any:
+def _decode_literal(words: tuple[str, ...], value: Any) -> Any:
     if value not in words:
         raise ValueError(f"{value!r} is none of {words}")
     return value

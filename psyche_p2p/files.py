@@ -1,8 +1,8 @@
-"""Files and folders that are either the old one or the new one, never half of each.
+"""Atomic writes of files and directories: a crash leaves the old version or the new one.
 
-The new one is written beside the target, forced to disk, and put in its place by one rename; an
-existing folder is exchanged with its successor in one system call. A writer that was killed leaves
-a partial folder behind, which the next writer clears away; a lock keeps two writers apart.
+The new version is written beside the target, fsynced, and renamed into place; an existing directory
+is exchanged in one system call. The next writer removes what a killed one left, and a lock keeps
+two writers apart.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _CURES = {
     errno.ENOSPC: "free some space on that disk",
     errno.EDQUOT: "free some of your disk quota",
     errno.EFBIG: "raise the file size limit (ulimit -f)",
-    errno.EROFS: "choose a folder that can be written",
-    errno.EACCES: "choose a folder you may write, or mend its permissions",
-    errno.EPERM: "choose a folder you may write, or mend its permissions",
-    errno.ENOENT: "create the folder first",
-    errno.ENOTDIR: "choose a path whose parents are folders",
+    errno.EROFS: "choose a writable directory",
+    errno.EACCES: "choose a writable directory, or fix its permissions",
+    errno.EPERM: "choose a writable directory, or fix its permissions",
+    errno.ENOENT: "create the directory first",
+    errno.ENOTDIR: "choose a path whose parents are directories",
     errno.EEXIST: "choose another name, or move the old file away",
-    errno.EISDIR: "choose the name of a file, not of a folder",
+    errno.EISDIR: "choose the name of a file, not of a directory",
     errno.ENAMETOOLONG: "choose a shorter name",
 }
 
@@ -68,7 +68,7 @@ def write_atomically(path: Path, data: bytes, *, mode: int = 0o644, replace: boo
 
 @contextmanager
 def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
-    """A folder to fill, which becomes `target` when the block ends without an error."""
+    """Yield a directory to fill, which atomically becomes `target` unless the block raises."""
     if target.exists() and not replace:
         raise StorageError(f"{str(target)!r} exists already", "choose another name, or --replace")
     partial = target.parent / f".{target.name}.partial"
@@ -92,7 +92,7 @@ def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make a rename in this folder survive a power cut."""
+    """Fsync a directory, so that a rename in it survives a power failure."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -101,9 +101,9 @@ def sync_folder(folder: Path) -> None:
 
 
 def allow_open_files() -> None:
-    """Let this process open more files than the usual 1024, as far as the system permits.
+    """Raise the soft limit on file descriptors as far as the system permits.
 
-    A connection is one, and strangers can open a thousand: then nothing could be written any more.
+    Unauthenticated peers can open a thousand connections, which would otherwise block every write.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_OPEN_FILES)
@@ -113,7 +113,7 @@ def allow_open_files() -> None:
 
 
 def storage_error(action: str, path: Path, error: OSError | ValueError) -> StorageError:
-    """An OSError (or a NUL in a path) in our own words: what failed, why, what to do."""
+    """Translate an OSError, or the ValueError of a NUL in a path, into a StorageError."""
     reason = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
     code = error.errno if isinstance(error, OSError) else None
     is_missing = code == errno.ENOENT and action.startswith("cannot read")
@@ -122,7 +122,7 @@ def storage_error(action: str, path: Path, error: OSError | ValueError) -> Stora
 
 
 def _claim(partial: Path) -> int:
-    """Lock the partial folder and empty it of what a killed writer left."""
+    """Lock the partial directory, and remove what a killed writer left in it."""
     partial.mkdir(exist_ok=True)
     lock = os.open(partial, os.O_RDONLY | os.O_DIRECTORY)
     try:

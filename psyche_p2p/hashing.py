@@ -1,16 +1,16 @@
-"""The one hash of the system: BLAKE3, and its domain-separated form for structured input."""
+"""BLAKE3, the protocol's only hash, and its domain-separated form for structured input."""
 
 from __future__ import annotations
 
 from blake3 import blake3
 
 DIGEST_BYTES = 32
-_SHARED_BYTES = 16 << 20  # with fewer it takes longer to start threads than to do without
+_MIN_THREADED_BYTES = 16 << 20  # below this, starting threads costs more than it saves
 
 
 def hash_bytes(data: bytes | bytearray | memoryview, threads: int = 1) -> bytes:
-    """BLAKE3 of a byte string, by so many threads if it is long."""
-    return blake3(data, max_threads=threads if len(data) >= _SHARED_BYTES else 1).digest()
+    """Return the BLAKE3 digest of a byte string, using `threads` if it is long."""
+    return blake3(data, max_threads=threads if len(data) >= _MIN_THREADED_BYTES else 1).digest()
 
 
 def hash_parts(context: str, *parts: bytes) -> bytes:
@@ -19,15 +19,15 @@ def hash_parts(context: str, *parts: bytes) -> bytes:
     The context keys the hash (BLAKE3's `derive_key` mode) and every part is preceded by its length
     as eight bytes, least significant first.
     """
-    return _take_in(context, parts).digest()
+    return _absorb(context, parts).digest()
 
 
 def draw_bytes(context: str, data: bytes, length: int) -> bytes:
-    """The same of one byte string, in any length: random bytes that all peers draw alike."""
-    return _take_in(context, (data,)).digest(length)
+    """Expand `hash_parts(context, data)` into `length` deterministic pseudorandom bytes."""
+    return _absorb(context, (data,)).digest(length)
 
 
-def _take_in(context: str, parts: tuple[bytes, ...]) -> blake3:
+def _absorb(context: str, parts: tuple[bytes, ...]) -> blake3:
     hasher = blake3(derive_key_context=f"psyche-p2p/v1/{context}")
     for part in parts:
         hasher.update(len(part).to_bytes(8, "little"))

@@ -2,13 +2,13 @@
 
 A signature always belongs to a context ("envelope", "tls-certificate", ...): the signed bytes begin
 with the protocol's name and the context, so what was signed for one purpose proves nothing for
-another (docs/protocol.md, "Signatures").
+another (docs/reference/protocol.md, "Signatures").
 
-The key file is libp2p's protobuf form of an Ed25519 private key, for this user's eyes only. Its 68
+The key file is libp2p's protobuf form of an Ed25519 private key, readable only by its user. Its 68
 bytes are `PrivateKey{Type: Ed25519, Data: seed || public key}`, as libp2p's peer-id specification
 has it and the go daemon wants it. py-libp2p 0.8 parses the same protobuf but makes its key from the
 seed alone, and writes a shorter file (36 bytes) that the daemon refuses; hand it the first 32 bytes
-of Data (docs/design.md, "Identity").
+of Data (docs/internals/decisions.md, "Identity").
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from psyche_p2p.ids import (
 SEED_BYTES = 32
 KEY_FILE_BYTES = 68
 SEED_CONTEXT = "seed"
-"""Lots are drawn from signatures for this purpose: they are proofs of `vrf.py`, not Ed25519's."""
+"""The context of block seeds. Its signatures are VRF proofs (`vrf.py`), not Ed25519."""
 _SIGNING_PREFIX = b"psyche-p2p/v1 "
 _MAX_CONTEXT_BYTES = 255
 _MAX_SEEN = 4096
-_seen_good: OrderedDict[bytes, None] = OrderedDict()
-"""Signatures that were found good: the same statement comes by gossip, in a block, from others."""
+_verified: OrderedDict[bytes, None] = OrderedDict()
+"""An LRU cache of verified signatures: a statement arrives by gossip and again in a block."""
 # The points of order 1, 2, 4 and 8, in every encoding OpenSSL accepts, without the sign bit. Under
-# such a key one signature can be made to fit many messages, so it identifies nobody.
+# such a key one signature can be made to fit many messages, so it authenticates nothing.
 _SMALL_ORDER_KEYS = frozenset(
     bytes.fromhex(encoding)
     for encoding in (
@@ -104,7 +104,7 @@ class Identity:
 
 
 def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: bytes) -> bool:
-    """Whether this signer signed this message for this purpose. Never raises for bad input."""
+    """Return True if `signer` signed this message in this context. Never raises for bad input."""
     try:
         raw = public_key_from_peer_id(PeerId(signer)) if isinstance(signer, str) else signer
     except ValueError:
@@ -113,24 +113,24 @@ def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: 
         return False
     signed = _signed_bytes(context, message)
     seen = hash_bytes(raw + bytes([len(signature)]) + signature + signed)
-    if seen in _seen_good:
+    if seen in _verified:
         return True
     is_good = vrf.is_proven if context == SEED_CONTEXT else _is_signed
     if not is_good(raw, signed, signature):
         return False
-    _seen_good[seen] = None
-    while len(_seen_good) > _MAX_SEEN:
-        _seen_good.popitem(last=False)
+    _verified[seen] = None
+    while len(_verified) > _MAX_SEEN:
+        _verified.popitem(last=False)
     return True
 
 
 def count_signature_bytes(context: str) -> int:
-    """How long signatures for this purpose are."""
+    """Return the length of signatures in a context."""
     return vrf.PROOF_BYTES if context == SEED_CONTEXT else SIGNATURE_BYTES
 
 
 def is_acceptable_key(public_key: bytes) -> bool:
-    """Whether these bytes can identify a peer: 32 of them, and not a point of small order."""
+    """Return True for a 32-byte public key that is not a point of small order."""
     if len(public_key) != PUBLIC_KEY_BYTES:
         return False
     without_sign = public_key[:31] + bytes([public_key[31] & 0x7F])
@@ -167,7 +167,7 @@ def save_key(identity: Identity, path: Path) -> None:
 
 
 def load_key(path: Path) -> Identity:
-    """Read a key file that nobody else can read."""
+    """Read a key file; raises IdentityError unless only this user can read it."""
     source = f"key file {str(path)!r}"
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)

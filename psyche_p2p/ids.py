@@ -1,7 +1,7 @@
-"""Names for the things every package talks about: peers, blobs, rounds, tiers.
+"""Identifier types that all packages share: peers, hashes, rounds and tiers.
 
 A PeerId is what libp2p derives from an Ed25519 key: the base58 of an identity multihash around the
-key's protobuf form. The key can be read back out of it, so a PeerId is all one needs to check a
+key's protobuf form. The key can be read back out of it, so a PeerId is enough to verify a
 signature (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md).
 """
 
@@ -90,12 +90,12 @@ def peer_id_from_bytes(raw: bytes) -> PeerId:
 
 
 def short_id(value: str | bytes) -> str:
-    """The part of an id a person compares: the end of a PeerId, the start of a hash."""
+    """Abbreviate an id for display: the end of a PeerId, or the start of a hash."""
     return value.hex()[:10] if isinstance(value, bytes) else value[-8:]
 
 
 def base58_encode(raw: bytes) -> str:
-    """Bytes for people to copy: no two characters look alike, and a double click takes them all."""
+    """Encode bytes in base58, which has no look-alike characters and is easy to copy."""
     number = int.from_bytes(raw, "big")
     digits = []
     while number:
@@ -106,7 +106,7 @@ def base58_encode(raw: bytes) -> str:
 
 
 def base58_decode(text: str) -> bytes:
-    """What was encoded; ValueError for characters that are none. Long texts take long."""
+    """Decode base58 in quadratic time; raises ValueError for an invalid character."""
     number = 0
     for character in text:
         if character not in _BASE58_VALUE:

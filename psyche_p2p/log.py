@@ -59,7 +59,7 @@ def get_logger(name: str) -> Logger:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, for machines."""
+    """Formats a record as one JSON object."""
 
     def format(self, record: logging.LogRecord) -> str:
         entry: dict[str, Any] = {
@@ -75,7 +75,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class HumanFormatter(logging.Formatter):
-    """A line for people: time, level where it matters, event, fields."""
+    """Formats a record as one readable line: time, level if notable, message and fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [_timestamp(record).astimezone().strftime("%H:%M:%S")]
@@ -104,9 +104,9 @@ def configure_logging(
 
 
 def is_json() -> bool:
-    """Whether lines are for machines."""
+    """Return True if log lines are written as JSON."""
     handlers = logging.getLogger(_ROOT).handlers
-    return any(isinstance(one.formatter, JsonFormatter) for one in handlers)
+    return any(isinstance(handler.formatter, JsonFormatter) for handler in handlers)
 
 
 def _timestamp(record: logging.LogRecord) -> datetime:
@@ -114,7 +114,7 @@ def _timestamp(record: logging.LogRecord) -> datetime:
 
 
 def _level_name(record: logging.LogRecord) -> str:
-    """Our own names: hivemind renames WARNING for the whole process when it is imported."""
+    """Return the standard level name, because importing hivemind renames WARNING globally."""
     return _LEVEL_NAMES.get(record.levelno, record.levelname)
 
 

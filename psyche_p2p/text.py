@@ -1,4 +1,4 @@
-"""Which text from outside may be shown and agreed on; numbers for people."""
+"""Validation of untrusted text, and formatting of numbers for display."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ _UNPRINTABLE = re.compile(
     r"\ud800-\uf8ff\ufeff\ufff9-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a"
     r"\U00040000-\U000e00ff\U000e01f0-\U0010ffff]"
 )
-"""What ends a line, moves or hides other text, looks like a space, or is nobody's character."""
+"""Line breaks, bidirectional and invisible controls, space look-alikes, and private use."""
 
 
 def round_off(number: float) -> str:
-    """A number with two digits that count, and never an exponent."""
+    """Format a number with two significant digits and no exponent."""
     return f"{float(f'{number:.2g}'):,.10g}"
 
 
 def show_duration(seconds: float) -> str:
-    """In the largest unit of which there are two."""
+    """Format a duration in the largest unit of which it has at least two."""
     for size, unit in ((86400.0, "days"), (3600.0, "h"), (60.0, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -26,9 +26,9 @@ def show_duration(seconds: float) -> str:
 
 
 def is_printable(text: str) -> bool:
-    """Whether this is one line that shows what it says: the same answer on every machine.
+    """Return True if the text is one line without hidden characters, on any Python version.
 
-    Unlike `str.isprintable`, which knows more characters with every version of Python: peers would
-    disagree about a message, and so about a block.
+    `str.isprintable` follows the interpreter's Unicode version, so peers could disagree about a
+    message, and with it about a block.
     """
     return _UNPRINTABLE.search(text) is None

@@ -1,4 +1,4 @@
-"""Train a model of your own: `main` makes a program of it that is a peer.
+"""Train a custom PyTorch model: `main` turns a script into a peer for that model.
 
     class Sine(Trainable):
         ...
@@ -6,8 +6,8 @@
     if __name__ == "__main__":
         main(Sine())
 
-Then `python sine.py create --out my-run` makes a run, and `python sine.py start` and `join` are
-psyche-peer's commands, as all the others.
+`python sine.py create --out my-run` then creates a run. `start`, `join` and all other `psyche-peer`
+commands are available under the script's name.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from psyche_p2p.model.nn.custom import (
     require_same_buffers,
 )
 from psyche_p2p.node.options import CHECKPOINT_FOLDER
-from psyche_p2p.runs.folder import add_owner, make_run_folder, pin_beginning, write_run_file
+from psyche_p2p.runs.folder import add_owner, make_run_folder, pin_initial_weights, write_run_file
 from psyche_p2p.train.__main__ import run_trainer
 
 __all__ = ["Trainable", "load_trained", "main"]
@@ -43,7 +43,7 @@ _TRAIN = "train-for-a-peer"
 
 
 def main(trainable: Trainable) -> NoReturn:
-    """`psyche-peer` for this model, with a command `create` that makes a run of it."""
+    """Run the `psyche-peer` CLI for a custom model, with an extra `create` command."""
     if sys.argv[1:2] == [_TRAIN]:
         run_trainer(trainable)
     program = [sys.executable, str(Path(sys.argv[0]).resolve()), _TRAIN]
@@ -53,7 +53,7 @@ def main(trainable: Trainable) -> NoReturn:
 
 
 def load_trained(trainable: Trainable, checkpoint: Path | str) -> Any:
-    """The model with the parameters of a checkpoint that a peer wrote, ready to be used."""
+    """Return the custom model in eval mode, with the weights of a checkpoint."""
     module = trainable.make_model()
     fill_module(module, open_checkpoint(Path(checkpoint)).read_state())
     return module.eval()
@@ -61,39 +61,39 @@ def load_trained(trainable: Trainable, checkpoint: Path | str) -> Any:
 
 def _make_create(trainable: Trainable) -> click.Command:
     @click.command("create")
-    @click.option("--out", type=PATH, required=True, help="The folder to make.")
+    @click.option("--out", type=PATH, required=True, help="The run directory to create.")
     @click.option(
         "--rounds",
         type=click.IntRange(1),
         default=1000,
         show_default=True,
-        help="How long the run is.",
+        help="The number of training rounds.",
     )
     @click.option(
         "--batch-size",
         type=click.IntRange(1),
         default=32,
         show_default=True,
-        help="How many samples all trainers learn from in a round.",
+        help="The global batch size: samples per round, summed over all trainers.",
     )
     @click.option(
         "--learning-rate",
         type=click.FloatRange(0, min_open=True),
         default=0.01,
         show_default=True,
-        help="The peak.",
+        help="The peak learning rate.",
     )
     @click.option(
         "--trainers",
         type=click.IntRange(1, 256),
         default=2,
         show_default=True,
-        help="The run begins when so many machines are there. More may come later.",
+        help="The number of trainers required to start the run. More can join later.",
     )
     def create(
         out: Path, rounds: int, batch_size: int, learning_rate: float, trainers: int
     ) -> None:
-        """Make a run of this program's model; OUT/run.toml can be changed until it begins."""
+        """Create a run of this program's model. OUT/run.toml can be edited until the run starts."""
         module = trainable.make_model()
         require_same_buffers(module, trainable.make_model())
         data = DataConfig(provider="custom", sequence_length=1)
@@ -112,7 +112,7 @@ def _make_create(trainable: Trainable) -> click.Command:
         config = check_run_config(values, "the run of this program's model")
         make_run_folder(out)
         write_checkpoint(out / CHECKPOINT_FOLDER, config.model, read_module(module))
-        config = pin_beginning(config, open_checkpoint(out / CHECKPOINT_FOLDER))
+        config = pin_initial_weights(config, open_checkpoint(out / CHECKPOINT_FOLDER))
         config = add_owner(config, out)
         run_file = write_run_file(out, config)
         click.echo(f"run {config.run.name}, id {run_id(config).hex()}")

@@ -3,7 +3,7 @@
 It covers the bytes of messages, blobs and run configurations, the rules of the block log, and the
 arithmetic of local steps and aggregation, which audits re-execute. Peers of different versions
 never share a run. Every format states the number in a place that no later version may move, and
-readers check it before they parse the rest (docs/protocol.md, "Versions").
+readers check it before they parse the rest (docs/reference/protocol.md, "Versions").
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A random value that only a key's owner can compute, that all can check, and nobody can choose.
+"""A verifiable random function (VRF): ECVRF-EDWARDS25519-SHA512-TAI of RFC 9381.
 
-ECVRF-EDWARDS25519-SHA512-TAI of RFC 9381, with the keys of Ed25519 and libsodium's arithmetic. An
-ordinary signature would not do: a signer that picks its own nonce has as many as it likes.
+It uses Ed25519 keys and libsodium's arithmetic. An ordinary signature would not do for seeds: a
+signer that picks its own nonce can grind through any number of them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _multiply_base = sodium.crypto_scalarmult_ed25519_base_noclamp
 
 
 def prove(seed: bytes, message: bytes) -> bytes:
-    """The value of a message under the key of this Ed25519 seed, and then why it is that."""
+    """Return the VRF proof of a message under an Ed25519 seed: Gamma, then c and s."""
     expanded = sha512(seed).digest()
     secret = _reduce(bytes([expanded[0] & 0xF8, *expanded[1:31], expanded[31] & 0x7F | 0x40]))
     key = _multiply_base(secret)
@@ -35,7 +35,7 @@ def prove(seed: bytes, message: bytes) -> bytes:
 
 
 def is_proven(key: bytes, message: bytes, proof: bytes) -> bool:
-    """Whether the proof's value is that of this key and message; never raises for bad input."""
+    """Verify a VRF proof for a key and a message. Never raises for bad input."""
     value, rest = proof[:_POINT_BYTES], proof[_POINT_BYTES:]
     challenge, answer = rest[:_CHALLENGE_BYTES], rest[_CHALLENGE_BYTES:]
     if len(proof) != PROOF_BYTES or _reduce(answer) != answer:
@@ -50,7 +50,7 @@ def is_proven(key: bytes, message: bytes, proof: bytes) -> bool:
 
 
 def read_value(proof: bytes) -> bytes:
-    """What all good proofs of one key and message have in common: hash this, never the rest."""
+    """Return Gamma, the only part of a proof that is unique: hash this, never the rest."""
     return proof[:_POINT_BYTES]
 
 
@@ -61,7 +61,7 @@ def _hash_to_point(key: bytes, message: bytes) -> bytes:
             for _ in range(_COFACTOR_BITS):
                 point = sodium.crypto_core_ed25519_add(point, point)
             return point
-    raise AssertionError("a coin fell on one side 256 times")
+    raise AssertionError("256 hashes in a row were not on the curve")
 
 
 def _make_challenge(*points: bytes) -> bytes:
@@ -73,5 +73,5 @@ def _hash(purpose: bytes, *parts: bytes) -> bytes:
 
 
 def _reduce(number: bytes) -> bytes:
-    """Modulo the group's order; little-endian, as all numbers here."""
+    """Reduce a little-endian integer modulo the group order."""
     return sodium.crypto_core_ed25519_scalar_reduce(number.ljust(64, b"\0"))

@@ -1,4 +1,4 @@
-"""What all tests share: sample sizes, and nothing that touches the network."""
+"""Shared test set-up: sample sizes, markers, timeouts and the order of test files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ _SLOW = (
     "blobs/test_store_processes.py",
     "coordinator/test_rounds.py",
     "interop",
-    "model/test_helper.py",
     "model/test_training_curve.py",
     "net",
     "node/test_continue_network.py",
@@ -49,21 +48,21 @@ _HANGS_AFTER_S = (
     ("net/relay", 30.0),
     ("net", 60.0),
     ("interop", 60.0),
-    ("node/test_known_model_network.py", 500.0),
+    ("node/test_pretrained_network.py", 500.0),
     ("", 300.0),
 )
 """When a test that is a coroutine fails, by where it is: the first that fits."""
 
-# Started first: a file is one worker's, and whoever gets the longest last keeps all waiting.
+# Started first: one worker runs a whole file, so a long file that starts last delays all.
 # Networks, which wait, take turns with simulations, which compute.
 _LONGEST = (
     "lab/soak",
     "node/faults/test_bad_input.py",
     "sim/test_schedules.py",
-    "node/faults/test_liars.py",
-    "sim/test_newcomers.py",
+    "node/faults/test_byzantine_peers.py",
+    "sim/test_joining.py",
     "node/faults/test_faults.py",
-    "sim/test_one_liar.py",
+    "sim/test_single_attack.py",
     "sim/test_defects.py",
     "node/hostile",
     "node/faults",

@@ -1,4 +1,4 @@
-"""TLS certificates: a function of the identity, bound to it, and to nobody else."""
+"""TLS certificates are derived from an identity and bound to it alone."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def test_the_same_span_gives_the_same_certificate(alices: TlsCertificate) -> Non
     assert make_certificate(ALICE, FROM_S, UNTIL_S + 1).fingerprint != alices.fingerprint
 
 
-def test_its_only_name_is_the_peer_id(alices: TlsCertificate) -> None:
+def test_subject_is_the_peer_id(alices: TlsCertificate) -> None:
     certificate = x509.load_der_x509_certificate(alices.certificate_der)
     assert [name.value for name in certificate.subject] == [ALICE.peer_id]
     assert certificate.not_valid_before_utc.timestamp() == FROM_S
     assert certificate.not_valid_after_utc.timestamp() == UNTIL_S
 
 
-def test_it_is_its_owners_alone(alices: TlsCertificate) -> None:
+def test_certificate_is_valid_only_for_its_peer(alices: TlsCertificate) -> None:
     der, signature = alices.certificate_der, alices.signature
     assert is_certificate_of(ALICE.peer_id, der, signature)
     assert not is_certificate_of(BOB.peer_id, der, signature)

@@ -1,4 +1,4 @@
-"""The error tree: one line each, and exit codes that the guide documents."""
+"""The error tree: one line each, and documented exit codes."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def test_every_error_is_in_the_drawn_tree() -> None:
     assert [item.__name__ for item in classes if item.__name__ not in tree] == []
 
 
-def test_an_error_is_a_cause_and_a_cure() -> None:
+def test_error_text_is_cause_and_remedy() -> None:
     assert str(PsycheError("it broke")) == "it broke"
-    assert str(PsycheError("it broke", "mend it")) == "it broke; mend it"
+    assert str(PsycheError("it broke", "repair it")) == "it broke; repair it"
     assert str(WireError(WireCode.WRONG_RUN, "another run")) == "wrong_run: another run"
 
 
 def test_every_exit_code_is_documented() -> None:
-    text = (DOCS / "guide.md").read_text()
+    text = (DOCS / "reference" / "exit-codes.md").read_text()
     assert [code for code in ExitCode if f"| {code.value} | {code.name} |" not in text] == []
 
 
 def test_every_wire_code_is_documented() -> None:
-    text = (DOCS / "protocol.md").read_text()
+    text = (DOCS / "reference" / "protocol.md").read_text()
     assert [code for code in WireCode if f"`{code.value}`" not in text] == []

@@ -11,15 +11,14 @@ from psyche_p2p.hashing import hash_bytes, hash_parts
 parts_lists = st.lists(st.binary(max_size=8), max_size=4)
 
 
-def test_the_published_value_of_no_bytes() -> None:
+def test_published_digest_of_empty_input() -> None:
     """From the test vectors of https://github.com/BLAKE3-team/BLAKE3."""
     expected = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262"
     assert hash_bytes(b"").hex() == expected
 
 
-def test_several_threads_come_to_the_same() -> None:
-    """Of as many bytes as they are used for."""
-    data = bytes(hashing._SHARED_BYTES)
+def test_threaded_hash_equals_single_threaded() -> None:
+    data = bytes(hashing._MIN_THREADED_BYTES)
     assert hash_bytes(data, threads=2) == hash_bytes(data)
 
 

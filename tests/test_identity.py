@@ -33,7 +33,7 @@ def test_a_signature_fits_nothing_else(
     assert verify(identity.peer_id, other_context, other, signature) == expected
 
 
-def test_context_and_message_cannot_trade_bytes() -> None:
+def test_context_and_message_are_domain_separated() -> None:
     identity = Identity.from_seed(b"i" * 32)
     assert not verify(identity.peer_id, "ab", b"c", identity.sign("a", b"bc"))
 
@@ -53,7 +53,7 @@ def test_a_flipped_bit_of_a_signature_never_verifies() -> None:
         assert not verify(identity.peer_id, "context", b"message", bytes(flipped))
 
 
-def test_keys_of_small_order_are_nobody() -> None:
+def test_keys_of_small_order_are_refused() -> None:
     """Exactly the encodings whose point is killed by the cofactor 8, found by arithmetic here."""
     low_y = list(range(4))
     high_y = [PRIME - 1, PRIME, PRIME + 1, PRIME + 2]
@@ -71,7 +71,7 @@ def test_keys_of_small_order_are_nobody() -> None:
 
 
 def _has_small_order(y: int) -> bool:
-    """Whether there is a point with this y, and 8 times it is nothing."""
+    """Return True if a curve point has this y and its order divides 8."""
     x_squared = (y * y - 1) * pow(CURVE_D * y * y + 1, -1, PRIME) % PRIME
     x = pow(x_squared, (PRIME + 3) // 8, PRIME)
     if x * x % PRIME != x_squared:
@@ -104,7 +104,7 @@ def test_a_context_is_short_and_not_empty(context: str) -> None:
         Identity.from_seed(b"i" * 32).sign(context, b"")
 
 
-def test_secrets_do_not_show() -> None:
+def test_repr_hides_secrets() -> None:
     identity = Identity.generate()
     assert identity.seed.hex() not in repr(identity)
     assert repr(identity.seed) not in repr(identity)
@@ -112,7 +112,7 @@ def test_secrets_do_not_show() -> None:
 
 
 def test_derived_secrets_differ_by_purpose_and_peer() -> None:
-    one, two = Identity.from_seed(b"1" * 32), Identity.from_seed(b"2" * 32)
-    secrets = [who.derive_secret(purpose, 32) for who in (one, two) for purpose in ("a", "b")]
+    first, second = Identity.from_seed(b"1" * 32), Identity.from_seed(b"2" * 32)
+    secrets = [who.derive_secret(purpose, 32) for who in (first, second) for purpose in ("a", "b")]
     assert len(set(secrets)) == 4
-    assert one.derive_secret("a", 32) == secrets[0]
+    assert first.derive_secret("a", 32) == secrets[0]

@@ -40,7 +40,7 @@ def test_lines_for_people_are_one_line_each() -> None:
     assert line.endswith('WARNING peer left reason="two\\nlines" peer=12D3')
 
 
-def test_the_level_decides() -> None:
+def test_records_below_the_level_are_dropped() -> None:
     stream = io.StringIO()
     configure_logging(level=logging.WARNING, stream=stream)
     log.debug("no")

@@ -15,7 +15,7 @@ def test_what_this_python_prints_is_printable() -> None:
 
 @pytest.mark.parametrize("later", ["\u0870", "\u0cf3", "\u0378", "\U00031350", "\U0003ffff"])
 def test_no_peer_refuses_a_character_that_its_python_does_not_know_yet(later: str) -> None:
-    """The first came with Unicode 14, the second with 15; the third is nobody's yet."""
+    """The first came with Unicode 14, the second with 15; the third is unassigned."""
     said = Withdraw(epoch=0, reason=later, nonce=1)  # type: ignore[arg-type]
     assert decode(Withdraw, encode(said)) == said
     assert make_config(run={"description": later}).run.description == later
@@ -37,5 +37,5 @@ def test_no_peer_refuses_a_character_that_its_python_does_not_know_yet(later: st
         "\U000e0041",
     ],
 )
-def test_nothing_hides_or_turns_round_what_a_reader_sees(hidden: str) -> None:
+def test_invisible_and_bidirectional_controls_are_refused(hidden: str) -> None:
     assert not is_printable(f"a{hidden}b")

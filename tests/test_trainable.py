@@ -1,4 +1,4 @@
-"""The guide's example of a model of one's own: a real run of two peers, and what may not be one."""
+"""Custom models: the documented example trained by two real peers, and unsupported modules."""
 
 from __future__ import annotations
 
@@ -31,29 +31,27 @@ from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.trainable import load_trained
 
-GUIDE = Path(__file__).parent.parent / "docs" / "guide.md"
+HOW_TO = Path(__file__).parent.parent / "docs" / "how-to" / "create.md"
 ROUNDS = 40
 
 
 def read_example() -> str:
-    """The program in the guide's section."""
-    section = GUIDE.read_text().split("## A model of your own")[1].split("\nIf this is")[0]
-    lines = section.split("\n")
-    first = lines.index("    import torch")
-    return "\n".join(line[4:] for line in lines[first:])
+    """Return the example program from the how-to page."""
+    section = HOW_TO.read_text().split("## Train a custom PyTorch module")[1]
+    return section.split("```python\n")[1].split("```")[0]
 
 
-def run(*words: str | Path) -> None:
-    done = subprocess.run([sys.executable, *map(str, words)], text=True, capture_output=True)
+def run(*arguments: str | Path) -> None:
+    done = subprocess.run([sys.executable, *map(str, arguments)], text=True, capture_output=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.slow
-def test_two_peers_train_the_guides_model(tmp_path: Path) -> None:
+def test_two_peers_train_the_documented_model(tmp_path: Path) -> None:
     program, out = tmp_path / "sine.py", tmp_path / "run"
     program.write_text(read_example())
     run(program, "create", "--out", out, "--rounds", str(ROUNDS))
-    words: list[str | Path] = [
+    arguments: list[str | Path] = [
         "--config",
         out / "run.toml",
         "--checkpoint",
@@ -61,9 +59,9 @@ def test_two_peers_train_the_guides_model(tmp_path: Path) -> None:
         "--tiers",
         "0,0",
     ]
-    words += ["--program", f"{sys.executable} {program}", "--set", "rounds.cooldown_s=0.5"]
-    words += ["--keep", tmp_path / "net", "--json", tmp_path / "result.json", "--headless"]
-    run("-m", "psyche_p2p.cli.localnet", *words, "--exit-after-steps", str(ROUNDS))
+    arguments += ["--program", f"{sys.executable} {program}", "--set", "rounds.cooldown_s=0.5"]
+    arguments += ["--keep", tmp_path / "net", "--json", tmp_path / "result.json", "--headless"]
+    run("-m", "psyche_p2p.cli.localnet", *arguments, "--exit-after-steps", str(ROUNDS))
     result = json.loads((tmp_path / "result.json").read_text())
     assert result["roots_equal"], result
     assert result["rounds"] == ROUNDS
@@ -88,18 +86,18 @@ class Scalar(nn.Module):
 @pytest.mark.parametrize(
     ("part", "reason"),
     [
-        (nn.BatchNorm1d(4), "batch norms"),
+        (nn.BatchNorm1d(4), "batch norm statistics"),
         (nn.Linear(2, 2).double(), "'weight' is torch.float64"),
         (Scalar(), "'scale' has no dimension"),
     ],
     ids=["batch norm", "float64", "scalar"],
 )
-def test_what_peers_cannot_agree_on_is_refused(part: nn.Module, reason: str) -> None:
+def test_unsupported_module_is_refused(part: nn.Module, reason: str) -> None:
     with pytest.raises(ModelError, match=reason):
         describe_module(part)
 
 
-def test_what_every_peer_would_draw_for_itself_is_refused() -> None:
+def test_random_buffer_is_refused() -> None:
     def make() -> nn.Module:
         module = nn.Linear(2, 2)
         module.register_buffer("frequencies", torch.randn(4))
@@ -112,7 +110,7 @@ def test_what_every_peer_would_draw_for_itself_is_refused() -> None:
 
 
 class Dropping(Trainable):
-    """Its loss is another one every time, as long as it is trained."""
+    """A model with dropout, whose loss is random in training mode."""
 
     sample_count = 8
 
@@ -124,7 +122,7 @@ class Dropping(Trainable):
         return loss
 
 
-def test_a_model_is_measured_as_it_will_be_used() -> None:
+def test_evaluation_disables_dropout() -> None:
     trainable = Dropping()
     model = CustomModel(describe_module(trainable.make_model()), trainable)
     samples = torch.arange(8).unsqueeze(1).expand(8, 2)
@@ -133,7 +131,7 @@ def test_a_model_is_measured_as_it_will_be_used() -> None:
     assert model.module.training
 
 
-def test_another_program_is_refused() -> None:
+def test_program_with_another_model_is_refused() -> None:
     names: dict[str, Any] = {"__name__": "example"}
     exec(read_example(), names)
     config = describe_module(nn.Linear(1, 64))
@@ -141,8 +139,8 @@ def test_another_program_is_refused() -> None:
         CustomModel(config, names["Sine"]())
 
 
-def test_whoever_recounts_a_run_needs_no_program(tmp_path: Path) -> None:
-    """Or a dispute about the parameters of such a run could never be settled."""
+def test_applying_updates_does_not_need_the_custom_program(tmp_path: Path) -> None:
+    """Otherwise a dispute about a custom run's weights could never be settled."""
     module = nn.Sequential(nn.Linear(1, 4), nn.ModuleDict({"inner": nn.Linear(4, 1)}))
     values = {
         "run": {"name": "own", "total_rounds": 4},
@@ -157,15 +155,15 @@ def test_whoever_recounts_a_run_needs_no_program(tmp_path: Path) -> None:
         peer="",
         tier=0,
     )
-    with pytest.raises(ModelError, match="somebody's own"):
+    with pytest.raises(ModelError, match="trains a custom model"):
         open_training_state(setup)
     state = open_training_state(replace(setup, only_applies=True))
-    names = {name: one.shape for name, one in state.optimizer.masters.items()}
-    assert names == {name: one.shape for name, one in read_module(module).items()}
+    names = {name: tensor.shape for name, tensor in state.optimizer.masters.items()}
+    assert names == {name: tensor.shape for name, tensor in read_module(module).items()}
 
 
 def test_the_whole_module_is_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has no decoder blocks."""
+    """A custom model has no decoder layers to compile one by one."""
     compiled: list[nn.Module] = []
     monkeypatch.setattr(nn.Module, "compile", lambda module: compiled.append(module))
     config = describe_module(nn.Linear(1, 4))
@@ -174,7 +172,7 @@ def test_the_whole_module_is_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
     assert compiled == [model.module]
 
 
-def test_feed_forward_names_are_not_cut_into_tiers() -> None:
-    """Other people's decoders have the same names as ours."""
+def test_custom_ffn_is_not_sliced_into_tiers() -> None:
+    """A custom module can use the same FFN names as the built-in decoder."""
     block = nn.ModuleDict({"mlp": nn.ModuleDict({"gate_proj": nn.Linear(4, 12)})})
     assert "custom.layers.mlp.gate_proj.weight 12 4" in describe_module(block).pretrained.tensors

@@ -25,7 +25,7 @@ from psyche_p2p.net.bulk import services
 from psyche_p2p.net.transport.protocol import Misbehaviour
 from psyche_p2p.node.network import invite_code as invitation
 from psyche_p2p.node.network.find_run import describe
-from psyche_p2p.node.network.invite_code import choose_run, meet_neighbours, parse_invite_code
+from psyche_p2p.node.network.invite_code import choose_run, discover_lan_peers, parse_invite_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame
@@ -33,11 +33,11 @@ from psyche_p2p.wire.requests import RunDescription
 from tests.cli import shell
 from tests.cli.test_run_continue import write_taken
 from tests.coordinator.world import World, admit, identity, make_config, make_join
-from tests.net.builders import Told, member_client, serve_members
+from tests.net.builders import FixedDescription, member_client, serve_members
 from tests.net.test_description import ask
-from tests.node.test_find_run import ALICE, PATIENCE, PATIENT, PEOPLE, silent
-from tests.node.test_genesis import OUR_HASH, PATIENCE_S, TWO, Stage
-from tests.node.test_invitation import HOME, RUN, invited
+from tests.node.test_find_run import ALICE, LONG_LIMITS, LONG_TIMEOUTS, PEOPLE, silent
+from tests.node.test_genesis import OUR_HASH, TIMEOUT_S, TWO, Stage
+from tests.node.test_invite_code import HOME, RUN, invited
 
 NEXT = PROTOCOL_VERSION + 1
 MUST_UPDATE = (
@@ -126,13 +126,13 @@ async def test_founder_is_warned_of_a_lan_peer_of_another_version(
 ) -> None:
     announced = [[NEWER_CODE]]
 
-    async def ask_neighbours() -> list[str]:
+    async def discover_on_lan() -> list[str]:
         return announced.pop()
 
-    monkeypatch.setattr(invitation, "ask_neighbours", ask_neighbours)
-    monkeypatch.setattr(invitation, "_ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr(invitation, "discover_on_lan", discover_on_lan)
+    monkeypatch.setattr(invitation, "_LAN_QUERY_INTERVAL_S", 0.0)
     with caplog.at_level(logging.WARNING), pytest.raises(IndexError):
-        await meet_neighbours(RUN, lambda _: pytest.fail("a peer of another version was met"))
+        await discover_lan_peers(RUN, lambda _: pytest.fail("a peer of another version was met"))
     assert "another version" in caplog.text
 
 
@@ -145,26 +145,26 @@ async def test_description_with_unknown_fields_is_refused_by_its_configuration(
     changed_fields = b"\x2a\x01\xff" + b"\xa0\x06\x01"  # 5 is no offer any more, and 100 is new
     monkeypatch.setattr(services, "encode", lambda message: encode(message) + changed_fields)
     with pytest.raises(VersionError, match=MUST_UPDATE):
-        await ask(tmp_path, Told(NEWER_RUN, NEWER_DESCRIPTION), NEWER_RUN)
+        await ask(tmp_path, FixedDescription(NEWER_RUN, NEWER_DESCRIPTION), NEWER_RUN)
 
 
 async def test_peer_cannot_fake_a_mismatch(tmp_path: Path) -> None:
     with pytest.raises(Misbehaviour, match="a config whose hash differs"):
-        await ask(tmp_path, Told(RUN, NEWER_DESCRIPTION), RUN)
+        await ask(tmp_path, FixedDescription(RUN, NEWER_DESCRIPTION), RUN)
 
 
 async def test_mismatch_does_not_wait_for_a_hanging_peer(tmp_path: Path) -> None:
-    told = Told(NEWER_RUN, NEWER_DESCRIPTION)
+    told = FixedDescription(NEWER_RUN, NEWER_DESCRIPTION)
     async with (
         serve_members(
-            PEOPLE[0], tmp_path / "0", [ALICE], limits=PATIENT, make_service=silent
+            PEOPLE[0], tmp_path / "0", [ALICE], limits=LONG_LIMITS, make_service=silent
         ) as hanging,
         serve_members(PEOPLE[1], tmp_path / "1", [ALICE], described=told) as newer,
-        member_client(ALICE, PATIENCE) as client,
+        member_client(ALICE, LONG_TIMEOUTS) as client,
     ):
         asking = describe(client, [hanging.contact(), newer.contact()], NEWER_RUN)
         with pytest.raises(VersionError, match=MUST_UPDATE):
-            await asyncio.wait_for(asking, PATIENCE.stall_s / 2)
+            await asyncio.wait_for(asking, LONG_TIMEOUTS.stall_s / 2)
 
 
 # Homes and checkpoints
@@ -216,12 +216,12 @@ def test_log_admits_no_join_of_another_version(version: int, who_updates: str) -
 
 async def test_genesis_leaves_out_a_join_of_another_version(tmp_path: Path) -> None:
     first, second = Stage(1, tmp_path), Stage(2, tmp_path)
-    first.tell, second.tell = second.hear, first.hear
+    first.send, second.send = second.receive, first.receive
     newer = IdentitySigner(identity(3), run_id(TWO))
     join = replace(make_join(nonce=SystemClock().time_ms()), schema_hash=OUR_HASH)
     for founder in (first, second):
-        founder.hear(newer.seal(replace(join, protocol_version=NEXT)))
-    heads = await asyncio.wait_for(asyncio.gather(first.run(), second.run()), PATIENCE_S)
+        founder.receive(newer.seal(replace(join, protocol_version=NEXT)))
+    heads = await asyncio.wait_for(asyncio.gather(first.run(), second.run()), TIMEOUT_S)
     assert {founder.peer for founder in heads[0].genesis.founders} == {first.peer, second.peer}
     assert [refused.peer for refused in first.refused] == [newer.peer]
     assert f"speaks protocol version {NEXT}" in first.refused[0].reason

@@ -1,4 +1,4 @@
-"""One value for a key and a message, whatever the key's owner tries."""
+"""The VRF has one output per key and message, even for a malicious prover."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def cheat(first_nonce: int, shifts: int = 0) -> tuple[bytes, bytes]:
 
 
 @pytest.mark.parametrize("number", EXAMPLES)
-def test_the_examples_of_the_standard(number: int) -> None:
+def test_rfc_9381_vectors(number: int) -> None:
     seed, message, proof = map(bytes.fromhex, EXAMPLES[number])
     key = Identity.from_seed(seed).public_key
     assert vrf.prove(seed, message) == proof
@@ -71,7 +71,7 @@ def test_the_examples_of_the_standard(number: int) -> None:
 def test_a_proposer_has_many_proofs_and_one_seed() -> None:
     tried = {cheat(nonce) for nonce in (1000, 2000, 3000)}
     assert [vrf.is_proven(key, b"", proof) for key, proof in tried] == [True] * 3
-    assert len({next_seed(BlobHash(bytes(32)), SeedSignature(one)) for _, one in tried}) == 1
+    assert len({next_seed(BlobHash(bytes(32)), SeedSignature(proof)) for _, proof in tried}) == 1
 
 
 @pytest.mark.parametrize("shifts", range(1, 8))
@@ -84,8 +84,8 @@ def test_damaged_proofs_are_refused() -> None:
     proof = vrf.prove(OWNER.seed, b"")
     flipped = [proof[:at] + bytes([proof[at] ^ 1]) + proof[at + 1 :] for at in range(len(proof))]
     unreduced = proof[:48] + to_bytes(int.from_bytes(proof[48:], "little") + ORDER)
-    for one in (*flipped, unreduced, b"", bytes(80), b"\xff" * 80, proof[:-1], proof * 2):
-        assert not vrf.is_proven(OWNER.public_key, b"", one)
+    for damaged in (*flipped, unreduced, b"", bytes(80), b"\xff" * 80, proof[:-1], proof * 2):
+        assert not vrf.is_proven(OWNER.public_key, b"", damaged)
 
 
 def test_an_ordinary_signature_makes_no_seed() -> None:
