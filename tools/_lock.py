@@ -15,7 +15,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "constraints.txt"
 # Chosen by hand: everything else follows from these and setup.cfg.
-PINNED = ("torch==2.13.0",)
+# Later pymdown-extensions need Python 3.11.5, and Debian 12 has 3.11.2.
+PINNED = ("torch==2.13.0", "pymdown-extensions==12.3")
 OLDEST, NEXT = "3.10", "3.11"
 HEADER = """\
 # The versions this project is tested with, written by tools/lock; pip reads it as constraints.
