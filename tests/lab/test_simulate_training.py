@@ -68,7 +68,7 @@ def test_seed_fixes_the_secret_samples() -> None:
     def draw_places(seed: int) -> list[bytes]:
         settings = Setting(
             model=tiny_config(),
-            data=DataConfig(),
+            data=DataConfig(sequence_length=16),
             optimizer=OptimizerConfig(),
             schedule=ScheduleConfig(),
             tiers=(0, 0),

@@ -103,8 +103,8 @@ def test_round_shows_late_missing_and_refused_updates() -> None:
     history_of(PeerFaulted(THIRD, "round 0: it carries nothing"), history=history)
     assert isinstance(closed, RoundClosed)
     history_of(RoundClosed(0, 3, 2, 4, (ME, OTHER), (THIRD, ME)), time_ms=900, history=history)
-    (closed,) = history.run_history.rounds
-    assert [(work.peer, work.outcome, work.late_s) for work in closed.work] == [
+    (row,) = history.run_history.rounds
+    assert [(work.peer, work.outcome, work.late_s) for work in row.work] == [
         (ME, Outcome.ACCEPTED, 0.0),
         (OTHER, Outcome.ACCEPTED, 0.7),
         (THIRD, Outcome.REFUSED, None),
