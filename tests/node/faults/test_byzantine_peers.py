@@ -94,7 +94,7 @@ def test_peer_that_replays_old_updates_is_ejected(tmp_path: Path) -> None:
         set_attack(culprit.home, Attack.GAPS)
         network.until_ended(culprit)
         assert culprit.exit_code == ExitCode.REJECTED
-        network.until_accused(honest, culprit, "did its work from round")
+        network.until_accused(honest, culprit, "re-executed its work from round")
         network.until_changed(honest, culprit, "ejected")
         network.until_back(*honest)
         for peer in honest:
