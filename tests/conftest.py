@@ -25,7 +25,7 @@ for _name, _examples in (("fast", 20), ("default", 100), ("long", 3000)):
     )
 settings.load_profile(os.environ.get("PSYCHE_TEST_SAMPLES", "default"))
 
-# What starts daemons, processes or real training: `tools/test --fast` leaves it out.
+# Tests with daemons, subprocesses or real training: they need `tools/test --integration`.
 _SLOW = (
     "blobs/test_store_processes.py",
     "coordinator/test_rounds.py",
@@ -56,6 +56,7 @@ _HANGS_AFTER_S = (
 # Started first: one worker runs a whole file, so a long file that starts last delays all.
 # Networks, which wait, take turns with simulations, which compute.
 _LONGEST = (
+    "test_smoke.py",
     "lab/soak",
     "node/faults/test_bad_input.py",
     "sim/test_schedules.py",

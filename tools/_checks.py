@@ -22,18 +22,31 @@ STATIC_CHECKS = {
     "vocabulary": ["python", "tools/_vocabulary.py"],
 }
 _MOST_WORKERS = 4
-_MARKERS = {"fast": "not slow and not long", "default": "not long", "long": ""}
+
+
+@dataclass(frozen=True)
+class Tier:
+    """A selection of tests. Each tier includes the ones before it."""
+
+    markers: str
+    samples: str
+    """The sample sizes of property tests and simulations: a profile in tests/conftest.py."""
+
+
+UNIT = Tier("not slow and not long", "fast")
+INTEGRATION = Tier("not long", "default")
+NIGHTLY = Tier("", "long")
 
 
 def main() -> int:
     options, pytest_arguments = _parse_arguments()
-    if pytest_arguments or options.samples == "fast":
+    if pytest_arguments:  # a named test should not be deselected for being slow
         passed = [_show(_static_check(name)) for name in STATIC_CHECKS]
-        return 0 if all([*passed, _tests(options.samples, pytest_arguments)]) else 1
+        return 0 if all([*passed, _tests(options.tier or INTEGRATION, pytest_arguments)]) else 1
     with ThreadPoolExecutor(1) as beside:  # the first type check takes a minute, on one core
         checks = [beside.submit(_static_check, name) for name in STATIC_CHECKS]
         try:
-            is_tested = _tests(options.samples, [])
+            is_tested = _tests(options.tier or UNIT, [])
         except KeyboardInterrupt:
             beside.shutdown(wait=False, cancel_futures=True)
             raise
@@ -43,13 +56,16 @@ def main() -> int:
 def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         prog="tools/test",
-        description="Format, lint, types, imports, unused code, vocabulary, then tests.",
-        epilog="Other arguments go to pytest: tools/test --fast tests/wire -k envelope",
+        description="Run the static checks, the unit tests and one real three-peer network.",
+        epilog="Other arguments go to pytest and imply --integration: tools/test tests/wire -x",
+        allow_abbrev=False,
     )
-    samples = parser.add_mutually_exclusive_group()
-    samples.add_argument("--fast", dest="samples", action="store_const", const="fast")
-    samples.add_argument("--long", dest="samples", action="store_const", const="long")
-    parser.set_defaults(samples="default")
+    tiers = parser.add_mutually_exclusive_group()
+    for option, tier, meaning in (
+        ("--integration", INTEGRATION, "also real networks and faults, as in CI"),
+        ("--nightly", NIGHTLY, "also the long soak, the README's flows and full samples"),
+    ):
+        tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
     return parser.parse_known_args()
 
 
@@ -77,14 +93,15 @@ def _static_check(name: str) -> Checked:
     return Checked(ok, line if ok else f"{line}\n{result.stdout}{result.stderr}")
 
 
-def _tests(samples: str, arguments: list[str]) -> bool:
-    command = [str(BIN / "python"), "-m", "pytest", "-q", f"--hypothesis-profile={samples}"]
-    if _MARKERS[samples] and "-m" not in arguments:
-        command += ["-m", _MARKERS[samples]]
+def _tests(tier: Tier, arguments: list[str]) -> bool:
+    command = [str(BIN / "python"), "-m", "pytest", "-q", f"--hypothesis-profile={tier.samples}"]
+    if tier.markers and "-m" not in arguments:
+        command += ["-m", tier.markers]
     if not arguments:
+        command.append("--durations=10")
         # whole files, in the order of collection: fixtures of a module are made once
         command += ["-n", str(_workers()), "--dist", "loadfile", "--no-loadscope-reorder"]
-    environment = {**os.environ, "PSYCHE_TEST_SAMPLES": samples}
+    environment = {**os.environ, "PSYCHE_TEST_SAMPLES": tier.samples}
     environment.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
     result = subprocess.run([*command, *arguments], cwd=ROOT, env=environment, check=False)

@@ -1,6 +1,6 @@
 """Write the newest versions that fit setup.cfg to constraints.txt. It takes some minutes.
 
-Example: tools/lock && tools/test, and commit both
+Example: tools/lock && tools/test --integration, and commit both
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""tools/soak with real peers, for three minutes by default and for half an hour with --long."""
+"""tools/soak with real peers, for three minutes in CI and for half an hour with --nightly."""
 
 from __future__ import annotations
 
