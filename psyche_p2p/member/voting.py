@@ -232,8 +232,7 @@ class Voting:
             return False
         if self._run.witnessed[0] != opened.round:
             self._run.witnessed = (opened.round, now_ms)
-        prompt = {voter.peer for voter in state.voters if voter.silent_rounds == 0}
-        if count >= len(prompt.intersection(opened.committee)):
+        if count >= len(_select_expected_witnesses(state).intersection(opened.committee)):
             return True
         until_ms = self._run.witnessed[1] + state.usual_round_ms // _SLACK_DIVISOR
         if until_ms > now_ms:
@@ -277,3 +276,14 @@ def _halted(height: Height, reason: str) -> StorageError:
         f"a quorum decided what this peer cannot accept at height {height}: {reason}",
         "update this software, or move the run's directory away and start again",
     )
+
+
+def _select_expected_witnesses(state: State) -> set[PeerId]:
+    """Return the voters whose attestations are worth a short wait after the quorum's.
+
+    A silent voter is not, until a dead trainer would have been dropped. One that is still active
+    then may only be slow, and would be dropped if no proposer ever waited for it again.
+    """
+    limit = state.rules.max_missed_rounds
+    overdue = {voter.peer for voter in state.active_voters if voter.silent_rounds >= limit}
+    return overdue.union(voter.peer for voter in state.voters if voter.silent_rounds == 0)

@@ -11,7 +11,7 @@ from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.member.effects import AskForBlocks, Effect, Report, Send
 from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS
-from psyche_p2p.wire import Proposal, Vote, VoteStep
+from psyche_p2p.wire import Phase, Proposal, Role, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, CloseRound, EjectForVotes
 from tests.coordinator.world import World, identity, make_config, make_join
 from tests.member.follower import Follower, in_training, of_kind, published
@@ -71,6 +71,28 @@ def test_slowest_witness_gets_extra_time(world: World) -> None:
     moment_ms = world.state.usual_round_ms // 4
     assert commands_of(member.wait(moment_ms // 2)) == []
     assert commands_of(member.wait(moment_ms)) == [CloseRound]
+
+
+def test_silent_witness_gets_extra_time_again_before_it_is_dropped() -> None:
+    """Otherwise one late attestation would get a witness dropped that is always the slowest."""
+    joins = {1: make_join(), 2: make_join(), 3: make_join(), 4: make_join([Role.WITNESS])}
+    world, witness = World.start(CONFIG, joins), identity(4).peer_id
+    world.run_until(Phase.TRAIN)
+    world.dead.add(witness)
+    member = Follower(world, CONFIG, identity(1).peer_id)
+    member.start()
+    limit = CONFIG.members.max_missed_rounds
+    while world.state.closed_count < limit or proposer_of(world) != member.me:
+        member.wait(10_000)
+        member.follow()
+    assert witness in {voter.peer for voter in world.state.active_voters}
+    member.wait(10_000)
+    statements = world.statements()
+    for signed in (*statements.commitments, *statements.attestations):
+        member.receive(signed)
+    slack_ms = world.state.usual_round_ms // 4
+    assert commands_of(member.wait(slack_ms // 2)) == []
+    assert commands_of(member.wait(slack_ms)) == [CloseRound]
 
 
 def test_join_gets_a_block_during_a_long_round(world: World) -> None:
