@@ -17,6 +17,7 @@ from tests.node.living import living, write_run_file
 async def test_joining_peer_downloads_base_model_from_peers(tmp_path: Path) -> None:
     values = make_pretrained_run(tmp_path, "llama", lora=4).model_dump()
     values["model"]["pretrained"]["name"] = "missing/model"
+    values["run"]["owner"] = ""  # or only invited peers could found the run
     values["members"] |= {"init_min_members": 2, "open": True}
     values["data"]["serve_to_peers"] = True
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
