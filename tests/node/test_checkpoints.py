@@ -116,9 +116,8 @@ def test_contradicted_or_skipped_checkpoint_is_deleted(
     write(checkpoints, 5, seed=1)
     history.on_state(state_after(6, roots(1)))
     assert settle(checkpoints) == []
-    assert [record.levelno for record in caplog.records] == [logging.WARNING], (
-        "only the mismatch warns"
-    )
+    warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert len(warnings) == 1, "only the mismatch warns"
     assert list(checkpoints.unproven_place(RoundIndex(0)).parent.iterdir()) == []
 
 

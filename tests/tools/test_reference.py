@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
 
-from _reference import DIRECTORY, render_pages
+from _reference import DIRECTORY
 
 
 def test_generated_pages_match_the_code() -> None:
-    stale = [
-        name for name, text in render_pages().items() if (DIRECTORY / name).read_text() != text
-    ]
+    """Renders in a new process, because `trainable.main` adds a command to this one's CLI."""
+    program = "import json, _reference; print(json.dumps(_reference.render_pages()))"
+    pages = json.loads(subprocess.check_output([sys.executable, "-c", program]))
+    stale = [name for name, text in pages.items() if (DIRECTORY / name).read_text() != text]
     assert not stale, "run tools/generate-reference"
 
 
