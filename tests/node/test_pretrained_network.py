@@ -19,7 +19,8 @@ async def test_joining_peer_receives_pretrained_model_with_tokenizer(tmp_path: P
     values = make_pretrained_run(tmp_path, "qwen3").model_dump()
     values["run"]["total_rounds"] = 100_000
     joiner = Identity.generate()
-    values["members"]["allowlist"] = (joiner.peer_id,)
+    values["run"]["owner"] = ""  # the founder has no owner key
+    values["members"] |= {"open": True, "allowlist": (joiner.peer_id,)}
     values["checkpoint"]["every_rounds"] = 1
     values["rounds"] |= {"epoch_s": 31.0, "warmup_s": 30.0, "max_round_train_s": 30.0}
     write_run_file(check_run_config(values, "a test's configuration"), tmp_path / "run.toml")
