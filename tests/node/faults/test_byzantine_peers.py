@@ -89,7 +89,8 @@ def test_copies_and_delays_cost_little_time_and_drop_no_honest_peer(tmp_path: Pa
 
 def test_peer_that_replays_old_updates_is_ejected(tmp_path: Path) -> None:
     """Even though it skips the rounds at which audits start."""
-    with Network(tmp_path, (0, 0, 0, 1, 1), AUDITED, {4: faulty_peer()}) as network:
+    settings = (*AUDITED, "members.init_min_members=5")  # a jury needs all five to be voters
+    with Network(tmp_path, (0, 0, 0, 1, 1), settings, {4: faulty_peer()}) as network:
         *honest, culprit = network.peers
         set_attack(culprit.home, Attack.GAPS)
         network.until_ended(culprit)
