@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import click
+
+from psyche_p2p.cli.activity import show_activity
 
 
 class LazyCommand(NamedTuple):
@@ -14,6 +17,8 @@ class LazyCommand(NamedTuple):
 
     import_path: str
     summary: str
+    is_slow: bool = False
+    """True if its import loads torch, which takes long enough to be announced."""
 
 
 class LazyGroup(click.Group):
@@ -30,7 +35,8 @@ class LazyGroup(click.Group):
         if name not in self._lazy:
             return super().get_command(ctx, name)
         module, _, attribute = self._lazy[name].import_path.partition(":")
-        command: click.Command = getattr(importlib.import_module(module), attribute)
+        with show_activity("loading PyTorch") if self._lazy[name].is_slow else nullcontext():
+            command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -47,6 +47,7 @@ _COMMANDS = {
     "checkpoint": LazyCommand(
         "psyche_p2p.cli.model.checkpoint:checkpoint",
         "Create, slice, merge, export and verify checkpoints.",
+        is_slow=True,
     ),
     "print-schema-hash": LazyCommand(
         "psyche_p2p.cli.model.checkpoint:print_schema_hash",
@@ -58,10 +59,13 @@ _COMMANDS = {
     ),
     "eval": LazyCommand(
         "psyche_p2p.cli.model.inference:evaluate_checkpoint",
-        "Measure a checkpoint's held-out loss at every tier.",
+        "Measure a model's loss, beside that of its base model.",
+        is_slow=True,
     ),
     "generate": LazyCommand(
-        "psyche_p2p.cli.model.inference:generate_text", "Generate text or chat with a checkpoint."
+        "psyche_p2p.cli.model.inference:generate_text",
+        "Generate text or chat with a model.",
+        is_slow=True,
     ),
     "data": LazyCommand("psyche_p2p.cli.data:data", "Tokenize, inspect and compare training data."),
     "teacher": LazyCommand(

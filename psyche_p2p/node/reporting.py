@@ -272,4 +272,4 @@ def format_generate_command(folder: Path) -> str:
     """Return the shell command that generates text from a checkpoint."""
     is_for_chats = has_chat_template(read_tokenizer_files(folder))
     arguments = "--chat" if is_for_chats else '--prompt "Once upon a time"'
-    return f"psyche-peer generate --checkpoint {shlex.quote(str(folder))} {arguments}"
+    return f"psyche-peer generate {shlex.quote(str(folder))} {arguments}"

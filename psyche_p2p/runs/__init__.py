@@ -3,7 +3,7 @@
 - `create`: `create_run`, `create_run_from_data`
 - `resume`: `resume_from_checkpoint`
 - `audit`: `audit_run`
-- `infer`: `load_checkpoint`, `evaluate`, `generate`, `chat`
+- `infer`: `find_checkpoint`, `load_checkpoint`, `evaluate`, `generate`, `chat`
 
 Import from these modules. The package re-exports nothing, so importing it does not load torch.
 """

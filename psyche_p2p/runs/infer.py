@@ -1,12 +1,11 @@
-"""Use a checkpoint: load it, evaluate its held-out loss, generate text, and chat."""
+"""Use a model: find and load it, evaluate its loss, generate text, and chat."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice, takewhile
+from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
@@ -14,14 +13,24 @@ from torch import Tensor
 
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import Downloads, load_samples
-from psyche_p2p.data.manifest import make_manifest
-from psyche_p2p.data.prepare.encoders import ChatTemplate, load_tokenizer
-from psyche_p2p.data.samples import Samples, SampleSource, TokenSamples, load_builtin_samples
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import BatchInterval, Tier
-from psyche_p2p.model.checkpoint.base_model import find_tokenizer, load_merged
+from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, read_pieces
+from psyche_p2p.data.prepare.encoders import (
+    ChatTemplate,
+    find_bos_token,
+    load_encoder,
+    load_tokenizer,
+)
+from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
+from psyche_p2p.errors import DataError, ModelError
+from psyche_p2p.ids import Tier
+from psyche_p2p.model.checkpoint.base_model import (
+    find_base_of,
+    find_tokenizer,
+    load_merged,
+    load_quantized,
+)
 from psyche_p2p.model.checkpoint.peft import is_adapter
+from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import (
     LoadPlan,
     LoadStrategy,
@@ -30,22 +39,31 @@ from psyche_p2p.model.checkpoint.reader import (
     plan_load,
 )
 from psyche_p2p.model.nn import inference
-from psyche_p2p.model.nn.inference import Sampling, TierLoss
+from psyche_p2p.model.nn.generation import Sampling, generate_tokens
+from psyche_p2p.model.nn.inference import TierLoss
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import (
     has_chat_template,
+    is_byte_level,
     read_eos_tokens,
     read_tokenizer_files,
 )
-from psyche_p2p.node.options import TOKENS_FOLDER
+from psyche_p2p.node.options import (
+    ADAPTER_FOLDER,
+    BASE_FOLDER,
+    CHECKPOINT_FOLDER,
+    MODEL_FOLDER,
+    TOKENS_FOLDER,
+)
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.train.devices.select import choose_device
 
-_BYTE_VALUES = 256
 _BUILTIN = "builtin:stdlib"
-_EVAL_BATCH_SIZE = 8
+_MAX_SAMPLE_TOKENS = 1024
 _DEFAULT_SAMPLING = Sampling()
-OnText = Callable[[str | bytes], None]
-"""Receives text as it is generated. A byte-level model sends bytes, which need not be UTF-8."""
+OnText = Callable[[str], None]
+"""Receives text as it is generated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,29 +82,66 @@ class Generation:
     token_ids: tuple[int, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class FoundModel:
+    """A checkpoint directory, and that of the model it was trained from if that is known."""
+
+    folder: Path
+    base: Path | None = None
+
+
+def find_checkpoint(source: str, *, prefers_adapter: bool = False) -> FoundModel:
+    """Resolve a run's directory, a checkpoint, or a Hugging Face hub name, which is downloaded.
+
+    A run's directory stands for its result, and for its initial model until it has one.
+
+    Raises:
+        ModelError: There is no such model.
+    """
+    folder = find_model(source)
+    if is_adapter(folder):
+        return FoundModel(folder, find_base_of(folder))
+    results = (ADAPTER_FOLDER, MODEL_FOLDER) if prefers_adapter else (MODEL_FOLDER, ADAPTER_FOLDER)
+    result, initial = (
+        next((folder / name for name in names if (folder / name).is_dir()), None)
+        for names in (results, (CHECKPOINT_FOLDER, BASE_FOLDER))
+    )
+    return FoundModel(initial or folder) if result is None else FoundModel(result, initial)
+
+
 def load_checkpoint(
     folder: Path,
     *,
     tier: int | None = None,
     strategy: LoadStrategy = LoadStrategy.AUTO,
+    device: str = "cpu",
+    precision: BasePrecision = BasePrecision.FLOAT32,
     on_plan: Callable[[LoadPlan], None] = lambda _: None,
 ) -> LoadedModel:
-    """Load a checkpoint for inference. LoRA adapters are merged into their base model.
+    """Load a checkpoint for inference. A LoRA adapter is loaded with its base model.
 
     Args:
         folder: The checkpoint directory.
         tier: The tier to load. Default: the largest model that the checkpoint holds.
         strategy: Treat the checkpoint as a full model or as a slice, or detect which it is.
-        on_plan: Receives the resolved tier and FFN width before loading. Not called for LoRA.
+        device: auto, cpu, cuda, cuda:N or mps.
+        precision: The precision in which the weights, or an adapter's base model, are held.
+        on_plan: Receives the resolved tier and FFN width before loading a model that has tiers.
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
+        ResourceError: There is no such device.
     """
+    place, is_quantized = choose_device(device), precision is not BasePrecision.FLOAT32
+    if tier and (is_quantized or is_adapter(folder)):
+        raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
+    if is_quantized:
+        return LoadedModel(load_quantized(folder, precision, place), folder)
     if is_adapter(folder):
-        return LoadedModel(load_merged(folder), folder)
+        return LoadedModel(load_merged(folder).to(place), folder)
     plan = plan_load(open_checkpoint(folder), None if tier is None else Tier(tier), strategy)
     on_plan(plan)
-    return LoadedModel(load_model(plan), folder)
+    return LoadedModel(load_model(plan).to(place), folder)
 
 
 def evaluate(
@@ -95,35 +150,83 @@ def evaluate(
     *,
     data_dir: Path | None = None,
     allowed_hosts: tuple[str, ...] = (),
-    max_samples: int = 256,
+    max_samples: int = 32,
+    all_tiers: bool = False,
     progress: Progress = SILENT,
 ) -> list[TierLoss]:
-    """Measure the loss of every tier that a model holds.
+    """Measure a model's loss. Of chats, only the assistant's turns count.
 
     Args:
         loaded: The model.
-        data: A run file or `builtin:stdlib`, for its held-out split; or a text file, read as bytes.
+        data: A run file or `builtin:stdlib`, for its held-out split; or a file, directory or URL of
+            text or chats, which is read from its beginning.
         data_dir: The location of the run's data. Default: `tokens/` beside the run file.
         allowed_hosts: Private or redirected hosts that data may be downloaded from.
         max_samples: The maximum number of samples to evaluate.
+        all_tiers: Also measure the smaller tiers that the model holds.
         progress: Progress callbacks.
 
     Returns:
         The mean loss in nats per token for each tier, largest model first.
 
     Raises:
-        DataError: The data is invalid, or is raw text and the model is not byte-level.
+        DataError: The data is invalid, or the model has no tokenizer for it.
         ModelError: There are no samples to evaluate.
     """
-    source = str(data)
-    if data_dir is None and source.endswith(".toml"):
-        beside = Path(source).with_name(TOKENS_FOLDER)
-        data_dir = beside if beside.is_dir() else None
-    samples = _load_samples(source, data_dir, Downloads(allowed_hosts=allowed_hosts), loaded)
-    count = min(max_samples, samples.count)
-    with progress.track_steps("evaluating", -(-count // _EVAL_BATCH_SIZE)) as advance:
-        batches = _batches(samples, count)
-        return inference.evaluate(loaded.model, batches, on_batch=lambda: advance(1))
+    source, model = str(data), loaded.model
+    with progress.track_steps("reading the data", 0):
+        if source == _BUILTIN or source.endswith(".toml"):
+            downloads = Downloads(allowed_hosts=allowed_hosts)
+            samples = _open_run_data(loaded, source, data_dir, downloads)
+            count = min(max_samples, samples.heldout_count)
+            rows = [samples.heldout_samples(index, 1) for index in range(count)]
+        else:
+            rows = list(islice(_tokenize(loaded, source, progress), max_samples))
+    tiers = () if all_tiers else (model.held_tier,)
+    with progress.track_steps("evaluating", len(rows)) as advance:
+        return inference.evaluate(model, _as_batches(model, rows, advance), tiers=tiers)
+
+
+def _open_run_data(
+    loaded: LoadedModel, source: str, data_dir: Path | None, downloads: Downloads
+) -> SampleSource:
+    config = None if source == _BUILTIN else load_run_config(Path(source))
+    model = loaded.model.config
+    if (config is None or config.data.provider == "builtin") and not is_byte_level(model):
+        cause = f"the tokens of {str(loaded.folder)!r} are not bytes"
+        raise DataError(cause, "give text, or the run file of this model's run")
+    if config is None:
+        return load_builtin_samples(DataConfig(sequence_length=model.max_seq_len))
+    beside = Path(source).with_name(TOKENS_FOLDER)
+    return load_samples(
+        config, data_dir or (beside if beside.is_dir() else None), downloads=downloads
+    )
+
+
+def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[Samples]:
+    """Yield samples of one row each; every token but a document's first is predicted once."""
+    path, listing = _require_tokenizer(loaded), find_sources([source])
+    progress.report_skipped(listing.left_out)
+    encoder, bos_id = load_encoder(path, ""), find_bos_token(path)
+    length = min(loaded.model.config.max_seq_len, _MAX_SAMPLE_TOKENS)
+    for piece in read_pieces(listing.sources, Cursor(0, 0), TEXT_FIELD):
+        prefix = [bos_id] if bos_id and not piece.is_chat else []  # a chat's template adds it
+        for ids in encoder.encode_apart([piece]):
+            for start in range(0, len(ids) - 1, length - len(prefix)):
+                row = np.array([[*prefix, *ids[start : start + length + 1 - len(prefix)]]])
+                if (row[:, 1:] >= 0).any():
+                    yield row
+
+
+def _as_batches(
+    model: Transformer, rows: Sequence[Samples], advance: Callable[[int], None]
+) -> Iterator[Tensor]:
+    for row in rows:
+        if max(row.max(), ~row.min()) >= model.config.vocab_size:
+            cause = "the data has tokens outside this model's vocabulary"
+            raise DataError(cause, "give text, or the run file of this model's run")
+        yield torch.from_numpy(row).to(model.output_weight.device)
+        advance(1)
 
 
 def generate(
@@ -142,26 +245,18 @@ def generate(
         prompt: The text to continue.
         max_new_tokens: The maximum number of tokens to generate.
         sampling: The temperature, top-k, top-p and seed.
-        tokenizer: A tokenizer.json. Default: the checkpoint's, or else one token per byte.
-        on_text: Streams the output.
+        tokenizer: A tokenizer.json. Default: the checkpoint's.
+        on_text: Streams the output; the prompt comes with the first new token.
 
     Returns:
         The prompt followed by its continuation.
 
     Raises:
-        DataError: There is no tokenizer, and the model is not byte-level.
+        DataError: There is no tokenizer.
         ModelError: The prompt is empty or has tokens outside the model's vocabulary.
     """
-    path = tokenizer or find_tokenizer(loaded.folder)
-    if path is None:
-        _require_byte_tokens(loaded)
-        prompt_ids = list(prompt.encode())
-        new_ids = islice(inference.generate(loaded.model, prompt_ids, sampling), max_new_tokens)
-        return _decode_bytes(chain(prompt_ids, new_ids), on_text)
-    encoder, eos_ids = load_tokenizer(path), read_eos_tokens(read_tokenizer_files(path.parent))
-    prompt_ids = encoder.encode(prompt).ids
-    tokens = _sample(loaded, prompt_ids, sampling, max_new_tokens, eos_ids)
-    return _decode_text(encoder, chain(prompt_ids, tokens), on_text)
+    path = tokenizer or _require_tokenizer(loaded)
+    return _complete(loaded, path, prompt, sampling, max_new_tokens, on_text, is_chat=False)
 
 
 def chat(
@@ -180,98 +275,52 @@ def chat(
     Raises:
         DataError: The model has no chat template.
     """
-    path = tokenizer or find_tokenizer(loaded.folder)
-    if path is None or not has_chat_template(read_tokenizer_files(path.parent)):
+    path = tokenizer or _require_tokenizer(loaded)
+    if not has_chat_template(read_tokenizer_files(path.parent)):
         cure = "give it a text to continue: --prompt, without --chat"
         raise DataError("this model has no chat template", cure)
-    encoder, eos_ids = load_tokenizer(path), read_eos_tokens(read_tokenizer_files(path.parent))
     template, history = ChatTemplate(path.parent), []
     for message in messages:
         history.append({"role": "user", "content": message})
-        prompt_ids = encoder.encode(template.ask(history), add_special_tokens=False).ids
-        tokens = _sample(loaded, prompt_ids, sampling, max_new_tokens, eos_ids)
-        reply = _decode_text(encoder, tokens, on_text)
+        prompt = template.ask(history)
+        reply = _complete(loaded, path, prompt, sampling, max_new_tokens, on_text, is_chat=True)
         history.append({"role": "assistant", "content": reply.text})
         yield reply
 
 
-def _sample(
-    loaded: LoadedModel, prompt: list[int], sampling: Sampling, limit: int, eos_ids: Container[int]
-) -> Iterator[int]:
-    tokens = islice(inference.generate(loaded.model, prompt, sampling), limit)
-    return takewhile(lambda token: token not in eos_ids, tokens)
-
-
-def _decode_bytes(tokens: Iterable[int], on_text: OnText) -> Generation:
-    ids, text = [], bytearray()
-    for token in tokens:
-        ids.append(token)
-        if token < _BYTE_VALUES:  # higher ids are special tokens
-            text.append(token)
-            on_text(bytes([token]))
-    return Generation(text.decode(errors="replace"), tuple(ids))
-
-
-def _decode_text(tokenizer: Any, tokens: Iterable[int], on_text: OnText) -> Generation:
+def _complete(
+    loaded: LoadedModel,
+    path: Path,
+    prompt: str,
+    sampling: Sampling,
+    limit: int,
+    on_text: OnText,
+    *,
+    is_chat: bool,
+) -> Generation:
+    """Generate and stream with the tokenizer at `path`. Only a chat's reply omits the prompt."""
     from tokenizers.decoders import DecodeStream
 
-    stream, ids, text = DecodeStream(skip_special_tokens=True), [], ""
-    for token in tokens:
-        ids.append(token)
-        piece = stream.step(tokenizer, token) or ""
-        on_text(piece)
-        text += piece
-    return Generation(text, tuple(ids))
+    tokenizer, stream = load_tokenizer(path), DecodeStream(skip_special_tokens=True)
+    prompt_ids = tokenizer.encode(prompt, add_special_tokens=not is_chat).ids
+    echoed = [] if is_chat else prompt_ids
+    unsent = [stream.step(tokenizer, token) or "" for token in echoed]
+
+    def send(token: int) -> None:
+        on_text("".join([*unsent, stream.step(tokenizer, token) or ""]))
+        unsent.clear()
+
+    eos_ids = read_eos_tokens(read_tokenizer_files(path.parent))
+    ids = echoed + generate_tokens(loaded.model, prompt_ids, sampling, limit, eos_ids, send)
+    on_text("".join(unsent))
+    return Generation(tokenizer.decode(ids), tuple(ids))
 
 
-def _require_byte_tokens(loaded: LoadedModel) -> None:
-    """Raise DataError unless the model is byte-level: 256 byte tokens and a few special ones."""
-    may_be_bytes = _BYTE_VALUES <= loaded.model.config.vocab_size <= 2 * _BYTE_VALUES
-    if find_tokenizer(loaded.folder) or not may_be_bytes:
+def _require_tokenizer(loaded: LoadedModel) -> Path:
+    path = find_tokenizer(loaded.folder)
+    if path is None:
         raise DataError(
-            f"the tokens of {str(loaded.folder)!r} are not bytes",
+            f"{str(loaded.folder)!r} has no tokenizer.json",
             "to evaluate, give the run file in place of text; to generate, give --tokenizer",
         )
-
-
-@dataclass(frozen=True, slots=True)
-class _Samples:
-    """Random access to evaluation samples: `fetch(start, count)`."""
-
-    count: int
-    fetch: Callable[[int, int], Samples]
-
-
-def _load_samples(
-    source: str, data_dir: Path | None, downloads: Downloads, loaded: LoadedModel
-) -> _Samples:
-    path, length = Path(source), loaded.model.config.max_seq_len
-    if path.suffix == ".toml":
-        config = load_run_config(path)
-        if config.data.provider == "builtin":
-            _require_byte_tokens(loaded)
-        return _heldout(load_samples(config, data_dir, downloads=downloads))
-    _require_byte_tokens(loaded)
-    if source == _BUILTIN:
-        return _heldout(load_builtin_samples(DataConfig(sequence_length=length)))
-    try:
-        text = path.read_bytes()
-    except (OSError, ValueError) as error:
-        raise storage_error("cannot read", path, error) from error
-    manifest = make_manifest("bytes", [(path.name, text)])
-    tokens = np.frombuffer(text, dtype=np.uint8)
-    whole = TokenSamples(manifest, tokens, DataConfig(sequence_length=length, heldout_fraction=0))
-    return _Samples(
-        whole.train_count,
-        lambda start, count: whole.train_samples(BatchInterval(start, start + count)),
-    )
-
-
-def _heldout(samples: SampleSource) -> _Samples:
-    return _Samples(samples.heldout_count, samples.heldout_samples)
-
-
-def _batches(samples: _Samples, count: int) -> Iterator[Tensor]:
-    for start in range(0, count, _EVAL_BATCH_SIZE):
-        rows = samples.fetch(start, min(_EVAL_BATCH_SIZE, count - start))
-        yield torch.from_numpy(rows)
+    return path

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
+from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode, ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.checkpoint.base_model import merge_adapter
+from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
 from psyche_p2p.model.checkpoint.peft import is_adapter
+from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -70,10 +71,11 @@ def init(
 ) -> None:
     """Write a run's randomly initialized model, which is bit-identical on every machine."""
     config = load_run_config(config_path)
-    _print_stage(f"initializing weights of {config.run.name}")
-    state = initial_state(config.model, config.run.seed if seed is None else seed)
-    options = WriteOptions(dtype=dtype, replace=replace_old)
-    _print_written(out, write_checkpoint(out, config.model, state, options=options).param_root)
+    with show_activity(f"initializing the weights of {config.run.name}"):
+        state = initial_state(config.model, config.run.seed if seed is None else seed)
+        options = WriteOptions(dtype=dtype, replace=replace_old)
+        root = write_checkpoint(out, config.model, state, options=options).param_root
+    _print_written(out, root)
 
 
 @checkpoint.command("slice", epilog="Example: psyche-peer checkpoint slice --tier 1 nano nano-t1")
@@ -98,35 +100,37 @@ def slice_(tier: int, source: Path, out: Path, replace_old: bool) -> None:
         suffix_gate=full.suffix_gate,
         suffix_roots=(*_tree(full).suffix_roots(Tier(tier)), *suffix_roots),
     )
-    state = full.read_state(Tier(tier))
-    _print_written(out, write_checkpoint(out, full.config, state, Tier(tier), options).param_root)
+    with show_activity("slicing"):
+        state = full.read_state(Tier(tier))
+        root = write_checkpoint(out, full.config, state, Tier(tier), options).param_root
+    _print_written(out, root)
 
 
-@checkpoint.command(epilog="Example: psyche-peer checkpoint merge nano-t1 nano merged")
-@click.argument("sliced", metavar="SLICED", type=PATH)
-@click.argument("universal", metavar="UNIVERSAL", type=PATH)
+@checkpoint.command(
+    epilog="Example: psyche-peer checkpoint merge my-adapter HuggingFaceTB/SmolLM2-135M tuned"
+)
+@click.argument("sliced", metavar="PART", type=PATH)
+@click.argument("universal", metavar="MODEL")
 @click.argument("out", metavar="OUT", type=PATH)
 @_replace
-def merge(sliced: Path, universal: Path, out: Path, replace_old: bool) -> None:
-    """Merge the slice or LoRA adapters in SLICED into the model UNIVERSAL, and write OUT.
+def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
+    """Merge the LoRA adapter or slice PART into MODEL, a directory or hub name, and write OUT.
 
-    A slice replaces the weights that it holds; the remaining FFN neurons come from UNIVERSAL. LoRA
-    adapters, from a run or from peft, are merged into the weights.
+    An adapter, from a run or from peft, is merged into the weights. A slice replaces the weights
+    that it holds; the remaining FFN neurons come from MODEL.
     """
-    full = _open(universal)
-    if is_adapter(sliced):
-        config, state = merge_adapter(sliced, full)
-    else:
-        part = _open(sliced)
-        _require_slice(part, full)
-        config, state = full.config, merge_prefix(full.read_state(), part.read_state())
-    options = WriteOptions(
-        full.dtype,
-        replace=replace_old,
-        tokenizer_files=read_tokenizer_files(full.folder),
-        suffix_gate=full.suffix_gate,
-    )
-    _print_written(out, write_checkpoint(out, config, state, full.held_tier, options).param_root)
+    part = None if is_adapter(sliced) else _open(sliced)
+    with show_activity(f"looking for {universal}"):
+        folder = find_model(universal)
+    full = _open(folder)
+    with show_activity("merging"):
+        if part is None:
+            config, state = merge_adapter(sliced, full)
+        else:
+            _require_slice(part, full)
+            config, state = full.config, merge_prefix(full.read_state(), part.read_state())
+        root = write_merged(out, config, state, full, replace=replace_old)
+    _print_written(out, root)
 
 
 def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
@@ -160,11 +164,13 @@ def export(
     """
     full = _open(source)
     held = full.held_tier if tier is None else Tier(tier)
-    state = fold_gate(full.read_state(held), full.suffix_gate)
     options = WriteOptions(
         dtype=dtype, replace=replace_old, tokenizer_files=read_tokenizer_files(source), plain=True
     )
-    _print_written(out, write_checkpoint(out, full.config, state, held, options).param_root)
+    with show_activity("exporting"):
+        state = fold_gate(full.read_state(held), full.suffix_gate)
+        root = write_checkpoint(out, full.config, state, held, options).param_root
+    _print_written(out, root)
 
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint info nano --json")
@@ -299,21 +305,15 @@ def _describe(opened: Checkpoint) -> dict[str, Any]:
 
 
 def _tree(opened: Checkpoint) -> ParamTree:
-    _print_stage(f"reading {opened.folder}")
     tree = ParamTree(opened.config, opened.held_tier)
-    tree.update(opened.read_state())
+    with show_activity(f"reading {opened.folder}"):
+        tree.update(opened.read_state())
     return tree
 
 
 def _open(folder: Path) -> Checkpoint:
-    _print_stage(f"checking {folder}")
-    return open_checkpoint(folder)
-
-
-def _print_stage(text: str) -> None:
-    """Print a progress line if standard error is a terminal."""
-    if sys.stderr.isatty():
-        click.echo(f"{text} ...", err=True)
+    with show_activity(f"checking {folder}"):
+        return open_checkpoint(folder)
 
 
 def _print_written(folder: Path, root: bytes) -> None:

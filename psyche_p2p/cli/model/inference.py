@@ -1,36 +1,48 @@
-"""`psyche-peer eval` and `generate`: evaluate a checkpoint, and sample text from it."""
+"""`psyche-peer eval` and `generate`: measure a model's loss, and sample text from it."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
-from functools import partial
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import click
 
+from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
-from psyche_p2p.cli.terminal import TERMINAL
+from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
-from psyche_p2p.model.nn.inference import Sampling, TierLoss, generate
+from psyche_p2p.model.nn.generation import Sampling
+from psyche_p2p.model.nn.inference import TierLoss
+from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.runs import infer
+from psyche_p2p.runs.folder import RUN_FILE
+from psyche_p2p.runs.progress import Progress
 
 _LABEL_WIDTH = 19
 _MIN_BOX_WIDTH = 66
 _NOT_EQUAL = "\N{NOT EQUAL TO}"
 
-
-_checkpoint_options = with_options(
+_model_options = with_options(
+    click.argument("model"),
     click.option(
-        "--checkpoint",
-        "folder",
-        type=PATH,
-        required=True,
-        metavar="DIR",
-        help="The checkpoint directory.",
+        "--base",
+        metavar="MODEL",
+        help="The model to compare with.  [default: the one that the run or adapter began from]",
+    ),
+    click.option(
+        "--device", default="auto", show_default=True, help="auto, cpu, cuda, cuda:N or mps."
+    ),
+    click.option(
+        "--base-precision",
+        type=click.Choice([precision.value for precision in BasePrecision]),
+        default="float32",
+        show_default=True,
+        help="The precision in which the weights are held; int8 and nf4 are quantized.",
     ),
     click.option(
         "--matformer-tier",
@@ -49,14 +61,13 @@ _checkpoint_options = with_options(
 )
 
 
-@click.command(epilog="Example: psyche-peer eval --checkpoint nano --data configs/nano.toml")
-@_checkpoint_options
+@click.command(epilog="Example: psyche-peer eval my-run --data books/")
+@_model_options
 @click.option(
     "--data",
-    "source",
-    required=True,
     metavar="SOURCE",
-    help="The evaluation data: a run file, a text file (read whole, as bytes), or builtin:stdlib.",
+    help="Text or chats (a file, a directory or hf://datasets/OWNER/NAME); or a run file or "
+    "builtin:stdlib, for its held-out split.  [default: the run file in MODEL]",
 )
 @click.option(
     "--data-dir",
@@ -68,47 +79,40 @@ _checkpoint_options = with_options(
     "--samples",
     "max_samples",
     type=click.IntRange(min=1),
-    default=256,
+    default=32,
     show_default=True,
     help="Evaluate on at most this many samples.",
 )
+@click.option("--all-tiers", is_flag=True, help="Also measure the smaller tiers of the model.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def evaluate_checkpoint(
-    folder: Path,
-    tier: int | None,
-    strategy: str,
-    source: str,
-    data_dir: Path | None,
-    allowed_hosts: tuple[str, ...],
-    max_samples: int,
-    as_json: bool,
-) -> None:
-    """Measure the loss (nats per token) and perplexity of every tier of a checkpoint.
+def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
+    """Measure the loss (nats per token) and perplexity of MODEL, beside those of its base model.
 
-    For a run's data and for the built-in dataset, only the held-out split is used.
+    MODEL is a run's directory, a checkpoint, a LoRA adapter or a Hugging Face hub name.
     """
-    losses = infer.evaluate(
-        _load(folder, tier, strategy, is_brief=False),
-        source,
-        data_dir=data_dir,
-        allowed_hosts=allowed_hosts,
-        max_samples=max_samples,
-        progress=TERMINAL,
-    )
+    run_file = Path(args["model"]).expanduser() / RUN_FILE
+    if data is None and not run_file.exists():
+        raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
+    options = {key: args[key] for key in ("data_dir", "allowed_hosts", "max_samples", "all_tiers")}
+    progress = Progress(lambda line: click.echo(line, err=True), track_steps=_count_steps)
+    losses = {
+        role: infer.evaluate(_load(folder, args), data or run_file, progress=progress, **options)
+        for role, folder in _find_models(args).items()
+    }
     if as_json:
-        click.echo(json.dumps({"tiers": [_values(loss) for loss in losses]}))
+        click.echo(json.dumps({role: list(map(_values, rows)) for role, rows in losses.items()}))
         return
-    for loss in losses:
-        click.echo(
-            f"tier {loss.tier}: loss {loss.loss:.4f}, perplexity {loss.perplexity:.3f} "
-            f"({loss.token_count} tokens)"
-        )
+    for role, rows in losses.items():
+        for row in rows:
+            tier = f" tier {row.tier}" if row.tier or args["all_tiers"] else ""
+            click.echo(
+                f"{role + tier + ':':6} loss {row.loss:.4f}, perplexity {row.perplexity:.3f} "
+                f"({row.token_count} tokens)"
+            )
 
 
-@click.command(
-    epilog='Example: psyche-peer generate --checkpoint nano --prompt "def main(" --tokens 200'
-)
-@_checkpoint_options
+@click.command(epilog="Example: psyche-peer generate my-run --chat")
+@_model_options
 @click.option("--prompt", help="Text to continue.")
 @click.option(
     "--chat",
@@ -116,12 +120,8 @@ def evaluate_checkpoint(
     help="Apply the model's chat template and reply to --prompt. Without --prompt, chat "
     "interactively, one line per message.",
 )
-@click.option("--prompt-ids", metavar="ID,ID,...", help="Token ids to continue instead of text.")
-@click.option(
-    "--tokenizer",
-    type=PATH,
-    help="A Hugging Face tokenizer.json, if the checkpoint has none and its tokens are not bytes.",
-)
+@click.option("--compare", is_flag=True, help="Print the base model's text for --prompt first.")
+@click.option("--tokenizer", type=PATH, help="A tokenizer.json, if the checkpoint has none.")
 @click.option(
     "--tokens",
     "max_new_tokens",
@@ -152,49 +152,56 @@ def evaluate_checkpoint(
     help="The probability mass for nucleus sampling. 1 disables this.",
 )
 @click.option(
-    "--seed", type=click.IntRange(min=0), default=0, show_default=True, help="The sampling seed."
+    "--seed",
+    type=click.IntRange(0, 2**63 - 1),
+    default=0,
+    show_default=True,
+    help="The sampling seed.",
 )
-def generate_text(
-    folder: Path,
-    tier: int | None,
-    strategy: str,
-    prompt: str | None,
-    chat: bool,
-    prompt_ids: str | None,
-    tokenizer: Path | None,
-    max_new_tokens: int,
-    **sampling: Any,
-) -> None:
-    """Generate text from a checkpoint, streaming it to standard output.
+def generate_text(prompt: str | None, chat: bool, compare: bool, **args: Any) -> None:
+    """Generate text with MODEL, streaming it to standard output.
 
-    Generation stops after --tokens or at an end-of-sequence token. The same seed gives the same
-    text.
+    MODEL is a run's directory, a checkpoint, a LoRA adapter or a Hugging Face hub name. Generation
+    stops after --tokens or at an end-of-sequence token. The same seed gives the same text.
     """
-    if chat and prompt_ids is not None:
-        raise click.UsageError("--chat takes text, not --prompt-ids")
-    if not chat and (prompt is None) == (prompt_ids is None):
-        raise click.UsageError("give either --prompt or --prompt-ids, or talk to it with --chat")
-    settings = Sampling(**sampling)
-    loaded = _load(folder, tier, strategy, is_brief=True)
-    if prompt_ids is not None:
-        for token in islice(
-            generate(loaded.model, _parse_ids(prompt_ids), settings), max_new_tokens
-        ):
-            click.echo(token)
-        return
-    options: dict[str, Any] = {
-        "max_new_tokens": max_new_tokens,
-        "sampling": settings,
-        "tokenizer": tokenizer,
-        "on_text": partial(click.echo, nl=False),
-    }
-    if chat:
-        for _ in infer.chat(loaded, _read_lines() if prompt is None else [prompt], **options):
+    compare = compare or args["base"] is not None
+    if prompt is None and (compare or not chat):
+        raise click.UsageError(
+            "give a --prompt" + ("" if compare else ", or talk to it with --chat")
+        )
+    options = {key: args[key] for key in ("max_new_tokens", "tokenizer")}
+    options["sampling"] = Sampling(args["temperature"], args["top_k"], args["top_p"], args["seed"])
+    models = _find_models(args)
+    if compare and "base" not in models:
+        raise ModelError(f"the base model of {args['model']!r} is unknown", "name it with --base")
+    for role in models if compare else ["model"]:
+        if compare:
+            click.echo(f"--- {role}: {models[role]}")
+        _talk(_load(models[role], args), prompt, options, is_chat=chat)
+
+
+def _talk(
+    loaded: infer.LoadedModel, prompt: str | None, options: dict[str, Any], *, is_chat: bool
+) -> None:
+    """Stream the model's replies, with a sign of life until the first token of each."""
+    with ExitStack() as waiting:
+
+        def announced(prompts: Iterable[str]) -> Iterator[str]:
+            for text in prompts:
+                waiting.enter_context(show_activity("reading the prompt"))
+                yield text
+
+        def show(text: str) -> None:
+            waiting.close()
+            click.echo(text, nl=False)
+
+        prompts = announced(_read_lines() if prompt is None else [prompt])
+        if is_chat:
+            replies = infer.chat(loaded, prompts, on_text=show, **options)
+        else:
+            replies = (infer.generate(loaded, text, on_text=show, **options) for text in prompts)
+        for _ in replies:
             click.echo()
-        return
-    assert prompt is not None, "checked above"
-    infer.generate(loaded, prompt, **options)
-    click.echo()
 
 
 def _read_lines() -> Iterator[str]:
@@ -212,16 +219,44 @@ def _read_lines() -> Iterator[str]:
             yield line.strip()
 
 
-def _load(folder: Path, tier: int | None, strategy: str, *, is_brief: bool) -> infer.LoadedModel:
-    """Load a checkpoint and report it on stderr. A brief report omits the tiers of a full model."""
+@contextmanager
+def _count_steps(label: str, steps: int) -> Iterator[Callable[[int], None]]:
+    done = 0
+    with show_activity(label) as relabel:
 
-    def report(plan: LoadPlan) -> None:
-        if is_brief and tier is None and not plan.checkpoint.is_sliced:
-            click.echo(f"loading {folder}", err=True)
-        else:
+        def advance(count: int) -> None:
+            nonlocal done
+            done += count
+            relabel(f"{label} {done} of {steps}" if steps else label)
+
+        yield advance
+
+
+def _find_models(args: dict[str, Any]) -> dict[str, Path]:
+    """Return the directories of the base model, if it is known, and of the model."""
+    with show_activity(f"looking for {args['model']}"):
+        is_quantized = args["base_precision"] != BasePrecision.FLOAT32.value
+        found = infer.find_checkpoint(args["model"], prefers_adapter=is_quantized)
+        base = infer.find_checkpoint(args["base"]).folder if args["base"] else found.base
+    return ({} if base is None else {"base": base}) | {"model": found.folder}
+
+
+def _load(folder: Path, args: dict[str, Any]) -> infer.LoadedModel:
+    """Load a checkpoint, and summarize its tier on stderr unless it is plainly the full model."""
+    plans: list[LoadPlan] = []
+    with show_activity(f"loading {folder.name}"):
+        loaded = infer.load_checkpoint(
+            folder,
+            tier=args["tier"],
+            strategy=LoadStrategy(args["strategy"]),
+            device=args["device"],
+            precision=BasePrecision(args["base_precision"]),
+            on_plan=plans.append,
+        )
+    for plan in plans:
+        if args["tier"] is not None or plan.checkpoint.is_sliced:
             click.echo(summarize_load(plan, in_box=sys.stderr.isatty()), err=True)
-
-    return infer.load_checkpoint(folder, tier=tier, strategy=LoadStrategy(strategy), on_plan=report)
+    return loaded
 
 
 def summarize_load(plan: LoadPlan, *, in_box: bool) -> str:
@@ -278,10 +313,3 @@ def _values(loss: TierLoss) -> dict[str, float]:
         "perplexity": loss.perplexity,
         "tokens": loss.token_count,
     }
-
-
-def _parse_ids(text: str) -> list[int]:
-    try:
-        return [int(part) for part in text.split(",")]
-    except ValueError as error:
-        raise click.UsageError("--prompt-ids takes whole numbers with commas between") from error

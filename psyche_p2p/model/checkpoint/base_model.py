@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.checkpoint.manifest import digest_file
-from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name
+from psyche_p2p.ids import ParamRoot
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
+from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name, read_lora
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
-from psyche_p2p.model.nn.transformer import Transformer, model_from_state
-from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
+from psyche_p2p.model.spec.hf_names import has_other_names
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
 
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 
@@ -78,25 +84,49 @@ def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str
     return config.model_copy(update={**untie, "pretrained": pretrained}), merged
 
 
+def write_merged(
+    out: Path, config: ModelConfig, state: Mapping[str, Tensor], base: Checkpoint, *, replace: bool
+) -> ParamRoot:
+    """Write merged weights with the dtype, tier and tokenizer of `base`, and return their root."""
+    files = read_tokenizer_files(base.folder)
+    options = WriteOptions(
+        base.dtype, replace=replace, tokenizer_files=files, suffix_gate=base.suffix_gate
+    )
+    return write_checkpoint(out, config, state, base.held_tier, options).param_root
+
+
 def load_merged(folder: Path) -> Transformer:
     """Load the base model of the adapter in `folder`, with the adapter merged in."""
-    base = open_checkpoint(_find_base_of(folder))
+    base = open_checkpoint(find_base_of(folder))
     return model_from_state(*merge_adapter(folder, base))
+
+
+def load_quantized(folder: Path, precision: BasePrecision, device: torch.device) -> Transformer:
+    """Load a model, or an adapter on its base model, quantizing one tensor at a time."""
+    base = open_checkpoint(find_base_of(folder) if is_adapter(folder) else folder)
+    if base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)):
+        cause = f"{str(base.folder)!r} cannot be quantized: it is not a whole Llama-style model"
+        raise ModelError(cause, "omit --base-precision")
+    lora, stored = read_lora(folder) if is_adapter(folder) else (LoRAConfig(rank=1), {})
+    config = base.config.model_copy(update={"lora": lora, "max_tier": 0})
+    adapters = initial_state(config, 0) | stored  # an initial adapter changes nothing
+    return adapted_model(config, adapters, base.read_tensor, precision, device)
 
 
 def find_tokenizer(folder: Path) -> Path | None:
     """Return the tokenizer.json of a checkpoint or of an adapter's base model, or None."""
-    path = (_find_base_of(folder) if is_adapter(folder) else folder) / TOKENIZER_FILE
+    path = (find_base_of(folder) if is_adapter(folder) else folder) / TOKENIZER_FILE
     return path if path.exists() else None
 
 
-def _find_base_of(adapters: Path) -> Path:
-    """Prefer the copy that a peer downloaded: `RUN/base`, for `RUN/checkpoints/round-N`.
+def find_base_of(adapters: Path) -> Path:
+    """Locate an adapter's base model; `RUN/base` for `RUN/adapter` or `RUN/checkpoints/round-N`.
 
     The name in the checkpoint was chosen by the run's founder, so it starts no download.
     """
-    checkpoints = adapters.resolve().parent
-    downloaded = checkpoints.parent / "base"
-    if checkpoints.name == "checkpoints" and (downloaded / CONFIG_FILE).exists():
-        return downloaded
+    parent = adapters.resolve().parent
+    beside = (parent.parent if parent.name == "checkpoints" else parent) / "base"
+    is_of_a_run = parent.name == "checkpoints" or (adapters / MANIFEST_FILE).exists()
+    if is_of_a_run and (beside / CONFIG_FILE).exists():
+        return beside
     return locate_base(read_base_name(adapters))

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, FiniteFloat, PositiveInt, Validation
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.files import new_folder, write_atomically
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
@@ -105,6 +105,16 @@ def find_adapters(folder: Path) -> dict[str, StoredTensor]:
     """Return an adapter's tensors under their canonical names."""
     tensors = read_header(folder / _TENSORS)
     return {name.removeprefix(_PREFIX): tensor for name, tensor in tensors.items()}
+
+
+def read_lora(folder: Path) -> tuple[LoRAConfig, dict[str, Tensor]]:
+    """Read an adapter's rank, alpha and tensors. Raises ModelError unless it is plain LoRA."""
+    settings = _read_settings(folder)
+    tensors = {name: read_tensor(tensor).float() for name, tensor in find_adapters(folder).items()}
+    try:
+        return LoRAConfig(rank=settings.r, alpha=float(settings.lora_alpha)), tensors
+    except ValidationError as error:
+        raise _not_plain(folder, "its rank or alpha is out of range") from error
 
 
 def merge_lora(folder: Path, model: Transformer) -> dict[str, Tensor]:

@@ -31,7 +31,13 @@ from psyche_p2p.model.spec.hf_names import with_stored_names
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.model.spec.tokenizer_files import OWN_GENERATION, TokenizerFiles
+from psyche_p2p.model.spec.tokenizer_files import (
+    OWN_GENERATION,
+    TOKENIZER_FILE,
+    TokenizerFiles,
+    is_byte_level,
+    make_byte_tokenizer_files,
+)
 from psyche_p2p.model.spec.tokenizer_settings import GENERATION_FILE, sanitize_settings
 
 _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values()}
@@ -77,7 +83,10 @@ def write_checkpoint(
         values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
         _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
-        for name, data in sanitize_settings(options.tokenizer_files).items():
+        files = sanitize_settings(options.tokenizer_files)
+        if TOKENIZER_FILE not in files and is_byte_level(config):
+            files |= make_byte_tokenizer_files()
+        for name, data in files.items():
             (partial / name).write_bytes(data)
         can_generate = config.architecture != "custom" and not config.pretrained.config
         if can_generate and GENERATION_FILE not in options.tokenizer_files:

@@ -42,10 +42,14 @@ class HFDecoder(nn.Module):
             self.add_module(canonical_module_name(name, values), part)
         self._run = hf_model.forward  # shares the submodules registered above
 
-    def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
-        """Return the final hidden states."""
+    def select(self, view: FfnView) -> None:
+        """Make the layers run with this view from now on."""
         for ffn in self._feed_forwards:
             ffn.view = view
+
+    def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
+        """Return the final hidden states."""
+        self.select(view)
         hidden_btd: Tensor = self._run(input_ids=tokens_bt, use_cache=False).last_hidden_state
         return hidden_btd
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ TOKENIZER_FILE_NAMES = (
     "merges.txt",
     TEMPLATE_FILE,
 )
+_BYTE_VALUES = 256
 _SECTION = "file/"  # sorts before every parameter, and no parameter has a slash
 TokenizerFiles = Mapping[str, bytes]
 
@@ -50,7 +52,8 @@ def read_tokenizer_files(folder: Path) -> TokenizerFiles:
         files = {path.name: _read_file(path) for path in paths if path.exists()}
     except OSError as error:
         raise storage_error("cannot read", folder, error) from error
-    return {name: data for name, data in files.items() if data and data != OWN_GENERATION}
+    derived = (b"", OWN_GENERATION, *make_byte_tokenizer_files().values())
+    return {name: data for name, data in files.items() if data not in derived}
 
 
 def _read_file(path: Path) -> bytes:
@@ -65,6 +68,34 @@ def make_tokenizer_files(tokenizer: bytes, end_of_text: str) -> TokenizerFiles:
         settings["eos_token"] = end_of_text
     data = (json.dumps(settings, indent=2) + "\n").encode()
     return {TOKENIZER_FILE: tokenizer, TOKENIZER_SETTINGS: data}
+
+
+def is_byte_level(model: ModelConfig) -> bool:
+    """Return True if a model without a tokenizer is taken to have a token per byte."""
+    is_from_scratch = model.architecture != "custom" and not model.pretrained.config
+    return is_from_scratch and _BYTE_VALUES <= model.vocab_size <= 2 * _BYTE_VALUES
+
+
+@cache
+def make_byte_tokenizer_files() -> TokenizerFiles:
+    """Build a tokenizer whose ids are UTF-8 bytes. Every peer can, so it is never bundled."""
+    # GPT-2's byte alphabet: a visible Latin-1 character is itself, the others count up from 256
+    hidden = [
+        byte for byte in range(_BYTE_VALUES) if byte <= 32 or 127 <= byte <= 160 or byte == 173
+    ]
+    codes = {byte: _BYTE_VALUES + rank for rank, byte in enumerate(hidden)}
+    vocabulary = {chr(codes.get(byte, byte)): byte for byte in range(_BYTE_VALUES)}
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False}
+    tokenizer = {
+        "version": "1.0",
+        "added_tokens": [],
+        "pre_tokenizer": byte_level,
+        "decoder": byte_level,
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+    }
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "clean_up_tokenization_spaces": False}
+    values = {TOKENIZER_FILE: tokenizer, TOKENIZER_SETTINGS: settings}
+    return {name: json.dumps(value).encode() for name, value in values.items()}
 
 
 def has_chat_template(files: TokenizerFiles) -> bool:

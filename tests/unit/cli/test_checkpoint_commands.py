@@ -11,6 +11,7 @@ import pytest
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.prepare.encoders import load_tokenizer
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.cli.shell import run
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 from tests.support.paths import ROOT
@@ -157,30 +158,59 @@ def test_schema_diff_names_the_field(shell: Shell, nano: Path, tmp_path: Path) -
     assert shown["differences"] == [{"field": "config.max_seq_len", "a": "128", "b": "256"}]
 
 
-def test_eval_measures_every_tier(shell: Shell, nano: Path, tmp_path: Path) -> None:
-    shown = shell.json("eval", "--checkpoint", nano, "--data", NANO, "--samples", 3)
-    assert [row["tier"] for row in shown["tiers"]] == [0, 1, 2]
-    for row in shown["tiers"]:
+def test_eval_measures_the_loaded_tier_or_all(shell: Shell, nano: Path, tmp_path: Path) -> None:
+    shown = shell.json("eval", nano, "--data", NANO, "--samples", 3, "--all-tiers")
+    assert [row["tier"] for row in shown["model"]] == [0, 1, 2]
+    for row in shown["model"]:
         assert row["loss"] == pytest.approx(5.55, abs=0.15)  # untrained: about log 256
         assert row["tokens"] == 3 * 128
-    assert "FFN width:         512 / 512 (100%)" in shell.error
+    assert "FFN width" not in shell.error
     text = tmp_path / "text.txt"
     text.write_text("print('hello')\n" * 40)
-    of_slice = shell("eval", "--checkpoint", f"{nano}-t1", "--data", text)
-    assert of_slice.startswith("tier 1: loss 5.")
-    assert "(512 tokens)" in of_slice
+    (line,) = shell("eval", f"{nano}-t1", "--data", text).splitlines()
+    assert line.startswith("model tier 1: loss 5.")
+    assert "(599 tokens)" in line
+    assert "FFN width:         256 / 256 (100%)" in shell.error
 
 
 def test_eval_refuses_too_little_text(shell: Shell, nano: Path, tmp_path: Path) -> None:
-    (tmp_path / "text.txt").write_text("short")
-    shell("eval", "--checkpoint", nano, "--data", tmp_path / "text.txt", code=9)
-    assert "5 tokens are too few" in shell.error
+    (tmp_path / "text.txt").write_text("a")
+    shell("eval", nano, "--data", tmp_path / "text.txt", code=8)
+    assert "nothing to evaluate on" in shell.error
+    shell("eval", nano, code=2)
+    assert "give a text with --data" in shell.error
+
+
+def test_run_directory_shows_its_result_beside_its_initial_model(
+    shell: Shell, nano: Path, tmp_path: Path
+) -> None:
+    run_folder, prompt = tmp_path / "run", ("--prompt", "def ", "--tokens", 5)
+    shell("run", "create", "nano", "--out", run_folder)
+    before = shell.json("eval", run_folder, "--samples", 1)
+    initial = shell("generate", run_folder, *prompt)
+    shell("generate", run_folder, *prompt, "--compare", code=8)
+    (run_folder / "model").symlink_to(nano)
+    after = shell.json("eval", run_folder, "--samples", 1)
+    assert after["base"] == before["model"] != after["model"]
+    result = shell("generate", nano, *prompt)
+    assert shell("generate", run_folder, *prompt, "--compare") == (
+        f"--- base: {run_folder}/checkpoint\n{initial}--- model: {run_folder}/model\n{result}"
+    )
+
+
+def test_byte_level_checkpoint_has_a_tokenizer_that_no_run_pins(nano: Path) -> None:
+    from transformers import AutoTokenizer  # takes seconds
+
+    tokenizer, text = AutoTokenizer.from_pretrained(nano), "".join(map(chr, range(700))) + " ☃ ."
+    assert tokenizer(text)["input_ids"] == list(text.encode())
+    assert tokenizer.decode(list(text.encode())) == text
+    assert read_tokenizer_files(nano) == {}
 
 
 def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
-    base = ["generate", "--checkpoint", nano, "--prompt-ids", "1,2,3", "--tokens", "6"]
+    base = ["generate", nano, "--prompt", "def ", "--tokens", "20"]
     first = shell(*base, "--seed", 1)
-    assert len(first.split()) == 6
+    assert first.startswith("def ")
     assert shell(*base, "--seed", 1) == first
     assert shell(*base, "--seed", 2) != first
     greedy = [*base, "--temperature", "0", "--seed"]
@@ -190,12 +220,11 @@ def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
-        ([], 2, "give either --prompt or --prompt-ids"),
-        (["--chat", "--prompt-ids", "1"], 2, "--chat takes text"),
+        ([], 2, "give a --prompt, or"),
+        (["--chat", "--compare"], 2, "give a --prompt"),
         (["--chat"], 9, "this model has no chat template; give it a text to continue"),
         (["--prompt", ""], 8, "the prompt is empty"),
-        (["--prompt-ids", "1,x"], 2, "whole numbers"),
-        (["--prompt-ids", "256"], 8, "token 256 is not below this model's vocabulary of 256"),
+        (["--prompt", "a", "--device", "tpu"], 10, "there is no device"),
         (["--prompt", "a", "--top-p", "0"], 8, "cannot sample with"),
         (["--prompt", "a", "--temperature", "nan"], 8, "cannot sample with"),
     ],
@@ -203,7 +232,7 @@ def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
 def test_generate_refuses_invalid_options(
     shell: Shell, nano: Path, options: list[str], code: int, message: str
 ) -> None:
-    shell("generate", "--checkpoint", nano, *options, code=code)
+    shell("generate", nano, *options, code=code)
     assert message in shell.error
 
 
@@ -224,23 +253,23 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     checkpoint = tmp_path / "run" / "checkpoint"
     made = load_run_config(tmp_path / "run" / "run.toml")
     assert made.resume.param_root, "joining peers get the tokenizer from the first peer"
-    said = shell("generate", "--checkpoint", checkpoint, "--prompt", "Würde", "--tokens", 5)
+    said = shell("generate", checkpoint, "--prompt", "Würde", "--tokens", 5)
     assert said.startswith("Würde")
-    shell("generate", "--checkpoint", checkpoint, "--chat", "--prompt", "Würde", code=9)
+    shell("generate", checkpoint, "--chat", "--prompt", "Würde", code=9)
     assert "has no chat template" in shell.error
     (checkpoint / "psyche.json").unlink()  # or it would notice that a template comes
     settings = json.loads((checkpoint / "tokenizer_config.json").read_text())
     template = "{% for message in messages %}{{ message.content }}{% endfor %}"
     changed = json.dumps(settings | {"chat_template": template})
     (checkpoint / "tokenizer_config.json").write_text(changed)
-    words = ["generate", "--checkpoint", checkpoint, "--prompt", "Würde"]
+    words = ["generate", checkpoint, "--prompt", "Würde"]
     assert not shell(*words, "--chat", "--tokens", 5).startswith("Würde"), "only the answer"
     typed = io.StringIO("Die\n\nWürde\n")
     monkeypatch.setattr("sys.stdin", typed)
-    answers = shell(*words[:3], "--chat", "--tokens", 1, "--temperature", 0).splitlines()
+    answers = shell(*words[:2], "--chat", "--tokens", 1, "--temperature", 0).splitlines()
     assert len(answers) == 2
     both = f"Die{answers[0]}Würde"
-    asked = shell(*words[:3], "--chat", "--prompt", both, "--tokens", 1, "--temperature", 0)
+    asked = shell(*words[:2], "--chat", "--prompt", both, "--tokens", 1, "--temperature", 0)
     assert asked.splitlines() == answers[1:], "it remembers what was said"
     (checkpoint / "generation_config.json").write_text(json.dumps({"eos_token_id": [*range(600)]}))
     assert shell(*words).strip() == "Würde", "whatever the model says is its end"
@@ -251,7 +280,7 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     assert theirs.eos_token == "<|endoftext|>"
     plain = tmp_path / "plain"
     shell("checkpoint", "init", "--config", run_file, "--out", plain)
-    words = ["generate", "--checkpoint", plain, "--prompt", "Die", "--tokens", 1]
+    words = ["generate", plain, "--prompt", "Die", "--tokens", 1]
     shell(*words, code=9)
     assert "--tokenizer" in shell.error
     assert shell(*words, "--tokenizer", tokenizer).startswith("Die")

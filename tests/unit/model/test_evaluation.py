@@ -19,9 +19,7 @@ from tests.unit.model.test_transformer import random_tokens, shaken_model
 def test_every_held_tier_is_measured_over_all_tokens() -> None:
     model = shaken_model(tiny_config(), 1)
     tokens_bt = random_tokens(model.config, 5, 17)
-    seen: list[int] = []
-    losses = evaluate(model, torch.split(tokens_bt, 2), on_batch=lambda: seen.append(1))
-    assert len(seen) == 3
+    losses = evaluate(model, torch.split(tokens_bt, 2))
     assert [loss.tier for loss in losses] == [0, 1, 2]
     for loss in losses:
         with torch.no_grad():

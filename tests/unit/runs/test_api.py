@@ -23,7 +23,7 @@ def test_created_run_can_be_evaluated_and_sampled(
     assert messages == ["initializing weights"]
 
     model = load_checkpoint(tmp_path / "run" / "checkpoint")
-    losses = evaluate(model, run.run_file, max_samples=2)
+    losses = evaluate(model, run.run_file, max_samples=2, all_tiers=True)
     assert [result.tier for result in losses] == [0, 1, 2]
     assert losses[0].loss == pytest.approx(math.log(256), abs=0.3)
 

@@ -12,6 +12,7 @@ BENCHMARKS = {
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Time to compute, encode, decode and apply a sign update.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
+    "generate": "Speed of generation against transformers, and the longest silence of a command.",
     "harm": "Held-out loss increase from model poisoning, on a real network.",
     "join": "Download speed of 400 MB of weights for a joining peer.",
     "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",

@@ -96,7 +96,7 @@ def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> Non
     (place / "of another network").mkdir(parents=True)
     result, _ = localnet(tmp_path, "--tiers", "1,0,1", "--exit-after-steps", "12")
     assert [path.read_text() for path in place.iterdir()] == ["by peer1 in 12 rounds"]
-    assert f"psyche-peer generate --checkpoint {place} " in result.stdout.splitlines()[-1]
+    assert f"psyche-peer generate {place} " in result.stdout.splitlines()[-1]
 
 
 def test_witnesses_vote_because_the_configuration_names_them(tmp_path: Path) -> None:

@@ -1,0 +1,142 @@
+"""Text generation by transformers' `generate`, with its KV cache, on a model's own modules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p.errors import ModelError
+from psyche_p2p.model.nn.feed_forward import FfnView
+from psyche_p2p.model.nn.hf_decoder import HFDecoder, build_hf_model, read_hf_config
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.hf_names import with_hf_names
+from psyche_p2p.model.spec.tiers import tier_width
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """Sampling settings. Temperature 0 is greedy decoding; top_k 0 and top_p 1 are off."""
+
+    temperature: float = 0.8
+    top_k: int = 0
+    top_p: float = 1.0
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.temperature <= 100 and self.top_k >= 0 and 0 < self.top_p <= 1):
+            raise ModelError(
+                f"cannot sample with temperature {self.temperature}, top-k {self.top_k}, "
+                f"top-p {self.top_p}",
+                "use a temperature from 0 to 100, top-k from 0, top-p above 0 and at most 1",
+            )
+
+
+def generate_tokens(
+    model: Transformer,
+    prompt: Sequence[int],
+    sampling: Sampling,
+    max_new_tokens: int,
+    eos_ids: Collection[int] = (),
+    on_token: Callable[[int], None] = lambda _: None,
+) -> list[int]:
+    """Return the continuation of a prompt, without the end-of-sequence token that stops it.
+
+    When the context window is full, generation goes on from its newer half.
+
+    Raises:
+        ModelError: The prompt is empty, or has a token outside the vocabulary.
+    """
+    _require_tokens(model, prompt)
+    causal_lm, window = _as_causal_lm(model), model.config.max_seq_len
+    settings: dict[str, Any] = {"eos_token_id": sorted(eos_ids) or None, "pad_token_id": 0}
+    if sampling.temperature:
+        settings |= {"do_sample": True, "temperature": float(sampling.temperature)}
+        settings |= {"top_k": sampling.top_k, "top_p": sampling.top_p}
+    tokens, end = list(prompt), len(prompt) + max_new_tokens
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(sampling.seed)  # transformers samples from the global generator
+        while len(tokens) < end:
+            context = tokens if len(tokens) < window else tokens[-window // 2 :]
+            context_1t = torch.tensor([context], device=model.output_weight.device)
+            output_1t = causal_lm.generate(
+                context_1t,
+                attention_mask=torch.ones_like(context_1t),
+                max_new_tokens=max(1, min(end - len(tokens), window - len(context))),
+                streamer=_Streamer(on_token, eos_ids),
+                use_cache=True,
+                **settings,
+            )
+            tokens += output_1t[0, len(context) :].tolist()
+            if tokens[-1] in eos_ids:
+                return tokens[len(prompt) : -1]
+    return tokens[len(prompt) :]
+
+
+def _require_tokens(model: Transformer, prompt: Sequence[int]) -> None:
+    if not prompt:
+        raise ModelError("the prompt is empty", "give at least one token to continue")
+    for token in prompt:
+        if not 0 <= token < model.config.vocab_size:
+            raise ModelError(
+                f"token {token} is not below this model's vocabulary of {model.config.vocab_size}",
+                "use a prompt that fits the model's tokens",
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class _Streamer:
+    """transformers' streamer protocol: `put` gets the prompt [1, t], then each new token [1]."""
+
+    on_token: Callable[[int], None]
+    eos_ids: Collection[int]
+
+    def put(self, tokens: Tensor) -> None:
+        if tokens.ndim == 1 and int(tokens) not in self.eos_ids:
+            self.on_token(int(tokens))
+
+    def end(self) -> None:
+        pass
+
+
+class _BoundFfn(nn.Module):
+    """One of our FFNs or MoE layers with its view, which a transformers layer does not pass."""
+
+    def __init__(self, ffn: nn.Module, view: FfnView) -> None:
+        super().__init__()
+        self.ffn, self._view = ffn, view
+
+    def forward(self, x_btd: Tensor) -> Any:
+        return self.ffn(x_btd, self._view)
+
+
+def _as_causal_lm(model: Transformer) -> Any:
+    """Return a transformers model that shares this one's modules.
+
+    So tiers, adapters and quantized weights carry over, and no weight is copied.
+    """
+    config = model.config
+    causal_lm = build_hf_model(config, tier_width(config, model.held_tier), has_head=True)
+    for path, module in with_hf_names(dict(_list_modules(model)), read_hf_config(config)).items():
+        causal_lm.set_submodule(path, module)
+    head = causal_lm.get_output_embeddings()
+    del head.weight
+    head.register_buffer("weight", model.output_weight.float())
+    return causal_lm.to(model.output_weight.device)
+
+
+def _list_modules(model: Transformer) -> Iterator[tuple[str, nn.Module]]:
+    """Yield modules that hold all the decoder's weights, and that transformers can call."""
+    view, decoder = model.view_at(model.held_tier), model.model
+    if isinstance(decoder, HFDecoder):
+        decoder.select(view)
+        yield from ((f"model.{name}", part) for name, part in decoder.named_children())
+        return
+    for path, module in decoder.named_modules(prefix="model"):
+        if path.endswith(".mlp"):
+            yield path, _BoundFfn(module, view)
+        elif path.endswith(("_proj", "norm", "embed_tokens")) and ".mlp." not in path:
+            yield path, module
