@@ -44,6 +44,13 @@ class RunFound(Event):
     run_id: str
     name: str
     total_tokens: int
+    description: str = ""
+    model: str = ""
+    """The model's name and size, in words."""
+    data: str = ""
+    """The training data, in words."""
+    learning_rate: float = 0.0
+    """The peak of the schedule."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +99,10 @@ class PhaseEntered(Event):
     phase: str
     epoch: int
     height: int
+    rounds: int = 0
+    """The rounds that the block log has closed."""
+    tokens: int = 0
+    """The tokens of the budget that those rounds trained on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +119,7 @@ class RoundClosed(Event):
     missed: tuple[PeerId, ...]
     tokens: int
     """The tokens of the budget that the run has trained on, including this round."""
+    learning_rate: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,6 +261,20 @@ class Evaluated(Event):
     param_round: int
     tier: int
     loss: float
+    tokens: int = 0
+    """The tokens that these weights were trained on, according to the block log."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sampled(Event):
+    """This peer's model continued a prompt. The prompt is the same throughout a run."""
+
+    NAME: ClassVar[str] = "sampled"
+    param_round: int
+    tokens: int
+    """The tokens that these weights were trained on, according to the block log."""
+    prompt: str
+    text: str
 
 
 @dataclass(frozen=True, slots=True)

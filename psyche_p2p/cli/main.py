@@ -24,6 +24,10 @@ _COMMANDS = {
         "psyche_p2p.cli.localnet:localnet",
         "Run and check a complete network on this machine.",
     ),
+    "dashboard": LazyCommand(
+        "psyche_p2p.cli.inspection.dashboard:dashboard",
+        "Show a finished or running run in the browser, or write its report.",
+    ),
     "inspect-blob": LazyCommand(
         "psyche_p2p.cli.inspection.blob:inspect_blob",
         "Show and validate the content of a blob.",

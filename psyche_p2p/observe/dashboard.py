@@ -1,4 +1,4 @@
-"""A read-only web dashboard for one peer, or for several on one machine.
+"""A read-only web dashboard for one peer or several on one machine, and its page as one file.
 
 It reads the peers' event logs on demand, so it survives restarts and costs almost nothing when
 idle. It listens on loopback only. Since a local browser also runs other sites' pages:
@@ -10,12 +10,14 @@ idle. It listens on loopback only. Since a local browser also runs other sites' 
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from email.message import Message
 from functools import partial
 from http import HTTPStatus
@@ -33,7 +35,7 @@ from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import Recorded
 from psyche_p2p.files import write_atomically
 from psyche_p2p.log import get_logger
-from psyche_p2p.observe.event_log import EventTail, read_rotated
+from psyche_p2p.observe.event_log import EventTail, follow_events, read_rotated
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import Summary, summarize
@@ -154,6 +156,39 @@ class Dashboard:
         if self._port_file is not None:
             write_atomically(self._port_file, f"{server.server_address[1]}\n".encode())
         return server
+
+
+def write_report(paths: Sequence[Path], target: Path) -> None:
+    """Write the dashboard of these event logs as one HTML file that loads nothing else.
+
+    The report leaves out the invite code and local paths. Raises StorageError.
+    """
+    histories = [PeerHistory() for _ in paths]
+    for path, history in zip(paths, histories, strict=True):
+        for recorded in follow_events(path):
+            history.on_event(recorded)
+    summary = summarize(histories, max(history.seen_ms for history in histories))
+    run = summary.run and replace(summary.run, invitation="", checkpoint="")
+    notices = [notice for notice in summary.notices if not notice.is_own]  # errors name paths
+    data = json.dumps(asdict(replace(summary, run=run, notices=notices)), allow_nan=False)
+    page, style, chart, script = (
+        (_FOLDER / name).read_text() for name in ("page.html", "page.css", "chart.js", "page.js")
+    )
+    script = chart + script.replace('import { drawChart } from "./chart.js";', "")
+    policy = f"default-src 'none'; script-src '{_digest(script)}'; style-src '{_digest(style)}'"
+    inlined = (
+        f'<meta http-equiv="Content-Security-Policy" content="{policy}; base-uri \'none\'">',
+        f"<style>{style}</style>",
+        '<script type="application/json" id="report">' + data.replace("<", "\\u003c") + "</script>",
+        f'<script type="module">{script}</script>',
+    )
+    head, rest = page.split('<link rel="icon"')
+    write_atomically(target, "\n".join([head, *inlined, rest[rest.index("</head>") :]]).encode())
+
+
+def _digest(source: str) -> str:
+    """Return the hash by which a content security policy allows an inline element."""
+    return "sha256-" + base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()
 
 
 def _read_port(port_file: Path) -> int:

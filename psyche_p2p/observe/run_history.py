@@ -10,12 +10,13 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import pairwise
+from operator import countOf
 from statistics import fmean, median
 from typing import NamedTuple
 
 from psyche_p2p.events import (
     Audited,
+    CheckpointWritten,
     Continued,
     DeviceMemoryMeasured,
     DistillStatsMeasured,
@@ -39,12 +40,13 @@ from psyche_p2p.events import (
     RolloutStatsMeasured,
     RoundClosed,
     RunFound,
+    Sampled,
     Started,
     Stopped,
     Traffic,
     Trained,
 )
-from psyche_p2p.ids import PeerId
+from psyche_p2p.ids import PeerId, short_id
 
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
@@ -52,6 +54,7 @@ _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
 _MAX_NOTICES = 50
 _MOST_CREDITS = 1000
+_MOST_SAMPLES = 3
 _RATE_S = 60.0
 
 
@@ -68,6 +71,7 @@ class Curve:
     """A loss curve, uniformly downsampled to a bounded number of points."""
 
     def __init__(self) -> None:
+        self.first: Point | None = None
         self.last: Point | None = None
         """The newest raw point; those in the curve may be means of several."""
         self._points: list[Point] = []
@@ -79,7 +83,7 @@ class Curve:
         """Append a point, unless its loss is not finite."""
         if not math.isfinite(point.loss):
             return
-        self.last = point
+        self.first, self.last = self.first or point, point
         self._newest.append(point)
         if len(self._newest) < self._merged:
             return
@@ -137,7 +141,7 @@ class ClosedRound:
     round: int
     time_ms: int
     seconds: float | None
-    """Time since the previous round closed."""
+    """Time since the previous round closed, or since the phase began."""
     work: list[Work]
     tokens: int
     """Tokens that the run has trained on, including this round."""
@@ -193,11 +197,18 @@ class RunHistory:
         self.members: MembersListed | None = None
         self.credits: dict[PeerId, Credit] = {}
         """All peers with points, including former members but not ejected ones."""
+        self.names: dict[PeerId, str] = {}
+        """The self-chosen names of current and former members."""
         self.invitation = ""
         self.rounds_closed = 0
         """Settled rounds, as far as the peer knows."""
         self.tokens = 0
         """Tokens that the run has trained on."""
+        self.learning_rate: float | None = None
+        """That of the newest closed round."""
+        self.checkpoint: CheckpointWritten | None = None
+        self.samples: list[Sampled] = []
+        """The first generated text, and the newest ones."""
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
         """By tier."""
@@ -211,6 +222,9 @@ class RunHistory:
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
         """Arrival time and event of each update, by open round and trainer."""
+        self._opened: tuple[int, int, int] | None = None
+        """The next round to close, the time at which it became that, and the tokens before it."""
+        self._rates: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
         self._accused: set[PeerId] = set()
         """Peers at fault since the last round closed."""
         self._earned: dict[PeerId, int] = {}
@@ -223,21 +237,30 @@ class RunHistory:
         run_history.heldout = {
             tier: curve.until(param_round) for tier, curve in self.heldout.items()
         }
-        run_history.credits = dict(self.credits)
+        run_history.samples = [made for made in self.samples if made.param_round <= param_round]
+        run_history.credits, run_history.names = dict(self.credits), dict(self.names)
         run_history._earned = {peer: credit.points for peer, credit in self.credits.items()}
         return run_history
 
     @property
+    def tokens_per_s(self) -> float:
+        """The run's median throughput in recent rounds; until then, what its members measured."""
+        if self._rates:
+            return median(self._rates)
+        return 0 if self.members is None else sum(self.members.tokens_per_s)
+
+    @property
     def seconds_left(self) -> float | None:
-        """The estimated time to the run's end, from the median throughput of recent rounds."""
-        rates = [
-            (closed.tokens - earlier.tokens) / closed.seconds
-            for earlier, closed in pairwise(self.rounds)
-            if closed.seconds
-        ]
-        if self.run is None or not rates or not median(rates):
+        """The estimated time to the run's end."""
+        if self.run is None or not self.tokens_per_s:
             return None
-        return max(0, self.run.total_tokens - self.tokens) / median(rates)
+        return max(0, self.run.total_tokens - self.tokens) / self.tokens_per_s
+
+    def name_of(self, peer: PeerId) -> str:
+        """Return a peer's name. Its id is added if it has none, or if another claims the same."""
+        name = self.names.get(peer, "")
+        is_unique = name and countOf(self.names.values(), name) == 1
+        return name if is_unique else f"{name} {short_id(peer)}".lstrip()
 
     def find_tokens(self, param_round: int) -> int:
         """Return the tokens in the first `param_round` rounds; the newest count if not recent."""
@@ -250,7 +273,7 @@ class RunHistory:
             case RunFound():
                 self.run = event
             case PhaseEntered():
-                self.phase = event
+                self._on_phase(time_ms, event)
             case Invited():
                 self.invitation = event.invitation if event.admission == "open" else ""
             case MembersListed():
@@ -261,16 +284,33 @@ class RunHistory:
                 self._on_update(time_ms, event.peer, event)
             case RoundClosed():
                 self._on_round_closed(time_ms, event)
-            case Evaluated():
-                curve = self.heldout.setdefault(event.tier, Curve())
-                tokens = self.find_tokens(event.param_round)
-                curve.add(Point(time_ms, tokens, event.param_round, event.loss))
-            case ExpertLoadMeasured():
-                self.expert_loads = event.loads
             case PeerFaulted() | MemberChanged(what="ejected"):
                 self._on_fault(event)
+            case _:
+                self._on_measurement(time_ms, event)
         if notice := _as_notice(time_ms, event, peer):
             self.notices.append(notice)
+
+    def _on_measurement(self, time_ms: int, event: Event) -> None:
+        match event:
+            case Evaluated():
+                curve = self.heldout.setdefault(event.tier, Curve())
+                if curve.last is None or curve.last.round != event.param_round:
+                    curve.add(Point(time_ms, event.tokens, event.param_round, event.loss))
+            case Sampled():
+                earlier = [made for made in self.samples if made.param_round < event.param_round]
+                self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]
+            case CheckpointWritten():
+                self.checkpoint = event
+            case ExpertLoadMeasured():
+                self.expert_loads = event.loads
+
+    def _on_phase(self, time_ms: int, phase: PhaseEntered) -> None:
+        """Take the counts from the block log: this peer may have missed rounds."""
+        self.phase = phase
+        if phase.rounds > self.rounds_closed:
+            self.rounds_closed, self.tokens = phase.rounds, phase.tokens
+        self._opened = (self.rounds_closed, time_ms, self.tokens)
 
     def _on_fault(self, event: PeerFaulted | MemberChanged) -> None:
         if isinstance(event, PeerFaulted):
@@ -280,6 +320,10 @@ class RunHistory:
 
     def _on_members(self, members: MembersListed) -> None:
         self.members = members
+        self.names |= dict(zip(members.peers, members.names, strict=False))
+        if len(self.names) > 2 * _MOST_CREDITS:
+            known = (*self.credits, *members.peers)
+            self.names = {peer: self.names.get(peer, "") for peer in known}
         earned = zip(members.peers, members.names, members.points, strict=False)
         self.credits |= {
             peer: Credit(name, self._earned.get(peer, 0) + points)
@@ -300,8 +344,12 @@ class RunHistory:
         if closed.round < self.rounds_closed:
             return  # the block log is being replayed
         arrivals = self._updates.pop(closed.round, {})
-        is_next = bool(self.rounds) and self.rounds[-1].round == closed.round - 1
-        seconds = (time_ms - self.rounds[-1].time_ms) / 1000 if is_next else None
+        expected, opened_ms, earlier_tokens = self._opened or (-1, 0, 0)
+        seconds = (time_ms - opened_ms) / 1000 if closed.round == expected else None
+        if seconds:
+            self._rates.append((closed.tokens - earlier_tokens) / seconds)
+        self._opened = (closed.round + 1, time_ms, closed.tokens)
+        self.learning_rate = closed.learning_rate
         self.rounds.append(
             ClosedRound(closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens)
         )
@@ -331,7 +379,7 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, False)
         case Audited(verdict="fail"):
-            reason = f"{event.rounds} rounds from {event.first_round} on, re-executed by {peer}"
+            reason = f"{event.rounds} rounds from {event.first_round} on were re-executed here"
             return Notice(time_ms, "failed an audit", event.peer, reason, True)
         case Idle():
             detail = (

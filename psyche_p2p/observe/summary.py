@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from psyche_p2p.events import DistillStatsMeasured, RolloutStatsMeasured
+from psyche_p2p.events import DistillStatsMeasured, RolloutStatsMeasured, Sampled
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import ClosedRound, Notice, PeerHistory, Point, RunHistory
 
 _SILENT_MS = 15_000
 """A running peer emits an event every 5 s."""
+_PHASES = {
+    "WAITING_FOR_MEMBERS": "waiting for peers",
+    "WARMUP": "waiting for peers to load the model",
+    "TRAIN": "training",
+    "COOLDOWN": "evaluating and saving",
+    "PAUSED": "paused by its owner",
+    "FINISHED": "finished",
+}
 _NEAR_ROUNDS = 2
 _MAX_NOTICES = 50
 
@@ -21,11 +29,22 @@ class RunView:
 
     run_id: str
     name: str
+    description: str
+    model: str
+    data: str
+    peak_learning_rate: float
+    learning_rate: float | None
+    """That of the newest closed round."""
+    checkpoint: str
+    """The directory of the newest checkpoint; empty if there is none."""
     phase: str
+    doing: str
+    """The phase in words."""
     epoch: int
     rounds: int
     tokens: int
     total_tokens: int
+    tokens_per_s: float
     seconds_left: float | None
     invitation: str
     """The invite code; empty if there is none."""
@@ -85,11 +104,18 @@ class Summary:
     """The data behind the dashboard and the metrics."""
 
     time_ms: int
+    seen_ms: int
+    """The time of the newest event."""
     run: RunView | None
     loss: list[Point]
     last_loss: float | None
     """The newest round's loss, without downsampling."""
     heldout: dict[int, list[Point]]
+    first_heldout: dict[int, Point]
+    """The first point of each curve, without downsampling: before training if it has no tokens."""
+    samples: list[Sampled]
+    names: dict[PeerId, str]
+    """The display name of every peer that the rest of the summary mentions."""
     expert_loads: tuple[float, ...]
     """Deciles of MoE expert load."""
     members: list[MemberView]
@@ -110,43 +136,62 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int) -> Summary:
         for notice in history.run_history.notices
         if history is leader or notice.is_own
     ]
+    notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
+    members, former = _view_members(run_history), _view_former(run_history)
+    peers = [_view_peer(history, now_ms) for history in histories]
+    work = (work for closed in run_history.rounds for work in closed.work)
+    mentioned = {row.peer for rows in (members, former, peers, notices, work) for row in rows}
+    curves = sorted(run_history.heldout.items())
     return Summary(
         time_ms=now_ms,
+        seen_ms=max(history.seen_ms for history in histories),
         run=_view_run(run_history),
         loss=run_history.loss.points(),
         last_loss=None if run_history.loss.last is None else run_history.loss.last.loss,
-        heldout={tier: curve.points() for tier, curve in sorted(run_history.heldout.items())},
+        heldout={tier: curve.points() for tier, curve in curves},
+        first_heldout={tier: curve.first for tier, curve in curves if curve.first},
+        samples=list(run_history.samples),
+        names={peer: run_history.name_of(peer) for peer in mentioned},
         expert_loads=run_history.expert_loads,
-        members=_view_members(run_history),
-        former=_view_former(run_history),
+        members=members,
+        former=former,
         rounds=list(run_history.rounds),
-        notices=sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:],
-        peers=[_view_peer(history, now_ms) for history in histories],
+        notices=notices,
+        peers=peers,
     )
 
 
 def _find_leader(histories: Sequence[PeerHistory]) -> PeerHistory:
-    """Return the history with the most loss points among those that are about up to date."""
+    """Return the history with the most tiers and loss points among those that are up to date."""
     furthest = max(history.run_history.rounds_closed for history in histories)
     near = [
         history
         for history in histories
         if history.run_history.rounds_closed >= furthest - _NEAR_ROUNDS
     ]
-    return max(near, key=lambda history: history.run_history.loss.count)
+    return max(near, key=lambda seen: (len(seen.run_history.heldout), seen.run_history.loss.count))
 
 
 def _view_run(run_history: RunHistory) -> RunView | None:
     if run_history.run is None:
         return None
+    phase = run_history.phase.phase if run_history.phase else ""
     return RunView(
         run_id=run_history.run.run_id,
         name=run_history.run.name,
-        phase=run_history.phase.phase if run_history.phase else "",
+        description=run_history.run.description,
+        model=run_history.run.model,
+        data=run_history.run.data,
+        peak_learning_rate=run_history.run.learning_rate,
+        learning_rate=run_history.learning_rate,
+        checkpoint=run_history.checkpoint.folder if run_history.checkpoint else "",
+        phase=phase,
+        doing=_PHASES.get(phase, "joining"),
         epoch=run_history.phase.epoch if run_history.phase else 0,
         rounds=run_history.rounds_closed,
         tokens=run_history.tokens,
         total_tokens=run_history.run.total_tokens,
+        tokens_per_s=run_history.tokens_per_s,
         seconds_left=run_history.seconds_left,
         invitation=run_history.invitation,
     )

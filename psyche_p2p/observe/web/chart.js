@@ -1,7 +1,7 @@
 // A line chart as SVG: axes with round numbers, and the values under the pointer.
 
 const HEIGHT = 260;
-const MARGIN = { top: 10, right: 12, bottom: 24, left: 42 };
+const MARGIN = { top: 10, right: 12, bottom: 24, left: 46 };
 
 export function svg(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -21,21 +21,32 @@ function ticks(low, high, wanted, units = []) {
   return found;
 }
 
+// Ticks of a logarithmic axis, whose ends are exponents: 1, 2 and 5 times powers of ten, or only those.
+function logTicks(low, high) {
+  if (high - low < 1) return ticks(10 ** low, 10 ** high, 5);
+  const powers = ticks(Math.floor(low), high, 6, [1]);
+  return powers.flatMap((power) => (high - low > 3 ? [1] : [1, 2, 5]).map((digit) => digit * 10 ** power))
+    .filter((value) => value >= 10 ** low && value <= 10 ** high);
+}
+
 // series: [{name, points: [[x, y], ...]}]; few points are shown as dots as well.
-export function drawChart(holder, series, { formatX, units, formatY }) {
-  const shown = series.filter(({ points }) => points.length);
+export function drawChart(holder, series, { formatX, units, formatY, isLog }) {
+  const warp = isLog ? Math.log10 : (y) => y;
+  const shown = series.map((curve) => ({ ...curve, points: curve.points.filter(([, y]) => Number.isFinite(warp(y))) }))
+    .filter(({ points }) => points.length);
   const all = shown.flatMap(({ points }) => points);
   if (!all.length) return holder.replaceChildren();
   const width = Math.max(holder.clientWidth, 200);
   const [xs, ys] = [0, 1].map((place) => all.map((point) => point[place]));
   const [left, right] = [Math.min(...xs), Math.max(...xs)];
-  const [low, high] = [Math.min(...ys), Math.max(...ys)];
+  const [low, high] = [Math.min(...ys), Math.max(...ys)].map(warp);
   const spare = (high - low || 1) * 0.05;
   const toX = scale(left, right, MARGIN.left, width - MARGIN.right);
-  const toY = scale(low - spare, high + spare, HEIGHT - MARGIN.bottom, MARGIN.top);
+  const fromWarped = scale(low - spare, high + spare, HEIGHT - MARGIN.bottom, MARGIN.top);
+  const toY = (y) => fromWarped(warp(y));
 
   const picture = svg("svg", { height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": "Loss curves" });
-  for (const y of ticks(low - spare, high + spare, 5)) {
+  for (const y of isLog ? logTicks(low - spare, high + spare) : ticks(low - spare, high + spare, 5)) {
     picture.append(svg("line", { class: "grid", x1: MARGIN.left, x2: width - MARGIN.right, y1: toY(y), y2: toY(y) }));
     picture.append(svg("text", { x: MARGIN.left - 6, y: toY(y) + 4, "text-anchor": "end" }, formatY(y)));
   }

@@ -1,4 +1,4 @@
-// Polls /status.json every two seconds and renders it.
+// Polls /status.json every two seconds and renders it. A report has the summary inside the page.
 // Peer-supplied strings are only ever inserted as text, never as markup.
 
 import { drawChart } from "./chart.js";
@@ -10,9 +10,10 @@ const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 4320
 const STATES = { silent: "not responding", waiting: "waiting for the next epoch" };
 
 const byId = (id) => document.getElementById(id);
-const short = (peer) => peer.slice(-8);
 let summary = null;
-let axis = "time";
+let axis = "tokens";
+let isLog = false;
+const report = byId("report");
 
 function element(tag, properties = {}, ...children) {
   const made = Object.assign(document.createElement(tag), properties);
@@ -22,6 +23,7 @@ function element(tag, properties = {}, ...children) {
 
 // Number formatting
 
+const sum = (rows, key) => rows.reduce((total, row) => total + row[key], 0);
 function count(value) {
   const [size, unit] = [[1e12, "T"], [1e9, "G"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
   return `${Number((value / size).toPrecision(3))} ${unit}`;
@@ -41,49 +43,71 @@ function duration(seconds) {
 
 // Dashboard sections
 
+const isLive = () => !report && summary.peers.some(({ state }) => !["stopped", "silent"].includes(state));
+const heldoutName = (tier) => Object.keys(summary.heldout).length > 1 ? `held-out, tier ${tier}` : "held-out loss";
+const moment = (tokens, round) => tokens ? `after ${round} rounds` : "before training";
+const peerName = (peer) => element("bdi", { title: peer, textContent: summary.names[peer] });
+
+function terms(entries) {
+  return entries.map(([name, value, note]) => element("div", {},
+    element("dt", { textContent: name }), element("dd", {}, value, note ? element("small", { textContent: note }) : "")));
+}
+
 function showRun(run) {
   byId("name").textContent = run.name;
   const done = `${count(run.tokens)} of ${count(run.total_tokens)} tokens`;
   document.title = `${done}, ${run.name}`;
-  const words = { TRAIN: "training", FINISHED: "finished", PAUSED: "paused by its owner", WARMUP: "loading the model",
-    COOLDOWN: "evaluating and saving", WAITING_FOR_MEMBERS: "waiting for peers" };
-  const parts = [words[run.phase] ?? "joining", `${run.rounds} rounds`, done];
-  if (run.seconds_left) parts.push(`about ${duration(run.seconds_left)} left`);
+  const stale = `as of ${new Date(summary.seen_ms).toLocaleString()}`;
+  const parts = [isLive() || run.phase === "FINISHED" ? run.doing : stale, `${run.rounds} rounds`, done];
+  if (isLive() && run.seconds_left) parts.push(`about ${duration(run.seconds_left)} left`);
   byId("phase").textContent = parts.join(", ");
   byId("progress").value = run.tokens / run.total_tokens;
-  byId("invitation").hidden = !run.invitation;
+  const rate = (value) => Number(value.toPrecision(2));
+  const newest = run.learning_rate ? `, ${rate(run.learning_rate)} in the last round` : "";
+  const facts = [["model", run.model], ["data", run.data], ["checkpoint", run.checkpoint],
+    ["learning rate", run.peak_learning_rate && `${rate(run.peak_learning_rate)} at its peak${newest}`]];
+  byId("facts").replaceChildren(...terms(facts.filter(([, value]) => value)));
+  byId("invitation").hidden = !run.invitation || !isLive();
   byId("invitation").querySelector("code").textContent = `psyche-peer join ${run.invitation}`;
 }
 
-function showFigures({ run, loss, heldout, members, peers }) {
-  const figures = [["training loss", loss.length ? loss.at(-1).at(-1).toFixed(3) : "–"]];
-  for (const [tier, points] of Object.entries(heldout)) {
-    if (points.length) figures.push([`held-out, tier ${tier}`, points.at(-1).at(-1).toFixed(3)]);
-  }
-  const sum = (rows, key) => rows.reduce((total, row) => total + row[key], 0);
-  figures.push(["tokens so far", count(run?.tokens ?? 0)]);
-  figures.push(["tokens/s", count(sum(members, "tokens_per_s"))]);
-  figures.push(["sent/s", `${count(sum(peers, "sent_per_s"))}B`]);
-  figures.push(["received/s", `${count(sum(peers, "received_per_s"))}B`]);
-  byId("figures").replaceChildren(...figures.map(([name, value]) =>
-    element("div", {}, element("dt", { textContent: name }), element("dd", { textContent: value }))));
+function showFigures({ run, last_loss, heldout, first_heldout, peers }) {
+  const figures = Object.entries(first_heldout).map(([tier, [, tokens, round, loss]]) => {
+    const [, , lastRound, last] = heldout[tier].at(-1);
+    const first = lastRound === round ? "" : `${loss.toFixed(3)} `;
+    return [heldoutName(tier), last.toFixed(3), first + moment(tokens, round)];
+  });
+  figures.push(["training loss", last_loss?.toFixed(3) ?? "–"], ["tokens/s", count(run?.tokens_per_s ?? 0), "all peers together"]);
+  if (isLive()) figures.push(["sent/s", `${count(sum(peers, "sent_per_s"))}B`, `${count(sum(peers, "received_per_s"))}B received`]);
+  byId("figures").replaceChildren(...terms(figures));
+}
+
+// Unchanged samples are not redrawn, so that their text can be selected.
+function showSamples(samples) {
+  const holder = byId("samples");
+  const rounds = samples.map(({ param_round }) => param_round).join();
+  holder.parentElement.hidden = !samples.length;
+  if (holder.dataset.rounds === rounds) return;
+  holder.dataset.rounds = rounds;
+  holder.replaceChildren(...samples.map(({ param_round, tokens, prompt, text }) => element("figure", {},
+    element("figcaption", { textContent: moment(tokens, param_round) }),
+    element("pre", {}, element("span", { textContent: prompt }), text))));
 }
 
 function showLoss() {
   const { loss, heldout } = summary;
   const curves = [{ kind: "training", name: "training", points: loss },
-    ...Object.entries(heldout).map(([tier, points]) => ({ kind: `tier${tier % 4}`, name: `held-out, tier ${tier}`, points }))];
+    ...Object.entries(heldout).map(([tier, points]) => ({ kind: `tier${tier % 4}`, name: heldoutName(tier), points }))];
   const began = Math.min(...curves.flatMap(({ points }) => points.slice(0, 1).map(([time]) => time)));
   const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, tokens]) => tokens;
-  // a joining peer evaluates before it knows how many tokens came before
-  const isPlaced = ([, tokens]) => axis === "time" || tokens > 0;
   const series = curves.map((curve) => ({
-    ...curve, points: curve.points.filter(isPlaced).map((point) => [toX(point), point.at(-1)]),
+    ...curve, points: curve.points.map((point) => [toX(point), point.at(-1)]),
   }));
   drawChart(byId("chart"), series, {
     formatX: axis === "time" ? duration : count,
     units: axis === "time" ? TIMES : [],
-    formatY: (value) => value.toFixed(2),
+    formatY: (value) => String(Number(value.toPrecision(4))),
+    isLog,
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
@@ -105,26 +129,28 @@ function table(columns, rows) {
   return element("table", {}, line("th", columns.map((name) => name.replace(">", ""))), ...rows.map((row) => line("td", row)));
 }
 
-const peerId = (peer) => element("span", { className: "id", title: peer, textContent: short(peer) });
-
 function showMembers({ members, former, peers }) {
+  const hasTiers = members.some(({ tier }) => tier > 0);
+  const points = sum([...members, ...former], "points");
+  const percent = (share) => `${Math.round(share * 100)}%`;
+  byId("tiers").hidden = !hasTiers;
   const rows = members.slice(0, MOST_ROWS).map((row) => [
-    element("span", {}, row.name ? `${row.name} ` : "", peerId(row.peer)),
-    row.tier < 0 ? "witness" : `tier ${row.tier}`,
+    peerName(row.peer),
+    row.tier < 0 ? "witness" : hasTiers ? `tier ${row.tier}` : "trainer",
     row.device,
     row.tokens_per_s ? count(row.tokens_per_s) : "",
-    row.share ? element("span", {}, `${Math.round(row.share * 100)}%`, element("progress", { value: row.share })) : "",
-    count(row.points),
+    row.share ? percent(row.share) : "",
+    row.points ? element("span", {}, percent(row.points / points), element("progress", { value: row.points / points })) : "",
   ]);
-  const columns = ["peer", "role", "device", ">tokens/s", ">share", ">points"];
+  const columns = ["peer", "role", "device", ">tokens/s", ">share of this round", ">of all work"];
   const rest = members.length - rows.length;
   byId("members").replaceChildren(rows.length ? table(columns, rows) : element("p", { className: "none", textContent: "None yet." }),
     rest > 0 ? `and ${rest} more` : "");
-  const names = former.slice(0, MOST_ROWS).map(({ peer, name, points }) => `${name || short(peer)} (${count(points)} points)`);
+  const names = former.slice(0, MOST_ROWS).map((row) => `${summary.names[row.peer]} (${percent(row.points / points)} of all work)`);
   if (former.length > names.length) names.push(`${former.length - names.length} more`);
   byId("former").textContent = names.length ? `Former contributors: ${names.join(", ")}` : "";
   byId("peers").replaceChildren(table(["peer", "state", "paths", ">sent", ">received"], peers.map((row) => [
-    row.peer ? peerId(row.peer) : "–",
+    row.peer ? peerName(row.peer) : "–",
     element("span", { className: row.state, textContent: STATES[row.state] ?? row.state }),
     `${row.direct_paths} direct${row.relayed_paths ? `, ${row.relayed_paths} relayed` : ""}`,
     `${count(row.sent_bytes)}B`,
@@ -137,7 +163,7 @@ function showRounds(rounds) {
     byId("rounds").replaceChildren(element("p", { className: "none", textContent: "None yet." }));
     return;
   }
-  const peers = [...new Set(rounds.flatMap(({ work }) => work.map(({ peer }) => peer)))].sort();
+  const peers = [...new Set(rounds.flatMap(({ work }) => work.map(({ peer }) => peer)))].sort((a, b) => summary.names[a].localeCompare(summary.names[b]));
   const longest = Math.max(...rounds.map(({ seconds }) => seconds ?? 0), 0.001);
   const bars = rounds.map(({ round, seconds }) => {
     const bar = element("i", { title: `round ${round}: ${seconds === null ? "time not known" : duration(seconds)}` });
@@ -147,7 +173,7 @@ function showRounds(rounds) {
   const line = (name, cells, kind = "") => element("div", { className: `row ${kind}` }, name, element("div", { className: "cells" }, ...cells));
   byId("rounds").replaceChildren(
     line(element("span", { textContent: `up to ${duration(longest)}` }), bars, "times"),
-    ...peers.slice(0, MOST_ROWS).map((peer) => line(peerId(peer), rounds.map((round) => workCell(round, peer)))),
+    ...peers.slice(0, MOST_ROWS).map((peer) => line(peerName(peer), rounds.map((round) => workCell(round, peer)))),
     key([["accepted", "accepted"], ["late", "late"], ["missed", "missing"], ["refused", "refused"]]),
   );
 }
@@ -164,13 +190,14 @@ function workCell({ round, seconds, work }, peer) {
 function showNotices(notices) {
   if (!notices.length) return;
   byId("notices").replaceChildren(...notices.toReversed().map(({ time_ms, peer, what, reason }) =>
-    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }), peerId(peer), ` ${what}: ${reason}`)));
+    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }), peerName(peer), ` ${what}: ${reason}`)));
 }
 
 function show() {
   if (summary.run) showRun(summary.run);
   showFigures(summary);
   showLoss();
+  showSamples(summary.samples);
   showMembers(summary);
   showRounds(summary.rounds);
   showNotices(summary.notices);
@@ -201,5 +228,16 @@ byId("invitation").querySelector("button").addEventListener("click", async ({ ta
   await navigator.clipboard.writeText(byId("invitation").querySelector("code").textContent);
   target.textContent = "copied";
 });
+byId("log").addEventListener("click", ({ target }) => {
+  isLog = !isLog;
+  target.setAttribute("aria-pressed", isLog);
+  if (summary) showLoss();
+});
 addEventListener("resize", () => summary && showLoss());
-poll();
+if (report) {
+  summary = JSON.parse(report.textContent);
+  byId("local").hidden = true;
+  show();
+} else {
+  poll();
+}

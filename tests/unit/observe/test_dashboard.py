@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
+from psyche_p2p.cli.inspection.dashboard import dashboard
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
+    CheckpointWritten,
     DeviceMemoryMeasured,
     DistillStatsMeasured,
+    Evaluated,
     Event,
+    Invited,
+    MemberChanged,
     PeerFaulted,
     Recorded,
     RolloutStatsMeasured,
+    Sampled,
     Started,
     Stopped,
 )
@@ -234,7 +242,9 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
             chromium.wait_for(f"{shown}.includes('{EVIL}')")
             assert chromium.evaluate(states) == ["running", "stopped"]
             former = chromium.evaluate("document.getElementById('former').innerText")
-            assert former == "Former contributors: SecondP2 (5 points), <b> (3 points)"
+            assert (
+                former == "Former contributors: SecondP2 (29% of all work), <b> (18% of all work)"
+            )
             assert chromium.evaluate("document.images.length") == 0
             assert chromium.evaluate("document.querySelectorAll('#chart polyline').length") == 1
             assert chromium.evaluate("document.documentElement.scrollWidth") == phone["width"]
@@ -247,3 +257,39 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
             assert chromium.evaluate("document.getElementById('silence').hidden")
             assert chromium.evaluate(states) == ["running"] * 2
         assert all("ERR_CONNECTION" in complaint for complaint in chromium.complaints)
+
+
+@pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
+def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events: Path) -> None:
+    breakout = f"</script><!--<script>{EVIL}"
+    write(events, Evaluated(0, 0, 100.0), Evaluated(20, 0, 0.01, 30720), Invited("psyche:secret"))
+    write(events, Sampled(0, 0, "def ", breakout), Sampled(20, 30720, "def ", "main():"))
+    write(events, MemberChanged(ME, "admitted", "epoch 1"), CheckpointWritten(20, "/home/anna"))
+    write(events, Stopped("cannot write /home/anna", 5))
+    report = tmp_path / "report.html"
+    run_dashboard = CliRunner().invoke(dashboard, [str(tmp_path), "--report", str(report)])
+    assert run_dashboard.exit_code == 0, run_dashboard.output
+    assert not re.search("psyche:secret|/home/anna", report.read_text())
+
+    def texts(selector: str) -> list[str]:
+        nodes = f"[...document.querySelectorAll('{selector}')]"
+        return list(chromium.evaluate(f"{nodes}.map((node) => node.textContent)"))
+
+    with Browser(tmp_path / "profile") as chromium:
+        chromium.ask("Page.navigate", url=report.as_uri())
+        chromium.wait_for("document.querySelector('#chart svg')")
+        assert texts("#figures dd")[0] == "0.010100.000 before training"
+        assert texts("pre") == [f"def {breakout}", "def main():"]
+        assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
+        assert texts("#notices bdi") == ["anna"]
+        assert "0.1" not in texts("#chart text")
+        chromium.evaluate("document.getElementById('log').click()")
+        assert texts("#chart text")[:5] == ["0.01", "0.1", "1", "10", "100"]
+        assert chromium.evaluate("performance.getEntriesByType('resource').length") == 0
+        assert chromium.evaluate("document.images.length") == 0
+        assert chromium.complaints == []
+
+
+def test_dashboard_command_needs_an_event_log(tmp_path: Path) -> None:
+    error = CliRunner().invoke(dashboard, [str(tmp_path)]).exception
+    assert re.search(r"there is no events.jsonl in .*; name the --home", str(error))

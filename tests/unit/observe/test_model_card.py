@@ -23,7 +23,11 @@ def after(rounds: int) -> PeerHistory:
         if recorded.time_ms == 0:
             continue
         number = history.run_history.rounds_closed
-        history.on_event(Recorded(recorded.time_ms, Evaluated(number, 0, 6 - number / 100)))
+        history.on_event(
+            Recorded(
+                recorded.time_ms, Evaluated(number, 0, 6 - number / 100, history.run_history.tokens)
+            )
+        )
     return history
 
 

@@ -17,11 +17,13 @@ from psyche_p2p.events import (
     MembersListed,
     PathsChanged,
     PeerFaulted,
+    PhaseEntered,
     Received,
     Recorded,
     Restarted,
     RoundClosed,
     RunFound,
+    Sampled,
     Started,
     Stopped,
     Traffic,
@@ -38,6 +40,7 @@ from tests.support.observe.run_events import (
     ME,
     OTHER,
     ROUND_MS,
+    ROUND_TOKENS,
     THIRD,
     resume,
     round_events,
@@ -79,6 +82,32 @@ def test_summary_has_curve_members_and_time_left() -> None:
         for member in summary.members
     }
     assert shares[ME] == (0, "cuda", 8 / 12, 7)
+
+
+def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
+    evaluated = Evaluated(39, 0, 2.5, 39 * ROUND_TOKENS)
+    founder = summarize_at(history_of(evaluated, history=after(40)))
+    joined = PhaseEntered("TRAIN", 1, 43, 40, 40 * ROUND_TOKENS)
+    joiner = summarize_at(history_of(*resume(OTHER), joined, evaluated))
+    assert founder.heldout == joiner.heldout == {0: [Point(0, 39 * ROUND_TOKENS, 39, 2.5)]}
+    assert joiner.run is not None
+    assert (joiner.run.rounds, joiner.run.tokens) == (40, 40 * ROUND_TOKENS)
+
+
+def test_time_left_is_known_before_the_first_round_closes() -> None:
+    assert history_of(*resume()).run_history.seconds_left == 100 * ROUND_TOKENS / 1000
+
+
+def test_name_that_two_peers_claim_gets_their_ids() -> None:
+    impostor = replace(ALONE, peers=(OTHER,))
+    names = summarize_at(history_of(impostor, history=after(1))).names
+    assert names == {ME: "anna OwnPeer1", OTHER: "anna SecondP2", THIRD: "<b>"}
+
+
+def test_first_sample_and_the_newest_are_kept() -> None:
+    samples = [Sampled(number, number, "a", "b") for number in (0, 0, 1, 2, 3, 4, 4)]
+    kept = history_of(*samples).run_history.samples
+    assert [sample.param_round for sample in kept] == [0, 3, 4]
 
 
 def test_former_members_are_listed_with_their_points() -> None:

@@ -1,0 +1,51 @@
+"""`psyche-peer dashboard`: show a run from its peers' event logs, without a running peer."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from psyche_p2p.cli.options import PATH
+from psyche_p2p.errors import StorageError
+from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
+from psyche_p2p.observe.dashboard import Dashboard, write_report
+
+
+@click.command(epilog="Example: psyche-peer dashboard --report report.html")
+@click.argument("place", metavar="[HOME]", type=PATH, default=DEFAULT_HOME)
+@click.option(
+    "--dashboard-port",
+    "port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    metavar="PORT",
+    help="Serve at http://127.0.0.1:PORT.  [default: a free port]",
+)
+@click.option(
+    "--report", type=PATH, metavar="FILE", help="Write the page as one HTML file, and exit."
+)
+def dashboard(place: Path, port: int, report: Path | None) -> None:
+    """Serve the dashboard of a peer's last run until Ctrl-C, also after the peer has exited.
+
+    HOME is the peer's home directory (default: that of `psyche-peer start`), its --events file, or
+    the directory of `psyche-peer localnet --keep`.
+
+    Exit codes: 5: there is no event log. 10: the port is in use.
+    """
+    place = place.expanduser()
+    paths = [path for path in (place, place / EVENTS) if path.is_file()]
+    paths = paths or sorted(place.glob(f"*/{EVENTS}"))
+    if not paths:
+        raise StorageError(
+            f"there is no {EVENTS} in {str(place)!r}", "name the --home of a peer that has run"
+        )
+    if report is not None:
+        write_report(paths, report)
+        click.echo(f"wrote {report}")
+        return
+    with Dashboard(paths, port) as served, suppress(KeyboardInterrupt):
+        click.echo(f"dashboard: {served.address} (Ctrl-C ends it)")
+        signal.pause()
