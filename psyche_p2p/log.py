@@ -1,7 +1,8 @@
 """Structured logging: an event and its fields.
 
 Modules call `get_logger(__name__)` and log an event with fields; where lines go and whether they
-are JSON or for people is decided once, by the command line, with `configure_logging`.
+are JSON or for people is decided once, by the command line, with `configure_logging`. A slow step
+runs inside `activity`, so that a terminal view can say what the process is doing between lines.
 """
 
 from __future__ import annotations
@@ -9,11 +10,20 @@ from __future__ import annotations
 import json
 import logging
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, TextIO
 
-_ROOT = "psyche_p2p"
+from psyche_p2p.text import is_printable
+
+ROOT_LOGGER = "psyche_p2p"
+PROGRESS_LOGGER = f"{ROOT_LOGGER}.progress"
+"""The logger of per-round lines, which a live view replaces."""
+CONFIGURATION_LOGGER = f"{ROOT_LOGGER}.configuration"
+"""The logger of the configuration summary, which a live view draws as a table."""
 _LEVEL_NAMES = {
     logging.DEBUG: "DEBUG",
     logging.INFO: "INFO",
@@ -58,6 +68,35 @@ def get_logger(name: str) -> Logger:
     return Logger(logging.getLogger(name))
 
 
+@dataclass(slots=True, eq=False)
+class Activity:
+    """A slow step of this process. `total` is 0 while its size is unknown."""
+
+    what: str
+    total: int = 0
+    unit: str = ""
+    done: int = 0
+    began_s: float = field(default_factory=time.monotonic)
+
+
+_activities: list[Activity] = []
+
+
+@contextmanager
+def activity(what: str, total: int = 0, unit: str = "") -> Iterator[Activity]:
+    """Name the step that the block performs; the caller may update the yielded progress."""
+    _activities.append(current := Activity(what, total, unit))
+    try:
+        yield current
+    finally:
+        _activities.remove(current)
+
+
+def current_activity() -> Activity | None:
+    """Return the newest running step, preferring one of known size. Any thread may call this."""
+    return max(_activities[::-1], key=lambda running: running.total > 0, default=None)
+
+
 class JsonFormatter(logging.Formatter):
     """Formats a record as one JSON object."""
 
@@ -97,7 +136,7 @@ def configure_logging(
     """
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if as_json else HumanFormatter())
-    root = logging.getLogger(_ROOT)
+    root = logging.getLogger(ROOT_LOGGER)
     root.handlers[:] = [handler]
     root.setLevel(level)
     root.propagate = False
@@ -105,7 +144,7 @@ def configure_logging(
 
 def is_json() -> bool:
     """Return True if log lines are written as JSON."""
-    handlers = logging.getLogger(_ROOT).handlers
+    handlers = logging.getLogger(ROOT_LOGGER).handlers
     return any(isinstance(handler.formatter, JsonFormatter) for handler in handlers)
 
 
@@ -124,4 +163,6 @@ def _plain(value: Any) -> str:
 
 def _one_line(value: Any) -> str:
     text = _plain(value)
-    return json.dumps(text) if any(c.isspace() or not c.isprintable() for c in text) else text
+    if not is_printable(text):
+        return json.dumps(text)
+    return json.dumps(text, ensure_ascii=False) if " " in text else text

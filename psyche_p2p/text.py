@@ -25,6 +25,20 @@ def show_duration(seconds: float) -> str:
     return f"{round_off(seconds)} s"
 
 
+def show_count(number: float) -> str:
+    """Format a count with three significant digits and a suffix, such as 61.4k."""
+    number = float(f"{number:.3g}")
+    for size, suffix in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):
+        if number >= size:
+            return f"{number / size:g}{suffix}"
+    return f"{number:g}"
+
+
+def make_printable(text: str) -> str:
+    """Replace the control and hidden characters of one line of untrusted text."""
+    return _UNPRINTABLE.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
 def is_printable(text: str) -> bool:
     """Return True if the text is one line without hidden characters, on any Python version.
 

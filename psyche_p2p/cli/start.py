@@ -24,14 +24,15 @@ from psyche_p2p.cli.network import (
     upnp_option,
 )
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
-from psyche_p2p.cli.terminal import confirm, has_terminal
+from psyche_p2p.cli.peer_view import PeerView
+from psyche_p2p.cli.terminal import has_terminal
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.ids import MAX_TIER
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.network.invite_code import (
     SCHEME,
@@ -443,11 +444,13 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
     home = Home(options.home)
     # lock first, so as not to write to the event log of a peer that is running there
     with home.locked(), EventLog.open(options.events) as log, ExitStack() as stack:
+        view = stack.enter_context(PeerView(options.events))
         if dashboard_port is not None:
             dashboard = stack.enter_context(
                 Dashboard([options.events], dashboard_port, home.page_port)
             )
             _log.info("dashboard ready", url=dashboard.address)
+            view.dashboard_url = dashboard.address
         emit: Callable[[Event], None] = log.write
         if tracker is not None:
             begin, past = find_tracker(tracker, options.home), follow_events(options.events)
@@ -457,7 +460,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         if is_restart:
             log.write(Restarted("node", "started again in its home"))
         try:
-            asyncio.run(run_with_graceful_stop(lambda stop: _live(options, stop, emit)))
+            asyncio.run(run_with_graceful_stop(lambda stop: _live(options, stop, emit, view)))
         except PsycheError as error:
             log.write(Stopped(str(error), error.exit_code))
             raise
@@ -476,10 +479,13 @@ def _fan_out(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
     return emit
 
 
-async def _live(options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event], None]) -> None:
+async def _live(
+    options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event], None], view: PeerView
+) -> None:
     # gRPC's C core logs every failed handshake, which includes each rejected non-member; our own
     # failures are raised. It reads this variable once, on import.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
+    with activity("starting"):
+        from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
-    await Peer(options, SystemClock(), emit, confirm if has_terminal() else None).run(stop)
+    await Peer(options, SystemClock(), emit, view.confirm if has_terminal() else None).run(stop)

@@ -82,10 +82,15 @@ def show_progress(label: str, total_bytes: int) -> Iterator[OnDone]:
 
 def has_terminal() -> bool:
     """Return True if `confirm` can ask: standard input is a terminal, and this job may read it."""
-    if sys.stdin is None or not sys.stdin.isatty():
+    return is_foreground(sys.stdin)
+
+
+def is_foreground(stream: TextIO | None) -> bool:
+    """Return True if the stream is a terminal that does not belong to another job."""
+    if stream is None or not stream.isatty():
         return False
     try:
-        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+        return os.tcgetpgrp(stream.fileno()) == os.getpgrp()
     except OSError:  # not the controlling terminal, so job control does not apply
         return True
 

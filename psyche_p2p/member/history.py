@@ -81,6 +81,10 @@ class RoundHistory:
         """Return the agreed roots after this many rounds, or None if the log has none."""
         return self._agreed.get(param_round)
 
+    def tokens_after(self, param_round: RoundIndex) -> int:
+        """Return the tokens that this many rounds trained on; 0 if they were pruned."""
+        return self._progress.get(param_round, (0, 0))[1]
+
     def is_certified(self, param_round: RoundIndex, place: int) -> bool:
         """Return True if an honest voter signed this place of the roots after so many rounds."""
         agreed = self._agreed.get(param_round)

@@ -117,7 +117,8 @@ async def _map(own: OwnAddress, inner: int) -> UpnpService:
                 )
             mapped = parse_multiaddr(f"/ip4/{outside}/tcp/{outer}")
             if mapped != own.mapped:
-                _log.info("the router forwards this peer's port (UPnP)", address=str(mapped))
+                _log.info("the router forwards this peer's port (UPnP)")
+                _log.debug("the router's address", address=str(mapped))
             own.mapped = mapped
             return gateway
     raise Unavailable("the router refuses to forward a port")

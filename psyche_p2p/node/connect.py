@@ -35,6 +35,7 @@ from psyche_p2p.node.network.join import (
 )
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
@@ -120,7 +121,7 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
             admission = await _seek_admission(local, options, network, trust, admission)
     if _resumes_last_run(local, config):
         emit(events.Continued(config.resume.round))
-    emit(events.RunFound(run_id(config).hex(), config.run.name, config.run.total_tokens))
+    emit(run_event(config))
     return Connection(network, trust, admission, run)
 
 

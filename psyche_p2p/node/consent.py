@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -11,10 +12,9 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ConfigError, StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.spec.lora import without_adapter
-from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.text import round_off
 
@@ -44,7 +44,7 @@ async def obtain_consent(
     footprint, home = compute_footprint(config, options), Home(options.home)
     folder = home.locate_run(run_id(config))
     pending_bytes = count_pending_bytes(footprint, folder)
-    pending_bytes += _count_missing(footprint.weights_bytes, folder.store)
+    pending_bytes += count_missing(footprint.weights_bytes, folder.store)
     free_bytes = shutil.disk_usage(options.home).free
     if pending_bytes > free_bytes:
         raise StorageError(
@@ -66,8 +66,8 @@ async def obtain_consent(
 
 def count_pending_bytes(footprint: Footprint, folder: RunFolder) -> int:
     """Return the disk space that the data and the base model have yet to take."""
-    data_bytes = _count_missing(footprint.data_bytes, folder.data)
-    return data_bytes + _count_missing(footprint.base_bytes, folder.base)
+    data_bytes = count_missing(footprint.data_bytes, folder.data)
+    return data_bytes + count_missing(footprint.base_bytes, folder.base)
 
 
 def describe_footprint(
@@ -76,7 +76,7 @@ def describe_footprint(
     """Yield the lines that the operator reads before accepting a run."""
     yield f"run:      {config.run.name} (id {run_id(config).hex()[:16]})"
     yield f"owner:    {config.run.owner or 'none'}"
-    yield f"model:    {_describe_model(config)}"
+    yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"
     yield f"disk:     up to {_show_bytes(footprint.disk_bytes)} in {options.home}"
@@ -134,19 +134,13 @@ def _read_terms(folder: RunFolder) -> frozenset[str]:
         raise storage_error("cannot read", folder.consent, error) from error
 
 
-def _count_missing(size_bytes: int, directory: Path) -> int:
+def count_missing(size_bytes: int, directory: Path) -> int:
     """Subtract the allocated blocks of a directory: partly downloaded files are sparse."""
-    blocks = sum(path.lstat().st_blocks for path in directory.rglob("*"))
+    blocks = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # the trainer renames the files that it has finished
+            blocks += path.lstat().st_blocks
     return max(0, size_bytes - blocks * _STAT_BLOCK_BYTES)
-
-
-def _describe_model(config: RunConfig) -> str:
-    model = config.model
-    millions = count_parameters(without_adapter(model)) / 1e6
-    text = (
-        f"{model.pretrained.name or model.architecture}, {round_off(millions)} million parameters"
-    )
-    return f"{text}, LoRA of rank {model.lora.rank}" if model.lora.rank else text
 
 
 def _describe_hosts(footprint: Footprint) -> str:

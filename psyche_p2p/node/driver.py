@@ -174,7 +174,7 @@ class Driver:
         services.follow(state)
         block, inviter = TrustedBlock(height, state.block_hash), services.admission.inviter
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
-            _log.info("joining peers can verify the run with this block", trusted_block=str(block))
+            _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
             services.advertiser.publish_invite_code(block)
         elif inviter is not None and inviter.take_spent_voucher(state.roster):
             services.advertiser.publish_invite_code(block)

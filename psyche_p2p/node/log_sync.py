@@ -12,7 +12,7 @@ from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log
 from psyche_p2p.ids import PeerId
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.network.invite_code import discover_lan_peers
@@ -85,7 +85,8 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
     if folder.log.exists():
         log = BlockLog.open(folder.log)
     else:
-        head = await run_genesis(services, ready, wal, others)
+        with activity("waiting for the run to begin"):
+            head = await run_genesis(services, ready, wal, others)
         begin_log(head)  # validate first: never write a log that cannot be opened again
         _log.info("the run has begun", founders=len(head.genesis.founders))
         log = BlockLog.create(folder.log, head)

@@ -159,7 +159,7 @@ def parse_trusted_block(text: str) -> TrustedBlock:
     if block is None or block.height < 1 or len(block.block_hash) != DIGEST_BYTES:
         raise ConfigError(
             f"--trusted-block {text!r} is not a block",
-            "copy it from a peer of the run, which prints it when it begins to take part",
+            "copy it from a peer of the run, which prints it with --log-level debug",
         )
     return block
 

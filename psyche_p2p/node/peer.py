@@ -16,6 +16,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import DivergenceError
 from psyche_p2p.files import allow_open_files
+from psyche_p2p.log import activity
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
@@ -75,8 +76,9 @@ class Peer:
         identity = home.identity()
         certificate = home.certificate(identity, self._clock)
         local = LocalPeer(home, identity, certificate, self._clock, self._dispatcher, self._confirm)
-        connection = await connect(stack, local, self._options)
-        return await open_run(stack, local, connection)
+        with activity("connecting"):
+            connection = await connect(stack, local, self._options)
+            return await open_run(stack, local, connection)
 
     async def _serve(
         self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
@@ -96,7 +98,8 @@ class Peer:
             await self._driver.shut_down(stop)
 
     async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
-        synced = await sync_log(services, self._started_ms)
+        with activity("catching up with the run"):
+            synced = await sync_log(services, self._started_ms)
         driver = Driver(services, synced, restore_member(services, synced), tree)
         driver.start()
         self._driver = driver

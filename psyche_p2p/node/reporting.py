@@ -12,20 +12,23 @@ from pathlib import Path
 from typing import Any, Literal
 
 from psyche_p2p import events
-from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator import State
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.traffic import TrafficMeter
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.run_history import RunHistory
-from psyche_p2p.text import show_duration
+from psyche_p2p.text import round_off, show_duration
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
 from psyche_p2p.wire.requests import LossReport
@@ -39,6 +42,7 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
 _TRAFFIC_S, _SAMPLES_PER_REPORT = 1.0, 5
 _MAX_NAMES = 5
 _log = get_logger(__name__)
+_progress_log = get_logger(PROGRESS_LOGGER)
 
 
 def report_step(before: State, after: State, block: Block) -> Iterator[events.Event]:
@@ -47,8 +51,71 @@ def report_step(before: State, after: State, block: Block) -> Iterator[events.Ev
     yield from _changes(before, after)
 
 
+def run_event(config: RunConfig) -> events.RunFound:
+    """Build the event that names the run, its model and its data."""
+    run = config.run
+    return events.RunFound(
+        run_id=run_id(config).hex(),
+        name=run.name,
+        total_tokens=run.total_tokens,
+        description=run.description,
+        model=name_model(config),
+        data=_name_data(config),
+        learning_rate=config.schedule.learning_rate,
+    )
+
+
+def name_model(config: RunConfig) -> str:
+    """Name the run's model, with its size and its LoRA rank."""
+    model = config.model
+    millions = count_parameters(without_adapter(model)) / 1e6
+    text = (
+        f"{model.pretrained.name or model.architecture}, {round_off(millions)} million parameters"
+    )
+    return f"{text}, LoRA of rank {model.lora.rank}" if model.lora.rank else text
+
+
+def _name_data(config: RunConfig) -> str:
+    data = config.data
+    _, _, prepared = config.run.description.partition(", fine-tuned on ")  # by `run create`
+    builtin = "the source of Python's standard library" * (data.provider == "builtin")
+    name = builtin or ", ".join(part.name for part in data.parts) or prepared or "the owner's files"
+    return f"{name}, in samples of {data.sequence_length:,} tokens"
+
+
+def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: bool) -> None:
+    """Log the configuration summary: what this peer loads, and which part of it."""
+    model, tier = config.model, options.tier
+    fields = {"run": config.run.name, "model": name_model(config), "data": _name_data(config)}
+    if tier is None:
+        fields["role"] = "witness: verifies updates, loads no model"
+    else:
+        fields["checkpoint"], fields["load_strategy"] = _describe_start(config, options)
+        if is_returning:
+            fields["load_strategy"] = "resume from this home's weights, or from peers"
+        fields["tier"] = f"{tier} ({'a MatFormer sub-model' if tier else 'the full model'})"
+        if model.architecture != "custom":
+            width, full = model.intermediate_size >> tier, model.intermediate_size
+            fields["ffn_width"] = f"{width} / {full} ({width / full:.0%})"
+    get_logger(CONFIGURATION_LOGGER).info("configuration", **fields)
+
+
+def _describe_start(config: RunConfig, options: PeerOptions) -> tuple[str, str]:
+    """Return the source of the initial weights, and how they are loaded."""
+    if options.checkpoint is not None:
+        return str(options.checkpoint), "auto: slice to the tier, unless it is sliced already"
+    if config.model.lora.rank:
+        base = options.base or config.model.pretrained.name or "the run's base model"
+        return base, f"frozen base, precision {options.base_precision}"
+    if config.resume.param_root:
+        return "the run's own", "download this tier from peers"
+    return "none", "initialize from the run's seed, then catch up"
+
+
 def phase_event(state: State) -> events.PhaseEntered:
-    return events.PhaseEntered(state.phase.name, state.epoch, state.height)
+    return events.PhaseEntered(
+        state.phase.name, state.epoch, state.height, state.closed_count, state.trained_tokens
+    )
 
 
 def members_event(state: State) -> events.MembersListed:
@@ -112,15 +179,16 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
-    yield from _membership(before, after)
-    yield from _probation(before, after)
-    if after.phase is not before.phase:
-        yield phase_event(after)
+    changes = [*_membership(before, after), *_probation(before, after)]
+    is_new_phase = after.phase is not before.phase
     # every n rounds with n members, so that the event log grows at the same rate in any run
     is_time = after.closed_count % max(1, len(after.active_members)) == 0
     has_closed = after.closed_count > before.closed_count
-    if (has_closed and is_time) or after.phase is not before.phase:
-        yield members_event(after)
+    if (has_closed and is_time) or is_new_phase or changes:
+        yield members_event(after)  # first, because it has the names of new members
+    yield from changes
+    if is_new_phase:
+        yield phase_event(after)
 
 
 def _round_closed(before: State, after: State) -> events.RoundClosed:
@@ -135,6 +203,7 @@ def _round_closed(before: State, after: State) -> events.RoundClosed:
         trainers=accepted,
         missed=tuple(slot.trainer for slot in opened.slots if slot.trainer not in delivered),
         tokens=after.trained_tokens,
+        learning_rate=learning_rate_from_bits(closed.learning_rate_bits),
     )
 
 
@@ -143,7 +212,7 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
     is_new_epoch = before.phase is Phase.WARMUP and after.phase is Phase.TRAIN
     for member in after.members:
         was = known.get(member.peer)
-        if member.status is MemberStatus.ACTIVE and is_new_epoch and was is not MemberStatus.ACTIVE:
+        if member.status is MemberStatus.ACTIVE and was is not MemberStatus.ACTIVE:
             yield events.MemberChanged(member.peer, "admitted", f"epoch {after.epoch}")
         elif member.status is not MemberStatus.ACTIVE and was not in (None, member.status):
             yield events.MemberChanged(member.peer, *_LEAVING[member.status])
@@ -186,14 +255,8 @@ def _probation_terms(state: State, member: Member) -> str:
 def log_event(event: events.Event, history: RunHistory) -> None:
     """Log an event if it matters to the operator."""
     match event:
-        case events.RoundClosed():
-            _log.info("round closed", **_describe_round(event, history))
-        case events.RootAgreed():
-            _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
-        case events.DistillStatsMeasured():
-            _log.info("distillation stats", **asdict(event))
         case events.MemberChanged():
-            _log.info(f"member {event.what}", peer=short_id(event.peer), reason=event.reason)
+            _log.info(f"member {event.what}", peer=history.name_of(event.peer), reason=event.reason)
         case events.Idle():
             remedy = {"remedy": event.remedy} if event.remedy else {}
             _log.info(f"this peer does not train: {event.reason}", cause=event.detail, **remedy)
@@ -202,20 +265,34 @@ def log_event(event: events.Event, history: RunHistory) -> None:
         case events.PeerFaulted():
             _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
         case events.Audited():
-            peer, rounds = short_id(event.peer), f"{event.first_round}+{event.rounds}"
+            peer, rounds = history.name_of(event.peer), f"{event.first_round}+{event.rounds}"
             _log.info("audit finished", peer=peer, rounds=rounds, verdict=event.verdict)
         case events.UpdateExcluded():
-            peers = ",".join(map(short_id, event.trainers))
+            peers = ",".join(map(history.name_of, event.trainers))
             _log.warning("updates excluded from aggregation", round=event.round, trainers=peers)
         case events.Diverged():
-            _log.error(
-                "weights diverged; resyncing from peers",
-                rounds=event.param_round,
-                ours=event.ours[:16],
-                theirs=event.theirs[:16],
-            )
+            _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
+            _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
+        case _:
+            _log_progress(event, history)
+
+
+def _log_progress(event: events.Event, history: RunHistory) -> None:
+    match event:
+        case events.RoundClosed():
+            _progress_log.info("round closed", **_describe_round(event, history))
+        case events.Evaluated() if event.tier == min(history.heldout):
+            fields = {"loss": round(event.loss, 3), "rounds": event.param_round}
+            first = history.heldout[event.tier].first
+            if first is not None and event.tokens and not first.tokens:
+                fields["before_training"] = round(first.loss, 3)
+            _log.info("held-out loss", **fields)
+        case events.DistillStatsMeasured():
+            _progress_log.info("distillation stats", **asdict(event))
+        case events.RootAgreed():
+            _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():
-            _log.info("phase", phase=event.phase, epoch=event.epoch, height=event.height)
+            _log.debug("phase", phase=event.phase, epoch=event.epoch, height=event.height)
         case _:
             pass
 
@@ -223,12 +300,13 @@ def log_event(event: events.Event, history: RunHistory) -> None:
 def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str, Any]:
     fields: dict[str, Any] = {"round": closed.round, "accepted": closed.accepted}
     if closed.missed:
-        fields["missed"] = ",".join(map(short_id, closed.missed))
+        fields["missed"] = ",".join(map(history.name_of, closed.missed))
     if history.loss.last is not None and history.loss.last.round == closed.round:
         fields["loss"] = round(history.loss.last.loss, 3)
     if history.run is not None:
         fields["tokens"] = f"{closed.tokens}/{history.run.total_tokens}"
     if history.seconds_left is not None:
+        fields["tokens_per_s"] = round(history.tokens_per_s)
         fields["left"] = show_duration(history.seconds_left)
     return fields
 

@@ -66,7 +66,7 @@ class Advertiser:
             if self._record != former:
                 await self._network.discovery.revise(run_id(self._config), self._record)
             if self._record.addresses != former.addresses:
-                _log.info("this peer's addresses changed", to=", ".join(self._record.addresses))
+                _log.debug("this peer's addresses changed", to=", ".join(self._record.addresses))
                 if self._has_published:
                     self.publish_invite_code(self._block)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import torch
@@ -104,7 +104,10 @@ class Trainer:
             state.precision,
             state.sums,
             pieces=1 if len(state.devices) == 1 else _PIECES_EACH * len(state.devices),
+            pause=self._report_micro_batch,
         )
+        self._milestones: Iterator[Progress] = iter(())
+        """The progress after each micro-batch of the current local step but its last."""
         self._precision = state.precision
         self._tree = ParamTree(state.config.model, state.tier, torch.get_num_threads())
         self._tree.update(state.optimizer.masters)
@@ -331,6 +334,10 @@ class Trainer:
         for part_bt in torch.tensor_split(tokens_bt, optimizer.local_steps):
             end = done + len(part_bt)
             part_loss = None if student_loss is None else student_loss.samples(slice(done, end))
+            size = self._gradients.micro_batch
+            self._milestones = (
+                Progress(command.round, reached, count) for reached in range(done + size, end, size)
+            )
             wait_for_devices(self._state)  # or the last optimizer step would be timed with this
             began = time.perf_counter()
             loss = self._gradients.compute(command.round, part_bt, part_loss)
@@ -344,6 +351,10 @@ class Trainer:
             done = end
             self._emit(Progress(command.round, done, count))
         return total / count
+
+    def _report_micro_batch(self) -> None:
+        if (progress := next(self._milestones, None)) is not None:
+            self._emit(progress)
 
     def _memory_bytes(self) -> int:
         """Estimate the memory of this trainer and its workers."""

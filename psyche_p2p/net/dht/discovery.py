@@ -300,7 +300,7 @@ class Discovery:
             await dht.explore()
             self._publish_all_soon()
             reached = ", ".join(short_id(peer) for peer in attempt.reached)
-            _log.info("connected to peers", peers=reached)
+            _log.debug("connected to peers", peers=reached)
         try:
             require_clock(attempt)
         except ResourceError as error:

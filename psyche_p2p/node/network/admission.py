@@ -20,7 +20,7 @@ from psyche_p2p.coordinator.state.invitations import explain_denial, make_ticket
 from psyche_p2p.errors import ConfigError, PsycheError, Rejected, WireCode, WireError
 from psyche_p2p.identity import Identity, verify
 from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.protocol import NotTrusted, UnknownRun
@@ -112,7 +112,8 @@ class Joiner:
             if not has_waited:
                 has_waited = True
                 _log.info("waiting for the run's owner to admit this machine", peer=me)
-            await asyncio.sleep(_ASK_AGAIN_S)
+            with activity("waiting for the run's owner to admit this machine"):
+                await asyncio.sleep(_ASK_AGAIN_S)
         denials = Counter(reply.denial for reply in replies).most_common(1)
         denial = (
             denials[0][0] if denials else Roster(self.rules).find_denial(me, self.ticket, now_ms)

@@ -31,7 +31,6 @@ from psyche_p2p.net.tasks import cancel_all
 
 FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
 _PEERS = 4
-_PROGRESS_STEPS = 20
 _RANGE = re.compile(r"bytes=(\d{1,18})-\d{1,18}")
 _MAX_READ_AHEAD = 6
 """Concurrent requests for a large file: one at a time would leave a high-latency link idle."""
@@ -51,7 +50,7 @@ class DataMirror:
     """The proxy, as an async context manager. Requests wait until peers are known."""
 
     def __init__(self, run_id: RunId, sizes: Mapping[str, int]) -> None:
-        """`sizes` lists the large files, which get read-ahead and progress log lines."""
+        """`sizes` lists the large files, which get read-ahead."""
         self._run_id = run_id
         self._sizes = sizes
         self._secret = secrets.token_urlsafe(16)
@@ -122,7 +121,6 @@ class DataMirror:
                 [self._prefetched.pop(other) for other in others]
             )  # they failed as well
             raise data
-        self._log_progress(name, start, start + len(data))
         return data
 
     async def _fetch_part(self, part: _Part) -> bytes | PsycheError:
@@ -143,11 +141,6 @@ class DataMirror:
         is_quick = clock() - began_s < _QUICK_S
         self._read_ahead = min(self._read_ahead + 1, _MAX_READ_AHEAD) if is_quick else 1
         return data
-
-    def _log_progress(self, name: str, start: int, end: int) -> None:
-        size = self._sizes.get(name, 0)
-        if end < size and end * _PROGRESS_STEPS // size > start * _PROGRESS_STEPS // size:
-            _log.info("downloading the base model", file=name, percent=end * 100 // size)
 
 
 class _Server(ThreadingHTTPServer):

@@ -159,7 +159,8 @@ async def find_config(
     wanted = await find_run(network.discovery, options.run)
     async with BulkClient(None, CallTimeouts(), network.paths) as client:
         config = await fetch_config(client, directory_of(wanted), wanted)
-    _log.info("run found", name=config.run.name, run_id=wanted.hex())
+    _log.info("run found", name=config.run.name)
+    _log.debug("the run's id", run_id=wanted.hex())
     return config
 
 
@@ -200,9 +201,9 @@ async def announce(
     peer, addresses = network.daemon.peer_id, network.multiaddrs()
     role: Literal["trainer", "witness"] = "witness" if options.is_witness else "trainer"
     emit(events.Started(peer, record.tier, role, tuple(map(str, addresses))))
-    _log.info("listening", peer=peer)
+    _log.debug("listening", peer=peer)
     for address in choose_addresses(addresses):
-        _log.info("the address of this peer", bootstrap=str(address))
+        _log.debug("the address of this peer", bootstrap=str(address))
     return record
 
 

@@ -96,7 +96,7 @@ async def catch_up(
         _log.info("no peer to fetch the log from yet", cause=str(error))
     gained = follower.state.height - state.height
     if gained:
-        _log.info("log fetched", blocks=gained, height=follower.state.height)
+        _log.debug("log fetched", blocks=gained, height=follower.state.height)
     return follower.state
 
 

@@ -21,16 +21,18 @@ from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import Member
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import format_generate_command, write_model_card
+from psyche_p2p.node.reporting import format_generate_command, log_configuration, write_model_card
 from psyche_p2p.node.storage.capacity import require_room
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.sync.genesis_inputs import require_checkpoint
@@ -53,6 +55,7 @@ from psyche_p2p.train.ipc.messages import Ready, Setup
 ModelWork: TypeAlias = ParameterWork | RecountParameters
 _WITNESSED_ROUNDS = 96
 """Rounds of updates that a witness keeps, for returning peers and for its own recounts."""
+_MB, _DOWNLOAD_POLL_S = 1_000_000, 0.5
 _log = get_logger(__name__)
 
 
@@ -80,11 +83,26 @@ class LocalModel:
         """Wait for the trainer's `Ready` and its speed, and serve its files; None on a witness."""
         if self.trainer is None:
             return None
-        ready = await self.trainer.started()
+        downloading = asyncio.create_task(self._show_download())
+        try:
+            ready = await self.trainer.started()
+        finally:
+            await cancel_all([downloading])
         self._serve_files(served, ready)
         require_checkpoint(self.config, ready)
         await self.speed.recall_or_measure(self.trainer, self.setup, ready)
         return ready
+
+    async def _show_download(self) -> None:
+        """Follow the trainer's download of the base model on the disk, whatever its source."""
+        size_bytes = self.footprint.base_bytes
+        while size_bytes:
+            await asyncio.sleep(_DOWNLOAD_POLL_S)
+            if 0 < count_missing(size_bytes, self.folder.base) < size_bytes:
+                with activity("downloading the base model", size_bytes // _MB, "MB") as download:
+                    while missing_bytes := count_missing(size_bytes, self.folder.base):
+                        download.done = (size_bytes - missing_bytes) // _MB
+                        await asyncio.sleep(_DOWNLOAD_POLL_S)
 
     def _serve_files(self, served: ServedRun, ready: Ready) -> None:
         """Serve the files that the footprint permits. The trainer matched them with the pins."""
@@ -118,6 +136,7 @@ async def load_model(
         files = (line.split() for line in config.model.lora.files)
         sizes = {name: int(size) for name, size, _ in files}
         mirror = await stack.enter_async_context(DataMirror(run_id(config), sizes))
+    log_configuration(config, options, is_returning=folder.log.exists())
     setup = _make_setup(config, options, folder, peer, footprint, mirror)
     if trainer is not None:
         require_teacher(config, options, peer)
@@ -261,6 +280,8 @@ class ModelWorker:
         if self._checkpoints is not None:
             self._checkpoints.open()
             self._newest = next(reversed(self._checkpoints.published()), None)
+        if isinstance(self._scheduler, TrainerScheduler):
+            self._scheduler.evaluate_initial_weights()
         tree.start("parameters", self._scheduler.run())
         tree.start("recount", self._recounter.run())
         if self._uploader is not None:

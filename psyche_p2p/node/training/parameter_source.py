@@ -11,8 +11,8 @@ from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.net.sync.parameters import ParameterFetcher, Wanted
@@ -72,13 +72,19 @@ class ParameterSource:
             return descriptions
 
         reporter = ProgressReporter(rounds, self._emit)
-        fetched = await self._fetcher.fetch(ask, self._find_wanted, reporter.on_progress)
+
+        def on_progress(progress: FetchProgress) -> None:
+            download.done, download.total = progress.chunks_here, progress.chunks_total
+            reporter.on_progress(progress)
+
+        with activity("downloading the weights", unit="MiB") as download:
+            fetched = await self._fetcher.fetch(ask, self._find_wanted, on_progress)
         _log.info(
             "parameters fetched",
             rounds=fetched.offer.param_round,
             megabytes=round(fetched.offer.size_bytes / 1e6, 1),
             seconds=round(fetched.seconds, 2),
-            sources=",".join(map(short_id, fetched.sources)),
+            sources=len(fetched.sources),
         )
         self._emit(
             events.Resynced(

@@ -358,12 +358,24 @@ class TrainerScheduler:
         if is_last or (self._in_sync and not is_behind):
             self._jobs.put_nowait(self._evaluate)
 
+    def evaluate_initial_weights(self) -> None:
+        """Queue the evaluation that later ones are compared with, unless training has begun."""
+        self._jobs.put_nowait(self._evaluate_initial)
+
+    async def _evaluate_initial(self) -> None:
+        if self._history.closed_count == self._history.start_round:
+            await self._measure_heldout()
+
     async def _evaluate(self) -> None:
+        await self._measure_heldout()
+        await self._save_checkpoint()
+
+    async def _measure_heldout(self) -> None:
+        tokens = self._history.tokens_after(self._applied)
         command = messages.Evaluate(self._checkpoints.measured_samples)
         evaluated = await self._ask(command, messages.Evaluated)
         for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
-            self._dispatch(events.Evaluated(self._applied, tier, loss))
-        await self._save_checkpoint()
+            self._dispatch(events.Evaluated(self._applied, tier, loss, tokens))
 
     async def drain(self) -> None:
         """Wait until all queued jobs are done."""

@@ -44,7 +44,7 @@ class SpeedRecord:
             _log.warning("the trainer's speed is unknown", cause=str(error))
             return
         assert isinstance(measured, Measured), f"{measured} to Measure"
-        _log.info("speed measured", **asdict(self.on_benchmark(measured)))
+        _log.debug("speed measured", **asdict(self.on_benchmark(measured)))
 
     def on_round(self, measured: Measured) -> Speed:
         """Add the timing of a real round, and return the new estimate."""

@@ -21,7 +21,7 @@ from psyche_p2p.errors import (
     Unavailable,
     local_error,
 )
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import Activity, activity, get_logger
 from psyche_p2p.train.ipc.messages import (
     COMMAND_OF_RESPONSE,
     Apply,
@@ -31,6 +31,7 @@ from psyche_p2p.train.ipc.messages import (
     Progress,
     Ready,
     Setup,
+    Train,
     Warned,
 )
 from psyche_p2p.train.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
@@ -42,8 +43,18 @@ _GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
 _MAX_DEATHS = 5
 _WAIT_S = 60.0
 _STEADY_S = 300.0  # a death after this much uptime resets the crash count
-_SLOW_START_S = 20.0
-_SLOW_START = "the model is being checked and loaded, which takes minutes if it is large"
+_ACTIVITIES = {
+    "Train": "training",
+    "MakeTargets": "computing a student's targets",
+    "Reexecute": "auditing another peer",
+    "Apply": "applying the round's updates",
+    "Measure": "measuring this machine's speed",
+    "Evaluate": "measuring the held-out loss",
+    "Save": "saving a checkpoint",
+    "Snapshot": "storing the weights",
+    "Load": "loading the weights",
+}
+"""The activity that the terminal shows for each command."""
 _log = get_logger(__name__)
 
 
@@ -186,6 +197,7 @@ class TrainerClient:
         """Calls that await a response, by command type."""
         self._loss: BaseException | None = None
         """A crash that no caller has seen yet, or an error that prevents a restart."""
+        self._training: Activity | None = None
         self._deaths = 0
         self._started_at = 0.0
         self.ready: Ready | None = None
@@ -201,7 +213,7 @@ class TrainerClient:
 
     def set_up(self, setup: Setup) -> None:
         """Send the trainer its setup."""
-        _log.info("starting the trainer", tier=setup.tier, device=setup.device)
+        _log.debug("starting the trainer", tier=setup.tier, device=setup.device)
         self._setup = setup
         self._has_setup.set()
 
@@ -217,15 +229,13 @@ class TrainerClient:
     async def started(self) -> Ready:
         """Wait until the model and data are loaded, or raise LocalError."""
         assert self._starting is not None, "used outside its context"
-        slow_notice = asyncio.get_running_loop().call_later(_SLOW_START_S, _log.info, _SLOW_START)
         try:
-            await self._starting
+            with activity("loading the model and the data"):
+                await self._starting
         except Unavailable as error:
             raise ResourceError(
                 f"the trainer does not start: {error.cause}", "see the log above, and free memory"
             ) from error
-        finally:
-            slow_notice.cancel()
         ready = self.ready
         assert ready is not None, "started"
         _log.info(
@@ -253,11 +263,15 @@ class TrainerClient:
                 self._loss = None
             raise loss
         response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
-        self._pending[type(command).__name__].append(response)
+        name = type(command).__name__
+        self._pending[name].append(response)
         if self._process is not None:  # else a restart is under way, which fails this call
             with suppress(Unavailable):  # `_listen` will detect the crash
                 await self._process.send(command)
-        return await response
+        with activity(_ACTIVITIES.get(name, "computing"), unit="samples") as running:
+            if isinstance(command, Train):
+                running.total, self._training = command.batch_end - command.batch_start, running
+            return await response
 
     async def _listen(self) -> None:
         """Route responses to their callers, and restart the trainer whenever it dies."""
@@ -277,7 +291,8 @@ class TrainerClient:
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, Progress):
-            _log.debug("training", round=event.round, done=event.done, total=event.total)
+            if self._training is not None:
+                self._training.done, self._training.total = event.done, event.total
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:

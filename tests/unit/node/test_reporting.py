@@ -48,6 +48,7 @@ def test_round_log_line_shows_progress(caplog: pytest.LogCaptureFixture) -> None
         "missed": "LatePeer",
         "loss": 4.81,
         "tokens": "30720/153600",
+        "tokens_per_s": 1536,
         "left": "80 s",
     }
 
@@ -69,9 +70,10 @@ def test_members_event_lists_each_members_work() -> None:
         (MemberStatus.ACTIVE, MemberStatus.EJECTED, ["ejected"]),
         (MemberStatus.DROPPED, MemberStatus.EJECTED, ["ejected"]),  # proven after it was dropped
         (MemberStatus.DROPPED, MemberStatus.DROPPED, []),
+        (MemberStatus.DROPPED, MemberStatus.ACTIVE, ["admitted"]),  # entered mid-epoch
     ],
 )
-def test_end_of_a_membership_emits_an_event(
+def test_change_of_a_membership_emits_an_event(
     was: MemberStatus, now: MemberStatus, expected: list[str]
 ) -> None:
     world = World.start(make_config(), 4)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from psyche_p2p.config import load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ResourceError
+from psyche_p2p.log import current_activity
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import (
     TrainerClient,
@@ -81,18 +82,21 @@ def test_a_trainer_that_dies_while_it_starts_is_replaced_again(tmp_path: Path) -
     asyncio.run(play())
 
 
-def test_slow_start_is_logged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(trainer_module, "_SLOW_START_S", 0.0)
-    caplog.set_level("INFO")
+def test_loading_and_commands_are_shown_as_activities(tmp_path: Path) -> None:
+    async def shown_during(work: Awaitable[object]) -> str:
+        task = asyncio.ensure_future(work)
+        await asyncio.sleep(0)  # the task runs until it waits for the trainer
+        running = current_activity()
+        await task
+        assert current_activity() is None
+        return "" if running is None else running.what
 
     async def play() -> None:
         async with trainer_with(tmp_path, ["lives"]) as trainer:
-            await trainer.started()
+            assert await shown_during(trainer.started()) == "loading the model and the data"
+            assert await shown_during(trainer.ask(Evaluate(1))) == "measuring the held-out loss"
 
     asyncio.run(play())
-    assert caplog.messages.index(trainer_module._SLOW_START) == 1, "after what is started"
 
 
 def test_restart_waits_for_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,6 +179,8 @@ class RecordingLog:
 
     def info(self, event: str, **fields: object) -> None:
         pass
+
+    debug = info
 
     def warning(self, event: str, **fields: object) -> None:
         self._warnings.append(event)

@@ -40,7 +40,11 @@ def witness(home: Path, bootstrap: str, stdin: int) -> Iterator[subprocess.Popen
         **os.environ,
     }
     with subprocess.Popen(
-        [*PEER, *words], env=environment, stdin=stdin, stderr=subprocess.PIPE, text=True
+        [*PEER, "--log-level", "debug", *words],
+        env=environment,
+        stdin=stdin,
+        stderr=subprocess.PIPE,
+        text=True,
     ) as process:
         try:
             yield process

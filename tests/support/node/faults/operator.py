@@ -17,9 +17,12 @@ OUTSIDER = Identity.from_seed(b"n" * 32)
 def begin(
     home: Path, command: str, *arguments: str, program: Sequence[str] = PEER
 ) -> subprocess.Popen[str]:
+    """Start a peer that logs at the debug level, which includes its addresses."""
     listen = [] if "--listen" in arguments else ["--listen", "127.0.0.1:0"]
+    words = ["--log-level", "debug", command, "--home", str(home), "--yes", *listen, *arguments]
     return subprocess.Popen(
-        [*program, command, "--home", str(home), "--yes", *listen, *arguments],
+        [*program, *words],
+        pipesize=1 << 20,  # a test may stop reading, and the peer must not block on its log
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

@@ -1,0 +1,136 @@
+"""The terminal view of a peer: its content, hostile text, and that it is never silent."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+import os
+import queue
+import select
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from logging.handlers import QueueHandler
+from pathlib import Path
+
+import pytest
+from rich.cells import cell_len
+from rich.console import Console
+
+from psyche_p2p.cli import peer_view
+from psyche_p2p.cli.peer_view import PeerView, render_status
+from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded
+from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
+from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.summary import summarize
+from tests.support.observe.run_events import resume, run_events, to_lines
+
+HANG_S = 60
+HOSTILE = "[red]\x1b]0;x\x07\x1b[2J[/]\u202e"
+
+
+@pytest.fixture
+def events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The event log of a peer, whose view ticks quickly and whose log is at the info level."""
+    monkeypatch.setattr(peer_view, "_TICK_S", 0.01)
+    logger = logging.getLogger(ROOT_LOGGER)
+    monkeypatch.setattr(logger, "handlers", [])
+    level = logger.level
+    logger.setLevel(logging.INFO)
+    path = tmp_path / "events.jsonl"
+    path.write_bytes(to_lines(run_events(20)))
+    yield path
+    logger.setLevel(level)
+
+
+def draw(width: int, *more: Event) -> str:
+    history = PeerHistory()
+    for recorded in (*run_events(20), *(Recorded(20_000, event) for event in more)):
+        history.on_event(recorded)
+    training = Activity("training", total=8, unit="samples", done=5)
+    screen = io.StringIO()
+    panel = render_status(summarize([history], 20_000), training, "http://127.0.0.1:80/", width)
+    Console(file=screen, width=width).print(panel)
+    return screen.getvalue()
+
+
+def test_panel_shows_progress_speed_losses_and_names() -> None:
+    text = draw(80, Evaluated(0, 0, 4.105), Evaluated(16, 0, 3.982, 24576))
+    for expected in (
+        "5/8 samples",
+        "30.7k of 154k tokens",
+        "1.54k tokens/s together, about 80 s left",
+        "4.105 before training, 3.982 at round 16",
+        "anna",
+    ):
+        assert expected in text
+    assert "OwnPeer1" not in text
+
+
+def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:
+    assert "3.982 at round 16  " in draw(80, Evaluated(16, 0, 3.982, 24576))
+
+
+@pytest.mark.parametrize("width", [40, 80])
+def test_hostile_names_are_neither_markup_nor_escapes_and_fit(width: int) -> None:
+    members = resume()[-1]
+    assert isinstance(members, MembersListed)
+    text = draw(width, replace(members, names=(HOSTILE, "漢" * 64, ""), devices=(HOSTILE,) * 3))
+    assert "[red]" in text
+    assert not {"\x1b", "\x07", "\u202e"} & set(text)
+    assert set(map(cell_len, text.splitlines())) == {width}
+
+
+def test_pipe_gets_a_status_line_while_the_peer_is_blocked(
+    events: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert peer_view.QUIET_S <= 4
+    monkeypatch.setattr(peer_view, "QUIET_S", 0.0)
+    records: queue.Queue[logging.LogRecord] = queue.Queue()
+    logging.getLogger(ROOT_LOGGER).addHandler(QueueHandler(records))
+    with activity("downloading", 541, "MB") as download, activity("loading"):
+        download.done = 12
+        with PeerView(events):
+            record = records.get(timeout=HANG_S)
+    fields = vars(record)["fields"]
+    assert (record.getMessage(), fields["MB"], fields["round"]) == ("downloading", "12/541", 20)
+
+
+def test_terminal_gets_the_panel_which_gives_way_to_a_question(
+    events: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keyboard, device = os.openpty()
+
+    def read_until(end: str) -> str:
+        shown = b""
+        while end.encode() not in shown:
+            assert select.select([keyboard], [], [], HANG_S)[0], shown
+            shown += os.read(keyboard, 1 << 16)
+        return shown.decode(errors="replace")
+
+    def answer() -> None:
+        assert read_until("Admit? [y/N] ").endswith("Admit? [y/N] ")
+        os.write(keyboard, b"y\n")
+
+    async def ask(view: PeerView) -> bool:
+        return (await asyncio.gather(view.confirm("Admit?"), asyncio.to_thread(answer)))[0]
+
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(peer_view, "_TICK_S", 0.2)
+    with (
+        os.fdopen(device, "w") as terminal,
+        os.fdopen(keyboard, "rb"),
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(sys, "stdin", terminal)
+        patch.setattr(sys, "stderr", terminal)
+        with PeerView(events) as view:
+            get_logger(PROGRESS_LOGGER).info("round closed")
+            get_logger(ROOT_LOGGER).warning(HOSTILE)
+            shown = read_until("Ctrl-C leaves")
+            assert asyncio.run(ask(view))
+            read_until("Ctrl-C leaves")
+    assert "WARNING [red]" in shown
+    assert "\x1b[2J" not in shown
+    assert "round closed" not in shown
