@@ -54,6 +54,16 @@ class RunFound(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class Amended(Event):
+    """The settings in force after the owner's amendments; repeated whenever the peer starts."""
+
+    NAME: ClassVar[str] = "amended"
+    total_tokens: int
+    learning_rate: float
+    min_protocol_version: int
+
+
+@dataclass(frozen=True, slots=True)
 class Continued(Event):
     """The next run resumes from this peer's checkpoint of its last run, at `param_round`."""
 

@@ -12,6 +12,7 @@ import json
 import math
 import re
 import struct
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from psyche_p2p.config.load import MAX_CONFIG_BYTES, check_run_config
@@ -37,6 +38,20 @@ def canonical_bytes(config: RunConfig) -> bytes:
 def run_id(config: RunConfig) -> RunId:
     """Return the run id: the hash of the configuration's canonical bytes."""
     return RunId(hash_bytes(canonical_bytes(config)))
+
+
+def list_differences(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
+    """Return the old and the new value of every dotted key in which two configurations differ."""
+    pairs = zip(_flatten(old.model_dump()), _flatten(new.model_dump()), strict=True)
+    return {key: (before, after) for (key, before), (_, after) in pairs if before != after}
+
+
+def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
 
 
 def require_config_version(data: bytes, source: str) -> None:

@@ -18,6 +18,7 @@ from psyche_p2p.text import is_printable
 from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
+MAX_FLOAT = 1e18
 MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
@@ -60,8 +61,8 @@ def _require_printable(value: str) -> str:
 Count = Annotated[int, Field(ge=0, le=MAX_INTEGER)]
 Positive = Annotated[int, Field(ge=1, le=MAX_INTEGER)]
 Fraction = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
-PositiveFloat = Annotated[float, Field(gt=0, le=1e18, allow_inf_nan=False)]
-NonNegativeFloat = Annotated[float, Field(ge=0, le=1e18, allow_inf_nan=False)]
+PositiveFloat = Annotated[float, Field(gt=0, le=MAX_FLOAT, allow_inf_nan=False)]
+NonNegativeFloat = Annotated[float, Field(ge=0, le=MAX_FLOAT, allow_inf_nan=False)]
 Decay = Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)]
 Seconds = Annotated[float, Field(gt=0, le=10 * 365 * 86400, allow_inf_nan=False)]
 PeerIdText = Annotated[str, AfterValidator(_require_peer_id)]

@@ -18,6 +18,7 @@ from psyche_p2p.coordinator.membership import (
     settle_points,
     with_applicants,
 )
+from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, new_member
@@ -212,11 +213,11 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
+    amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
-        settle_points(state),
-        phase=_phase_after_epoch(state),
+        settle_points(amended),
+        phase=_phase_after_epoch(amended),
         phase_since_ms=state.time_ms,
-        epoch=EpochIndex(state.epoch + 1),
         is_ending=False,
         is_pause_pending=False,
         applicants=with_applicants(state.applicants, stay),

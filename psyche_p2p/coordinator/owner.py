@@ -1,10 +1,11 @@
-"""Orders of the run's owner: pause, resume, ban and invite."""
+"""Orders of the run's owner: pause, resume, ban, invite and amend."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
+from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
@@ -19,13 +20,15 @@ def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> 
     if owner is None:
         raise Rejected("this run has no owner (run.owner)")
     if command.order.nonce <= state.owner_nonce:
-        raise Rejected("an order that is not newer than the owner's last")
+        raise Rejected("an order that is not newer than the owner's last", "give it anew")
     require_signed(verify, state.genesis, owner, command.order, command.signature)
     noted = replace(state, owner_nonce=command.order.nonce)
     return _execute(noted, command.order)
 
 
 def _execute(state: State, order: OwnerOrder) -> State:
+    if (order.action is OwnerAction.AMEND) != (order.amendment is not None):
+        raise Rejected("an order to amend must hold an amendment, others must not")
     match order.action, order.peer:
         case OwnerAction.PAUSE, None:
             return _pause(state)
@@ -35,6 +38,8 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return ban(state, peer)
         case OwnerAction.INVITE, str(peer):
             return invite(state, peer)
+        case OwnerAction.AMEND, None if order.amendment:
+            return amend(state, order.amendment)
         case _:
             raise Rejected("ban and invite orders must name a peer, others must not")
 

@@ -9,7 +9,9 @@ from contextlib import suppress
 from psyche_p2p import events
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import State, apply_owner_command
+from psyche_p2p.coordinator.state.signed import trust
+from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -37,16 +39,19 @@ from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.node.idleness import IdleWatch
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.node.reporting import members_event, phase_event, report_step
+from psyche_p2p.node.reporting import amended_event, members_event, phase_event, report_step
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.sync.catch_up import BlockPuller, compare_later
+from psyche_p2p.node.sync.orders import list_queued
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.node.training.local_model import ModelWorker
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Envelope, Phase
+from psyche_p2p.wire.commands import OwnerCommand
 
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
 _LEAVE_TIMEOUT_S = 2.0
+_RESEND_ORDER_S = 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
 _log = get_logger(__name__)
 
@@ -108,6 +113,8 @@ class Driver:
         services.served.follow(state, View(0))
         if state.height:
             services.advertiser.publish_invite_code(TrustedBlock(state.height, state.block_hash))
+        if state.amendments:
+            self._dispatch(amended_event(state))
         self._dispatcher.emit(phase_event(state))
         self._dispatcher.emit(members_event(state))
         tree.start("anti-entropy", self._run_anti_entropy())
@@ -115,7 +122,24 @@ class Driver:
         if not services.directory.join_endpoints():
             client = services.endpoint.joiner_client
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
+        if orders := list_queued(services.run.folder, state):
+            services.inbox.on_envelope(orders[0])  # ahead of any block that could finish the run
+            tree.start("orders", self._submit_orders(orders))
         services.inbox.attach(self._member)
+
+    async def _submit_orders(self, orders: list[Envelope]) -> None:
+        """Gossip the owner's queued orders one after another, each until the log has it."""
+        for envelope in orders:
+            command = OwnerCommand(envelope.message, envelope.signature)
+            while self._member.state.owner_nonce < command.order.nonce:
+                try:
+                    apply_owner_command(self._member.state, command, trust)
+                except Rejected as rejected:
+                    _log.warning("a queued order of the owner is void", cause=str(rejected))
+                    break
+                self._services.outbox.send(envelope)
+                self._services.inbox.on_envelope(envelope)
+                await asyncio.sleep(_RESEND_ORDER_S)
 
     async def run(self, finished: asyncio.Event) -> None:
         """Handle inputs until cancelled, and set `finished` once the run is."""

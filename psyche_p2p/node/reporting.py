@@ -118,6 +118,12 @@ def phase_event(state: State) -> events.PhaseEntered:
     )
 
 
+def amended_event(state: State) -> events.Amended:
+    rules = state.rules
+    rate, version = rules.schedule.learning_rate, rules.min_protocol_version
+    return events.Amended(rules.total_tokens, rate, version)
+
+
 def members_event(state: State) -> events.MembersListed:
     """Build the event that lists the active members and their work."""
     members = state.active_members
@@ -179,6 +185,8 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
+    if amended_event(after) != amended_event(before):
+        yield amended_event(after)
     changes = [*_membership(before, after), *_probation(before, after)]
     is_new_phase = after.phase is not before.phase
     # every n rounds with n members, so that the event log grows at the same rate in any run
@@ -255,6 +263,9 @@ def _probation_terms(state: State, member: Member) -> str:
 def log_event(event: events.Event, history: RunHistory) -> None:
     """Log an event if it matters to the operator."""
     match event:
+        case events.Amended():
+            budget = f"{event.total_tokens:,} tokens"
+            _log.info("the owner amended the run", budget=budget, learning_rate=event.learning_rate)
         case events.MemberChanged():
             _log.info(f"member {event.what}", peer=history.name_of(event.peer), reason=event.reason)
         case events.Idle():

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import countOf
 from statistics import fmean, median
 from typing import NamedTuple
 
 from psyche_p2p.events import (
+    Amended,
     Audited,
     CheckpointWritten,
     Continued,
@@ -433,6 +434,10 @@ class PeerHistory:
                 run = self.run_history.run
                 if run is not None and run.run_id != event.run_id:
                     self.run_history = RunHistory()
+            case Amended() if run := self.run_history.run:
+                self.run_history.run = replace(
+                    run, total_tokens=event.total_tokens, learning_rate=event.learning_rate
+                )
             case Traffic():
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)

@@ -16,9 +16,8 @@ from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.sync.orders import read_local_state
 from psyche_p2p.runs.folder import make_run_folder, write_run_file
 
 
@@ -31,11 +30,16 @@ class ResumedRun:
     origin: CheckpointOrigin
     """The earlier run, and the block and round of the checkpoint."""
     has_log: bool
-    """True if the earlier run's log was found, so that its bans and invitations carry over."""
+    """True if the earlier run's log was found, so that its members and amendments carry over."""
 
 
 def resume_from_checkpoint(
-    checkpoint: Path, out: Path, *, total_tokens: int | None = None, name: str | None = None
+    checkpoint: Path,
+    out: Path,
+    *,
+    total_tokens: int | None = None,
+    name: str | None = None,
+    home: Path | None = None,
 ) -> ResumedRun:
     """Create a run that continues an earlier run's weights, schedule and data position.
 
@@ -44,6 +48,7 @@ def resume_from_checkpoint(
         out: The run directory to create.
         total_tokens: The new token budget, including the tokens already trained.
         name: The new run's name.
+        home: A peer's home with the earlier run's log, if that is not beside the checkpoint.
 
     Returns:
         The new configuration, the path of its file, and the checkpoint's origin.
@@ -57,7 +62,7 @@ def resume_from_checkpoint(
     opened = open_checkpoint(checkpoint)
     origin = _require_origin(opened)
     _require_agreed(opened, origin)
-    state = _replay_earlier_run(checkpoint, origin)
+    state = _replay_earlier_run(checkpoint, origin, home)
     config = _make_config(origin, state, total_tokens, name)
     make_run_folder(out)
     return ResumedRun(config, write_run_file(out, config), origin, has_log=state is not None)
@@ -96,14 +101,12 @@ def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> None:
         )
 
 
-def _replay_earlier_run(folder: Path, origin: CheckpointOrigin) -> State | None:
-    """Replay the earlier run's log to its final state, if the log is beside the checkpoint."""
-    path = RunFolder(folder.resolve().parent.parent).log
-    if not path.is_file():
-        return None
-    with copied_log(path) as log:
-        state = replay_own(log, lambda _: None)
-    return state if state.run_id == origin.run_id else None
+def _replay_earlier_run(folder: Path, origin: CheckpointOrigin, home: Path | None) -> State | None:
+    """Replay the earlier run's log, if it is beside the checkpoint or in the home."""
+    places = [RunFolder(folder.resolve().parent.parent)]
+    places += [Home(home.expanduser()).locate_run(origin.run_id)] if home else []
+    states = (read_local_state(place) for place in places if place.log.is_file())
+    return next((state for state in states if state.run_id == origin.run_id), None)
 
 
 def _make_config(
@@ -112,6 +115,10 @@ def _make_config(
     values = origin.config.model_dump()
     if state is not None:
         values["members"] |= _carry_over_members(state)
+        for amendment in state.amendments:
+            values["run"]["total_tokens"] = amendment.total_tokens or values["run"]["total_tokens"]
+            rate = amendment.learning_rate or values["schedule"]["learning_rate"]
+            values["schedule"]["learning_rate"] = rate
     values["resume"] = {
         "param_root": origin.param_roots[-1].hex(),
         "tier_roots": tuple(root.hex() for root in origin.param_roots[:-1]),

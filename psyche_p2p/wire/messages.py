@@ -54,6 +54,7 @@ class OwnerAction(IntEnum):
     RESUME = 2
     BAN = 3
     INVITE = 4
+    AMEND = 25
 
 
 class Denial(IntEnum):
@@ -261,12 +262,24 @@ class Recount:
 
 
 @dataclass(frozen=True, slots=True)
+class Amendment:
+    """New values of a run's settings; None leaves a setting as it is."""
+
+    epoch: EpochIndex | None = None
+    """The first epoch with these values; None for the next one that begins training."""
+    total_tokens: int | None = None
+    learning_rate: float | None = None
+    min_protocol_version: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class OwnerOrder:
-    """The owner's order to pause or resume the run, or to ban or invite a peer."""
+    """An order of the run's owner."""
 
     action: OwnerAction
     nonce: int
     peer: PeerId | None = None
+    amendment: Amendment | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.wire.messages import AttestedBlob, Join, Phase
+from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Phase
 
 WHOLE_PERMILLE = 1000
 
@@ -257,3 +257,5 @@ class StateRecord:
     """The samples of the token budget whose updates were accepted."""
     returned_batches: tuple[BatchInterval, ...]
     """The samples of missing updates, which are dealt again; sorted, and not adjacent."""
+    amendments: tuple[Amendment, ...]
+    """The owner's amendments, past and future, each with its epoch and sorted by it."""

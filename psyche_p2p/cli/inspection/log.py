@@ -29,7 +29,7 @@ from psyche_p2p.files import storage_error
 from psyche_p2p.ids import PeerId, Tier, short_id
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
-from psyche_p2p.wire.commands import CloseRound
+from psyche_p2p.wire.commands import CloseRound, OwnerCommand
 
 _CHUNK_BYTES = 1 << 18
 
@@ -180,6 +180,8 @@ def _name_command(command: AnyCommand | None) -> str:
     if command is None:
         return "(not a command)"
     name = type(command).__name__
+    if isinstance(command, OwnerCommand):
+        return f"{name} {command.order.action.name.lower()}"
     if not isinstance(command, CloseRound):
         return name
     refused = "".join(
@@ -206,6 +208,8 @@ def _summary(state: State) -> dict[str, Any]:
         "phase": state.phase.name,
         "epoch": state.epoch,
         "rounds": state.closed_count,
+        "total_tokens": state.rules.total_tokens,
+        "learning_rate": state.rules.schedule.learning_rate,
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
         "param_roots": {

@@ -61,12 +61,12 @@ from psyche_p2p.node.sync.light_client import (
 )
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.wire.messages import InviteCode, OwnerAction, Phase
+from psyche_p2p.wire.messages import InviteCode, OwnerAction, OwnerOrder, Phase
 
 _POLL_S = 0.1
 _DAY_MS = 86_400_000
-_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-_wait = click.option(
+json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+wait_option = click.option(
     "--wait",
     "wait_s",
     type=click.FloatRange(min=0),
@@ -75,7 +75,7 @@ _wait = click.option(
     metavar="SECONDS",
     help="The time to wait for the command to take effect.",
 )
-_home = home_option(
+run_home_option = home_option(
     "The home directory of this machine's peer. Its run is the default without --bootstrap, and "
     "it caches the last verified block."
 )
@@ -89,12 +89,16 @@ _key = click.option(
 )
 
 
-_owners_options = with_options(bootstrap_option, run_option, _key, _wait, _home, _json)
+_owners_options = with_options(
+    bootstrap_option, run_option, _key, wait_option, run_home_option, json_option
+)
 """The options of the owner's commands, which work from any machine."""
 _inviters_key = click.option(
     "--key", "key_path", type=PATH, metavar="FILE", help="The key of the run's owner (run.owner)."
 )
-_inviters_options = with_options(bootstrap_option, run_option, _inviters_key, _wait, _home, _json)
+_inviters_options = with_options(
+    bootstrap_option, run_option, _inviters_key, wait_option, run_home_option, json_option
+)
 
 
 @click.command(
@@ -102,8 +106,8 @@ _inviters_options = with_options(bootstrap_option, run_option, _inviters_key, _w
 )
 @bootstrap_option
 @run_option
-@_home
-@_json
+@run_home_option
+@json_option
 def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: bool) -> None:
     """Show a run's progress and members, without joining it.
 
@@ -148,7 +152,7 @@ def genesis(
 
     Exit codes: 6: no such run, or it did not start in time. 7: the key is not the owner's.
     """
-    key = _load_owner_key(key_path)
+    key = load_owner_key(key_path)
     addresses, run = find_run(bootstrap, run, home, trust_lan=False)
     state = asyncio.run(_sign_genesis(addresses, run, key, wait_s, home))
     values = {"run_id": state.run_id.hex(), "founders": [member.peer for member in state.members]}
@@ -163,7 +167,7 @@ async def _sign_genesis(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, wait_s: float, home: Path
 ) -> State:
     trusted = [address.peer for address in addresses if address.peer is not None]
-    async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
         return await sign_founding(visitor, key, trusted, wait_s)
 
 
@@ -267,7 +271,7 @@ def invite(
 
 @click.command(epilog="Example: psyche-peer run revoke psyche:... --key my-run/owner.key")
 @click.argument("text", metavar="CODE")
-@with_options(bootstrap_option, _inviters_key, _wait, _home, _json)
+@with_options(bootstrap_option, _inviters_key, wait_option, run_home_option, json_option)
 def revoke(
     text: str,
     bootstrap: tuple[str, ...],
@@ -292,7 +296,7 @@ def revoke(
 
     async def submit() -> DecidedOrder:
         clock = SystemClock()
-        async with visit(addresses, code.run_id.hex(), clock, _bookmarks(home)) as visitor:
+        async with visit(addresses, code.run_id.hex(), clock, open_bookmarks(home)) as visitor:
             return await revoke_invitation(visitor, key, signed, clock, wait_s)
 
     result = asyncio.run(submit())
@@ -306,7 +310,7 @@ async def _locate_as_inviter(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, home: Path, *, is_owner: bool
 ) -> InviteCode:
     """Check that the run would honour this key's invitations, and return its public code."""
-    async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
         if is_owner:
             require_owner(visitor.config, key)
         state = await visitor.look()
@@ -324,7 +328,7 @@ async def _locate_as_inviter(
 def _load_inviter_key(key_path: Path | None, home: Path) -> Identity:
     """Load the owner's key, or without a path the key of this machine's peer."""
     if key_path is not None:
-        return _load_owner_key(key_path)
+        return load_owner_key(key_path)
     path = Home(home.expanduser()).key_path
     if not path.exists():
         cure = "give its directory with --home, or the owner's key with --key"
@@ -334,7 +338,7 @@ def _load_inviter_key(key_path: Path | None, home: Path) -> Identity:
 
 @click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
 @home_option("The home directory of the peer to stop.")
-@_wait
+@wait_option
 def withdraw(home: Path, wait_s: float) -> None:
     """Make the peer that is running in --home leave its run gracefully, like Ctrl-C.
 
@@ -364,7 +368,7 @@ def withdraw(home: Path, wait_s: float) -> None:
 async def _fetch_report(
     addresses: tuple[Multiaddr, ...], run: str | None, home: Path
 ) -> dict[str, Any]:
-    async with visit(addresses, run, SystemClock(), _bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
         await visitor.look()
         report = report_run(visitor.config, visitor.state, visitor.heights, visitor.names)
         return report | {"losses": [asdict(loss) for loss in visitor.losses]}
@@ -398,12 +402,13 @@ def _submit_command(
     as_json: bool,
 ) -> None:
     """Submit an owner command, wait until it is committed, and print the result."""
-    key, (addresses, run) = _load_owner_key(key_path), find_run(bootstrap, run, home)
+    key, (addresses, run) = load_owner_key(key_path), find_run(bootstrap, run, home)
 
     async def submit() -> dict[str, Any]:
         clock = SystemClock()
-        async with visit(addresses, run, clock, _bookmarks(home)) as visitor:
-            result = await give_order(visitor, key, action, clock, wait_s, peer)
+        async with visit(addresses, run, clock, open_bookmarks(home)) as visitor:
+            order = OwnerOrder(action, clock.time_ms(), peer)
+            result = await give_order(visitor, key, order, wait_s)
         return {
             "run_id": result.state.run_id.hex(),
             "order": action.name.lower(),
@@ -417,7 +422,7 @@ def _submit_command(
     click.echo(json.dumps(values) if as_json else _format_result(values))
 
 
-def _load_owner_key(path: Path) -> Identity:
+def load_owner_key(path: Path) -> Identity:
     if not path.exists():
         cure = "use the one that run create wrote beside run.toml: my-run/owner.key"
         raise IdentityError(f"there is no key {str(path)!r}", cure)
@@ -433,7 +438,7 @@ def _parse_peer(text: str) -> PeerId:
     return PeerId(text)
 
 
-def _bookmarks(home: Path) -> Bookmarks:
+def open_bookmarks(home: Path) -> Bookmarks:
     return Bookmarks(Home(home.expanduser()).bookmarks)
 
 

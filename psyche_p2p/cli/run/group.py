@@ -33,6 +33,9 @@ _LAZY = {
     ),
     "pause": LazyCommand("psyche_p2p.cli.run.control:pause", "Pause a run (owner)."),
     "resume": LazyCommand("psyche_p2p.cli.run.control:resume", "Resume a paused run (owner)."),
+    "amend": LazyCommand(
+        "psyche_p2p.cli.run.amend:amend", "Change a run's budget or learning rate (owner)."
+    ),
     "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run (owner)."),
     "invite": LazyCommand(
         "psyche_p2p.cli.run.control:invite", "Create an invite code for a member or a delegate."

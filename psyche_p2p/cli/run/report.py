@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import Any
 
 from psyche_p2p.cli.terminal import Sheet
@@ -31,6 +32,7 @@ def report_run(
         "name": config.run.name,
         "owner": config.run.owner,
         "total_tokens": config.run.total_tokens,
+        "learning_rate": config.schedule.learning_rate,
         "phase": _NOT_BEGUN,
         "standstill": f"it begins with {config.members.init_min_members} trainers",
         "answered": dict(sorted(heights.items())),
@@ -51,6 +53,9 @@ def _report_state(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
         "epoch": state.epoch,
         "round": state.closed_count,
         "tokens": state.trained_tokens,
+        "total_tokens": state.rules.total_tokens,
+        "learning_rate": state.rules.schedule.learning_rate,
+        "amendments": [asdict(amendment) for amendment in state.amendments],
         "stretch": state.stretch,
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
@@ -122,6 +127,7 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
             ("height", f"{report['height']}, every certificate checked"),
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
         ]
+    facts += [("amended", describe_amendment(entry)) for entry in report.get("amendments", ())]
     if report.get("audits"):
         facts.append(("audits", f"{len(report['audits'])} trainers are being audited"))
     if report.get("stretch", 1) > 1:
@@ -133,6 +139,18 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     facts.append(("answered (height)", answered or "none"))
     facts.append(("owner", report["owner"] or "none"))
     return facts
+
+
+def describe_amendment(amendment: Mapping[str, Any]) -> str:
+    """Say what an amendment changes, and from when."""
+    forms = {
+        "total_tokens": "a budget of {:,} tokens",
+        "learning_rate": "a peak learning rate of {:g}",
+        "min_protocol_version": "protocol version {} or later",
+    }
+    changes = (form.format(amendment[key]) for key, form in forms.items() if amendment[key])
+    epoch = "the next epoch" if amendment["epoch"] is None else f"epoch {amendment['epoch']}"
+    return f"{', '.join(changes)}, from {epoch}"
 
 
 def _loss_fact(loss: Mapping[str, Any]) -> tuple[str, str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import MembersConfig, run_id
 from psyche_p2p.model.checkpoint.peft import read_base_name
@@ -26,25 +27,25 @@ from psyche_p2p.runs.resume import resume_from_checkpoint
     help="The token budget, including the tokens already trained.  [default: unchanged]",
 )
 @click.option("--name", help="The new run's name.  [default: unchanged]")
+@home_option("A peer's home with the earlier run's log, if CHECKPOINT has been moved out of it.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def continue_run(
-    folder: Path, out: Path, tokens: int | None, name: str | None, as_json: bool
+    folder: Path, out: Path, tokens: int | None, name: str | None, home: Path, as_json: bool
 ) -> None:
     """Create a run that continues from CHECKPOINT, written by a peer of an earlier run.
 
-    Use this when no peer of that run is left. The round number, learning rate schedule and data
-    position carry over. Optimizer state and points are not in a checkpoint and are reset. The
-    checkpoint's files are verified, and its weights are checked against the param root in the
-    earlier run's log.
+    Use this when that run is finished, or none of its peers is left. The round number, learning
+    rate schedule and data position carry over. The checkpoint's files are verified, and its weights
+    are checked against the param root in the earlier run's log.
 
-    OUT/run.toml can be edited until the run starts. Bans and invitations carry over if CHECKPOINT
-    is still in its peer's home directory. The first peers need the checkpoint (`psyche-peer start
-    --checkpoint`); the others download the weights from them.
+    OUT/run.toml can be edited until the run starts. Bans, invitations and amendments carry over if
+    the earlier run's log is beside CHECKPOINT or in --home. The first peers need the checkpoint
+    (`psyche-peer start --checkpoint`); the others download the weights from them.
 
     Exit codes: 3: no tokens remain, or --name is invalid. 8: CHECKPOINT was not written by a peer,
     is not the full model, or does not match the log.
     """
-    run = resume_from_checkpoint(folder, out, total_tokens=tokens, name=name)
+    run = resume_from_checkpoint(folder, out, total_tokens=tokens, name=name, home=home)
     config, origin, path = run.config, run.origin, run.run_file
     values = {
         "run_id": run_id(config).hex(),
@@ -81,7 +82,7 @@ def continue_run(
 
 def _describe_members(old: MembersConfig, new: MembersConfig, *, has_log: bool) -> Iterator[str]:
     if not has_log:
-        yield "the old run's log is not beside the checkpoint: peers that it banned can join"
+        yield "the old run's log was not found (--home): its bans and amendments are lost"
     banned = {*new.denylist} - {*old.denylist}
     invited = {*new.allowlist} - {*old.allowlist} | {*old.denylist} - {*new.denylist}
     if banned or invited:

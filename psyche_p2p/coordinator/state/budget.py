@@ -35,7 +35,17 @@ def count_budgeted(slots: Iterable[Slot]) -> int:
 
 def count_unassigned(state: State) -> int:
     """Return the samples of the budget that still need a slot."""
-    return state.rules.total_samples - count_committed(state)
+    return max(0, state.rules.total_samples - count_committed(state))
+
+
+def trim_returned(state: State) -> State:
+    """Drop the returned samples that a reduced budget has no room for."""
+    room, kept = count_unassigned(state), []
+    for batch in state.returned_batches:
+        if room > 0:
+            kept.append(BatchInterval(batch.start, min(batch.end, batch.start + room)))
+        room -= batch.size
+    return replace(state, returned_batches=tuple(kept))
 
 
 def deal_samples(state: State, planned: Sequence[Slot]) -> tuple[State, tuple[Slot, ...]]:

@@ -1,7 +1,7 @@
 """The replicated state: its queries, genesis, encoding and root hash.
 
 A State is an immutable StateRecord (the part that is hashed, stored and sent) plus the run's rules,
-which every peer derives from the configuration.
+which every peer derives from the configuration and the record's amendments.
 
 The weights are identified by a vector of param roots, one per tier, smallest model first: index 0
 is root(max_tier) and the last is root(0), the full model (docs/reference/protocol.md,
@@ -20,7 +20,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.invitations import Roster, new_account
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum
-from psyche_p2p.coordinator.state.rules import Rules, require_admissible, rules_of
+from psyche_p2p.coordinator.state.rules import Rules, amend_rules, require_admissible, rules_of
 from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
@@ -319,6 +319,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         invitations=roster.invitations,
         trained_samples=rules.first_trained_samples,
         returned_batches=(),
+        amendments=(),
         rules=rules,
     )
     return note_enough(state)
@@ -377,7 +378,7 @@ def decode_state(data: bytes, config: RunConfig) -> State:
     require_whole_vector(rules, record.param_roots)
     values = _values(record)
     values["accounts"] = Ledger.of(record.accounts)
-    return State(**values, rules=rules)
+    return State(**values, rules=amend_rules(rules, record.amendments, record.epoch))
 
 
 def state_root(state: State) -> StateRoot:

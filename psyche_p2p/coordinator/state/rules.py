@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, RunId, SchemaHash, Tier, short_id
+from psyche_p2p.errors import Rejected, VersionError
+from psyche_p2p.ids import (
+    EpochIndex,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+    RunId,
+    SchemaHash,
+    Tier,
+    short_id,
+)
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.commands import Admit
-from psyche_p2p.wire.messages import Join
+from psyche_p2p.wire.messages import Amendment, Join
 
 MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 256
@@ -30,7 +40,7 @@ MAX_TRANSFER_PERCENT = (1 << 14) - 1
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The consensus-relevant settings of a run, identical on all its peers."""
+    """The consensus-relevant settings of a run, with the amendments that are in force."""
 
     run_id: RunId
     total_samples: int
@@ -70,6 +80,11 @@ class Rules:
     active_parameters: tuple[int, ...]
     max_blob_bytes: int
     schedule: ScheduleConfig
+    min_protocol_version: int
+
+    @property
+    def total_tokens(self) -> int:
+        return self.total_samples * self.sequence_length
 
     @property
     def max_tier(self) -> Tier:
@@ -125,7 +140,32 @@ def rules_of(config: RunConfig) -> Rules:
         active_parameters=_active_parameters(config.model),
         max_blob_bytes=config.network.max_blob_bytes,
         schedule=config.schedule,
+        min_protocol_version=config.run.protocol_version,
     )
+
+
+def amend_rules(rules: Rules, amendments: Iterable[Amendment], epoch: EpochIndex) -> Rules:
+    """Return the rules of an epoch: these rules, with the amendments up to it applied in order."""
+    for amendment in (entry for entry in amendments if (entry.epoch or 0) <= epoch):
+        rate = {"learning_rate": amendment.learning_rate or rules.schedule.learning_rate}
+        tokens = amendment.total_tokens or rules.total_tokens
+        rules = replace(
+            rules,
+            total_samples=-(-tokens // rules.sequence_length),
+            schedule=rules.schedule.model_copy(update=rate),
+            min_protocol_version=amendment.min_protocol_version or rules.min_protocol_version,
+        )
+    return rules
+
+
+def require_supported(rules: Rules) -> None:
+    """Raise VersionError if the owner has raised the protocol version beyond this software's."""
+    if rules.min_protocol_version > PROTOCOL_VERSION:
+        raise VersionError(
+            f"the run's owner now requires protocol version {rules.min_protocol_version}, "
+            f"this software speaks {PROTOCOL_VERSION}",
+            "update psyche-p2p on this machine",
+        )
 
 
 def _audit_permille(config: RunConfig) -> int:

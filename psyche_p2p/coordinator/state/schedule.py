@@ -29,7 +29,7 @@ def compute_learning_rate_bits(
     """
     length = rules.sequence_length
     tokens = range(samples.start * length, samples.stop * length)
-    rate = compute_learning_rate(rules.schedule, rules.total_samples * length, tokens)
+    rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)
     cold_rounds = rules.schedule.cold_start_warmup_rounds
     if cold_since_round and round_index - cold_since_round < cold_rounds:
         rate *= Fraction(round_index - cold_since_round + 1, cold_rounds)

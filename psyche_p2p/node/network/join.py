@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config.canonical import list_differences
 from psyche_p2p.coordinator import Roster
 from psyche_p2p.errors import ConfigError, LocalError, ModelError
 from psyche_p2p.identity import Identity, load_key
@@ -256,20 +257,9 @@ def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
         hashes = schema_hash(there).hex(), schema_hash(here).hex()
         cause = f"schema mismatch: {run} has {hashes[0]}, the run file {hashes[1]}"
         return ModelError(f"{cause}; {field}", _CURE)
-    here_by_key = dict(_flat(ours.model_dump()))
-    key, value = next(
-        (key, value) for key, value in _flat(theirs.model_dump()) if here_by_key[key] != value
-    )
+    key, (there_value, here_value) = next(iter(list_differences(theirs, ours).items()))
     cause = f"{run} is {run_id(theirs).hex()}, the run file's {run_id(ours).hex()}"
-    return ConfigError(f"{cause}; {key} is {value!r} there, {here_by_key[key]!r} here", _CURE)
-
-
-def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in values.items():
-        if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value
+    return ConfigError(f"{cause}; {key} is {there_value!r} there, {here_value!r} here", _CURE)
 
 
 def make_join(

@@ -6,6 +6,7 @@ dropped, because it can be fetched again from other peers.
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 from array import array
@@ -28,7 +29,7 @@ from psyche_p2p.errors import StorageError, WireError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import Height
 from psyche_p2p.log import get_logger
-from psyche_p2p.wire import DecidedBlock, decode
+from psyche_p2p.wire import DecidedBlock, FrameDecoder, decode
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
 
 _log = get_logger(__name__)
@@ -117,6 +118,17 @@ def copied_log(path: Path) -> Iterator[BlockLog]:
         closing(BlockLog.open(Path(shutil.copy(path, temporary)))) as log,
     ):
         yield log
+
+
+def read_log_head(path: Path) -> LogHead:
+    """Read the head of a log that a running peer may be writing."""
+    decoder = FrameDecoder(MAX_LOG_FRAME_BYTES)
+    try:
+        with path.open("rb") as file:
+            chunks = iter(partial(file.read, io.DEFAULT_BUFFER_SIZE), b"")
+            return decode_log_head(frame for chunk in chunks for frame in decoder.feed(chunk))
+    except OSError as error:
+        raise storage_error("cannot read", path, error) from error
 
 
 def _scan(descriptor: int, path: Path) -> array[int]:

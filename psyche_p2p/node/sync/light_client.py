@@ -44,9 +44,10 @@ from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
+from psyche_p2p.node.sync.orders import sign_order
 from psyche_p2p.wire import DecidedBlock, Envelope, Vote, seal
 from psyche_p2p.wire.commands import OwnerCommand, Revoke
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Revocation, SignedInvitation
+from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
 
 Names: TypeAlias = dict[PeerId, str]
@@ -197,32 +198,26 @@ def require_owner(config: RunConfig, key: Identity) -> None:
 
 
 async def give_order(
-    client: LightClient,
-    key: Identity,
-    action: OwnerAction,
-    clock: Clock,
-    wait_s: float,
-    peer: PeerId | None = None,
+    client: LightClient, key: Identity, order: OwnerOrder, wait_s: float
 ) -> DecidedOrder:
-    """Gossip an owner's order and wait until a block holds it.
+    """Gossip an owner's order and wait until a block holds it. Its nonce should be the time in ms.
 
     Raises:
         Rejected: the log would refuse the order.
         Unavailable: the run has not begun, or did not decide it within `wait_s`.
     """
     require_owner(client.config, key)
-    state = await _require_begun(client)
-    order = OwnerOrder(action, max(state.owner_nonce + 1, clock.time_ms()), peer)
-    apply_owner_command(state, OwnerCommand(order, _NO_SIGNATURE), trust)  # dry run
+    envelope, _ = sign_order(await require_begun(client), key, order)
+    command = OwnerCommand(envelope.message, envelope.signature)
 
     def is_obeyed(later: State) -> bool:
-        if later.owner_nonce > order.nonce:
+        if later.owner_nonce > command.order.nonce:
             raise Rejected("a newer order of the owner overtook this one", "look at: run status")
-        return later.owner_nonce == order.nonce
+        if later.owner_nonce < command.order.nonce:
+            apply_owner_command(later, command, trust)  # raises if it has come too late
+        return later.owner_nonce == command.order.nonce
 
-    return await _submit(
-        client, key, seal(order, state.run_id, key, state.genesis), is_obeyed, wait_s
-    )
+    return await _submit(client, key, envelope.raw, is_obeyed, wait_s)
 
 
 async def revoke_invitation(
@@ -234,7 +229,7 @@ async def revoke_invitation(
         Rejected: the log would refuse the revocation.
         Unavailable: the run has not begun, or did not decide it within `wait_s`.
     """
-    state, revocation = await _require_begun(client), Revocation(signed)
+    state, revocation = await require_begun(client), Revocation(signed)
     at_now = replace(state, time_ms=max(state.time_ms, clock.time_ms()))
     apply_revoke(at_now, Revoke(key.peer_id, revocation, _NO_SIGNATURE), trust)
 
@@ -245,7 +240,8 @@ async def revoke_invitation(
     return await _submit(client, key, sealed, is_revoked, wait_s)
 
 
-async def _require_begun(client: LightClient) -> State:
+async def require_begun(client: LightClient) -> State:
+    """Return the state at the head of the log. Raises Unavailable before genesis."""
     state = await client.look()
     if state is None:
         raise Unavailable("the run has not begun", "wait until its founders are there")

@@ -34,6 +34,7 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_RESUME: _ClassVar[OwnerAction]
     OWNER_ACTION_BAN: _ClassVar[OwnerAction]
     OWNER_ACTION_INVITE: _ClassVar[OwnerAction]
+    OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
 
 class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -63,6 +64,7 @@ OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction
 OWNER_ACTION_BAN: OwnerAction
 OWNER_ACTION_INVITE: OwnerAction
+OWNER_ACTION_AMEND: OwnerAction
 PHASE_UNSPECIFIED: Phase
 PHASE_WAITING_FOR_MEMBERS: Phase
 PHASE_WARMUP: Phase
@@ -173,12 +175,26 @@ class Recount(_message.Message):
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
+class Amendment(_message.Message):
+    __slots__ = ("epoch", "total_tokens", "learning_rate", "min_protocol_version")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    MIN_PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    total_tokens: int
+    learning_rate: float
+    min_protocol_version: int
+    def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ..., min_protocol_version: _Optional[int] = ...) -> None: ...
+
 class OwnerOrder(_message.Message):
-    __slots__ = ("action", "nonce", "peer")
+    __slots__ = ("action", "nonce", "peer", "amendment")
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
+    AMENDMENT_FIELD_NUMBER: _ClassVar[int]
     action: OwnerAction
     nonce: int
     peer: bytes
-    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ...) -> None: ...
+    amendment: Amendment
+    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ...) -> None: ...

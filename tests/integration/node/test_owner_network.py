@@ -20,13 +20,13 @@ from psyche_p2p.events import (
     RoundClosed,
 )
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Tier
+from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_founding, visit
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
-from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from tests.support.node.living import LivingPeer, living, make_config, write_run_file
 
 OWNER, STRANGER, BLOCKED = (Identity.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
@@ -68,6 +68,10 @@ async def test_owner_pauses_and_resumes_a_run(tmp_path: Path) -> None:
             await second.task  # type: ignore[misc]
 
 
+def _order(action: OwnerAction, peer: PeerId | None = None) -> OwnerOrder:
+    return OwnerOrder(action, CLOCK.time_ms(), peer)
+
+
 def _follow(event: Invited) -> dict[str, Any]:
     """Return the peer options that an invite code implies."""
     invitation = parse_invite_code(event.invitation)
@@ -99,9 +103,9 @@ async def _refuse_the_blocked(home: Path, address: Multiaddr) -> None:
 
 async def _invite_the_blocked(client: LightClient, home: Path, address: Multiaddr) -> None:
     peer = BLOCKED.peer_id
-    await give_order(client, OWNER, OwnerAction.INVITE, CLOCK, 60.0, peer)
+    await give_order(client, OWNER, _order(OwnerAction.INVITE, peer), 60.0)
     with pytest.raises(Rejected, match="may join already"):
-        await give_order(client, OWNER, OwnerAction.INVITE, CLOCK, 1.0, peer)
+        await give_order(client, OWNER, _order(OwnerAction.INVITE, peer), 1.0)
     async with living(home, BLOCKED, bootstrap=(address,)) as welcome:
         await welcome.until(PhaseEntered)
 
@@ -109,10 +113,10 @@ async def _invite_the_blocked(client: LightClient, home: Path, address: Multiadd
 async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> int:
     """Pause the run, and return the next round."""
     with pytest.raises(Rejected, match=f"obeys {OWNER.peer_id} alone"):
-        await give_order(client, STRANGER, OwnerAction.PAUSE, CLOCK, 1.0)
+        await give_order(client, STRANGER, _order(OwnerAction.PAUSE), 1.0)
     with pytest.raises(Rejected, match="the run is in TRAIN"):
-        await give_order(client, OWNER, OwnerAction.RESUME, CLOCK, 1.0)
-    decided = await give_order(client, OWNER, OwnerAction.PAUSE, CLOCK, 60.0)
+        await give_order(client, OWNER, _order(OwnerAction.RESUME), 1.0)
+    decided = await give_order(client, OWNER, _order(OwnerAction.PAUSE), 60.0)
     assert 0 < decided.height <= decided.state.height
     for peer in (first, second):
         await peer.until(PhaseEntered, lambda event: event.phase == "COOLDOWN")
@@ -136,12 +140,12 @@ async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> 
     assert sorted(row["tier"] for row in report["members"]) == [0, 2]
     assert all(row["points"] > 0 for row in report["members"])
     with pytest.raises(Rejected, match="finished, paused, or about to be"):
-        await give_order(client, OWNER, OwnerAction.PAUSE, CLOCK, 1.0)
+        await give_order(client, OWNER, _order(OwnerAction.PAUSE), 1.0)
     return int(state.param_round)
 
 
 async def _resume(client: LightClient, first: LivingPeer, second: LivingPeer, paused: int) -> None:
-    await give_order(client, OWNER, OwnerAction.RESUME, CLOCK, 60.0)
+    await give_order(client, OWNER, _order(OwnerAction.RESUME), 60.0)
     for peer in (first, second):
         await peer.until(PhaseEntered, lambda event: (event.phase, event.epoch) == ("TRAIN", 1))
         closed = await peer.until(RoundClosed, lambda event: event.round >= paused)

@@ -19,6 +19,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash
 from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import Amendment
 from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord, SuspectSearch
 from tests.support.coordinator.world import (
     START_MS,
@@ -68,6 +69,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         cold_since_round=RoundIndex(1),
         members=state.members[1:],
         points_forfeited=1,
+        amendments=(Amendment(learning_rate=1.0),),
         returned_batches=(BatchInterval(0, 1),),
         epoch_since_round=RoundIndex(1),
         audits=(Audit(identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed),),

@@ -68,7 +68,8 @@ def test_every_event_round_trips(event: Event, time_ms: int) -> None:
 
 def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
-        "applied", "attested", "audit_result", "checkpoint_uploaded", "checkpoint_written",
+        "amended", "applied", "attested", "audit_result", "checkpoint_uploaded",
+        "checkpoint_written",
         "continued", "device_memory", "distill_progress", "distill_stats", "diverged", "evaluated",
         "expert_load", "finished", "idle", "invited", "join_refused", "member", "members", "paths",
         "peer_fault", "phase", "received", "restarted", "resynced", "rollout_stats", "root_agreed",

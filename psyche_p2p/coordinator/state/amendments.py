@@ -1,0 +1,78 @@
+"""Amendments: the owner changes the budget, the learning rate or the least protocol version.
+
+Rules change only between epochs, when no round is open. Every round records its own learning rate,
+so audits and peers that catch up replay old rounds at the old rate.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from psyche_p2p.config.schema import MAX_FLOAT, MAX_INTEGER
+from psyche_p2p.coordinator.state.budget import count_committed, is_spent, trim_returned
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rules import amend_rules
+from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import EpochIndex
+from psyche_p2p.wire.messages import Amendment, Phase
+
+_MAX_AMENDMENTS = 256
+_CONTINUE = "train on in a new run: psyche-peer run continue CHECKPOINT --tokens N --out DIR"
+
+
+def amend(state: State, amendment: Amendment) -> State:
+    """Record an amendment. One for the next epoch ends the current epoch after its open rounds."""
+    has_begun = state.phase in (Phase.TRAIN, Phase.COOLDOWN)
+    first = EpochIndex(state.epoch + has_begun)
+    epoch = first if amendment.epoch is None else amendment.epoch
+    if state.phase is Phase.FINISHED:
+        raise Rejected("the run is finished, and its log takes no more blocks", _CONTINUE)
+    if len(state.amendments) >= _MAX_AMENDMENTS:
+        raise Rejected(f"the run has had {_MAX_AMENDMENTS} amendments", _CONTINUE)
+    if epoch < first:
+        raise Rejected(f"epoch {epoch} has begun already", f"choose epoch {first} or a later one")
+    _require_possible(state, amendment)
+    amendments = (*state.amendments, replace(amendment, epoch=epoch))
+    noted = replace(
+        state,
+        amendments=tuple(sorted(amendments, key=lambda entry: entry.epoch or 0)),
+        is_ending=state.is_ending or (has_begun and epoch == first),
+    )
+    return noted if has_begun else enact_amendments(noted)
+
+
+def enact_amendments(state: State) -> State:
+    """Between epochs: put the amendments that are due into the rules.
+
+    A spent budget makes all of them due, or the run would end before its extension.
+    """
+    if not state.amendments:
+        return state
+    enacted = replace(state, rules=amend_rules(state.rules, state.amendments, state.epoch))
+    if is_spent(enacted):
+        due = tuple(
+            replace(entry, epoch=min(entry.epoch or state.epoch, state.epoch))
+            for entry in state.amendments
+        )
+        enacted = replace(state, amendments=due, rules=amend_rules(state.rules, due, state.epoch))
+    return trim_returned(enacted)
+
+
+def _require_possible(state: State, amendment: Amendment) -> None:
+    rules, schedule = state.rules, state.rules.schedule
+    tokens, rate = amendment.total_tokens, amendment.learning_rate
+    version = amendment.min_protocol_version
+    if (tokens, rate, version) == (None, None, None):
+        raise Rejected("this amendment changes nothing")
+    spent = count_committed(state) * rules.sequence_length
+    least = max(spent + 1, schedule.warmup_tokens + schedule.decay_tokens)
+    if tokens is not None and not least <= tokens <= MAX_INTEGER:
+        raise Rejected(
+            f"a budget of {tokens:,} tokens, of which {spent:,} are spent or being trained on",
+            f"the budget is the run's total: choose {least:,} to {MAX_INTEGER:,}",
+        )
+    if rate is not None and not 0 < rate <= MAX_FLOAT:
+        raise Rejected(f"a learning rate of {rate:g}", f"choose one above 0, up to {MAX_FLOAT:g}")
+    if version is not None and version < rules.min_protocol_version:
+        current = rules.min_protocol_version
+        raise Rejected(f"the run requires protocol version {current}", "it can only be raised")

@@ -1,0 +1,130 @@
+"""The owner's amendments: when they take effect, and which ones the log refuses."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
+from psyche_p2p.coordinator.state.rules import require_supported
+from psyche_p2p.errors import Rejected, VersionError
+from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.commands import OwnerCommand
+from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
+from tests.support.coordinator.world import World, identity, make_config
+
+OWNER = identity(40)
+CONFIG = make_config(
+    run={"owner": OWNER.peer_id, "total_rounds": 6},
+    schedule={"kind": "constant", "learning_rate": 0.5},
+)
+ROUND = CONFIG.round_tokens
+
+
+def sign_amendment(world: World, signer: int = 40, **values: Any) -> OwnerCommand:
+    order = OwnerOrder(OwnerAction.AMEND, world.state.owner_nonce + 1, None, Amendment(**values))
+    return OwnerCommand(order, world.sign(identity(signer).peer_id, order).signature)
+
+
+def amend(world: World, **values: Any) -> State:
+    return world.decide(sign_amendment(world, **values))
+
+
+def start(phase: Phase = Phase.TRAIN, rounds: int = 2) -> World:
+    world = World.start(CONFIG)
+    world.run_until(phase, rounds=rounds)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("phase", "rounds", "epoch"),
+    [
+        (Phase.WARMUP, 0, None),
+        (Phase.TRAIN, 2, None),
+        (Phase.TRAIN, 5, None),
+        (Phase.COOLDOWN, 6, None),
+        (Phase.TRAIN, 2, 9),
+    ],
+)
+def test_run_of_one_epoch_is_extended_at_any_time_before_its_end(
+    phase: Phase, rounds: int, epoch: int | None
+) -> None:
+    world = start(phase, rounds)
+    amend(world, total_tokens=10 * ROUND, epoch=epoch)
+    world.run_until(Phase.FINISHED)
+    assert (world.state.closed_count, world.state.trained_tokens) == (10, 10 * ROUND)
+    assert decode_state(encode_state(world.state), CONFIG) == world.state
+
+
+def test_open_rounds_keep_the_old_rate_and_later_ones_get_the_new() -> None:
+    world = start()
+    opened, rates = world.state.next_round, {}
+    state = amend(world, learning_rate=0.25)
+    assert decode_state(encode_state(state), CONFIG).rules.schedule.learning_rate == 0.5
+    while world.state.phase is not Phase.FINISHED:
+        if not world.step():
+            world.wait(0.5)
+        for closed in world.state.closed_rounds:
+            rates[closed.round] = learning_rate_from_bits(closed.learning_rate_bits)
+    assert list(rates.values()) == [0.5] * opened + [0.25] * (6 - opened)
+    assert 2 < opened < 6
+
+
+def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
+    world = start(rounds=1)
+    world.busy.add(identity(1).peer_id)
+    total = (world.state.next_round * ROUND) + 128
+    amend(world, total_tokens=total)
+    world.run_until(Phase.WAITING_FOR_MEMBERS)
+    returned = sum(batch.size for batch in world.state.returned_batches)
+    assert returned > 1
+    total = world.state.trained_tokens + 128
+    assert [batch.size for batch in amend(world, total_tokens=total).returned_batches] == [1]
+    world.busy.clear()
+    world.run_until(Phase.FINISHED)
+    assert world.state.trained_tokens == total
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"signer": 1, "total_tokens": 10 * ROUND}, "did not sign this OwnerOrder"),
+        ({"epoch": 0, "learning_rate": 0.1}, "epoch 0 has begun already; choose epoch 1"),
+        ({"total_tokens": 2 * ROUND}, "are spent or being trained on; the budget is the run's"),
+        ({"total_tokens": 1 << 60}, "choose"),
+        ({"learning_rate": 1e300}, "choose one above 0"),
+        ({"learning_rate": -1.0}, "choose one above 0"),
+        ({"min_protocol_version": PROTOCOL_VERSION - 1}, "can only be raised"),
+        ({}, "changes nothing"),
+    ],
+)
+def test_bad_amendment_is_refused(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(Rejected, match=message):
+        amend(start(), **values)
+
+
+def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
+    world = start()
+    command = sign_amendment(world, learning_rate=0.25)
+    altered = replace(command.order, amendment=Amendment(learning_rate=0.125))
+    with pytest.raises(Rejected, match="did not sign"):
+        world.decide(replace(command, order=altered))
+    world.decide(command)
+    with pytest.raises(Rejected, match="not newer than the owner's last; give it anew"):
+        world.decide(command)
+    world.run_until(Phase.FINISHED)
+    with pytest.raises(Rejected, match=r"finished.*psyche-peer run continue"):
+        amend(world, total_tokens=10 * ROUND)
+
+
+def test_older_software_finishes_the_epoch_and_then_decides_no_block() -> None:
+    world = start()
+    require_supported(amend(world, min_protocol_version=PROTOCOL_VERSION + 1).rules)
+    world.run_until(Phase.WAITING_FOR_MEMBERS)
+    with pytest.raises(VersionError, match="update psyche-p2p on this machine"):
+        require_supported(world.state.rules)
+    with pytest.raises(Rejected, match="update psyche-p2p"):
+        world.run_until(Phase.TRAIN)
