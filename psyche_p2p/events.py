@@ -325,7 +325,8 @@ class Audited(Event):
     rounds: int
     differing: float
     """The largest fraction of signs that differed in any round."""
-    verdict: Literal["pass", "fail"]
+    verdict: str
+    """`pass`, `fail`, `unauditable` (the work lacks an input) or `abstain` (this peer does)."""
     seconds: float
 
 

@@ -27,7 +27,7 @@ _BANNED = {
     r"main memory": "write host memory",
     r"(slow|fast|home) lines?": "write link or bandwidth",
     r"mend(s|ed|ing)?|spoilt": "write repair, or corrupted",
-    r"oddest|oddness": "write anomaly score",
+    r"oddest|oddness": "write outlier",
 }
 _TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|offline_distill|optim|train)/")
 _BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write sign update"}

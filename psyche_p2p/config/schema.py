@@ -198,9 +198,9 @@ class CommitteeConfig(Section):
     """The committee size. 0 selects every member, up to 32."""
     authorities: PeerIds = ()
     """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
-    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.06
-    """The fraction of trainers' time spent on audits, which re-execute other trainers' rounds to
-    detect forged updates.
+    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.1
+    """The fraction of optimizer windows that another trainer re-executes to detect forged updates.
+    That takes as long as training them, and twice as long for work in bf16.
     """
 
 

@@ -21,7 +21,7 @@ from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.wire.messages import Role
-from psyche_p2p.wire.records import Member
+from psyche_p2p.wire.records import Audit, Member
 
 AUDIT_WINDOWS = 5
 """Optimizer windows for which an audit stays open. Trainers keep that much history."""
@@ -42,19 +42,14 @@ class Appointment:
     keeps_up: bool
 
 
-def appoint(
-    state: State, candidates: Iterable[tuple[Member, int]], rounds: int, subject: str
-) -> Appointment | None:
+def appoint(state: State, candidates: Iterable[Member], audit: Audit) -> Appointment | None:
     """Appoint the first candidate that keeps up, or else the first that may pause, or a heavy one.
 
-    Args:
-        candidates: The possible auditors in random order, each with the batch size to replay.
-            Those that are paused already are skipped.
-        subject: Makes the open draws of different audits independent.
+    The candidates come in random order. Those that are paused already are skipped.
     """
-    is_open = hash_parts("open draw", state.seed, subject.encode())[0] % _OPEN_DRAWS == 0
+    is_open = hash_parts("open draw", state.seed, audit.peer.encode())[0] % _OPEN_DRAWS == 0
     slow: list[Appointment] = []
-    for appointment in _list_appointments(state, candidates, rounds):
+    for appointment in _list_appointments(state, candidates, audit):
         if appointment.keeps_up or (is_open and appointment.pause):
             return appointment
         slow.append(appointment)
@@ -85,18 +80,19 @@ def record_batches(state: State, *, is_new_window: bool) -> State:
 
 
 def _list_appointments(
-    state: State, candidates: Iterable[tuple[Member, int]], most: int
+    state: State, candidates: Iterable[Member], audit: Audit
 ) -> Iterator[Appointment]:
     """Yield the possible appointments; none takes longer than a window does at half speed."""
     heaviest = max(member.largest_batch for member in state.members)
     window = state.rules.reset_interval_rounds
     passes = 2 if state.rules.active_parameters[0] >= TWO_PASS_PARAMETERS else 1
-    for auditor, samples in candidates:
+    for auditor in candidates:
         if _is_paused(state, auditor):
             continue
-        slowdown = _estimate_slowdown(state, auditor, samples)
+        slowdown = _estimate_slowdown(state, auditor, audit.samples)
         keeps_up = slowdown <= _MAX_SLOWDOWN
-        rounds = most if keeps_up else max(1, min(most, _MAX_SLOWDOWN * window // slowdown))
+        affordable = window if keeps_up else max(1, _MAX_SLOWDOWN * window // slowdown)
+        rounds = min(audit.rounds, affordable)
         duration = passes * rounds * slowdown
         is_light = 2 * auditor.largest_batch < heaviest
         holds_up = is_light and auditor.largest_batch > 0 and 2 * duration >= 1

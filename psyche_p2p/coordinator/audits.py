@@ -1,18 +1,21 @@
-"""Audits: sampling work to re-execute, selecting juries, and applying their verdicts.
+"""Audits: sampling windows to re-execute, selecting juries, and applying their verdicts.
 
 An honest trainer's updates are a function of the log within each optimizer window, so any peer that
-followed the run can re-execute them. Audits are sampled after the work is done
-(docs/reference/protocol.md, "Audits"). An accusation alone proves nothing: a jury re-executes the
-same work, and only a quorum of it convicts.
+followed the run can re-execute them. Whole windows are sampled after the work is done
+(docs/reference/protocol.md, "Audits"). The auditor's verdict decides what follows:
+
+- It passes the work: the audit is clean.
+- It accuses: a jury re-executes the same work, and only a quorum of it convicts.
+- It could not re-execute the work: the audit goes to the next voter.
 
 A trial reverses the burden of proof. The window of a new key, or of a trainer that its limit holds
-back, is always audited. Only the auditor's passing verdict lets the key's updates into the model,
-or raises the limit.
+back, is always audited. Only a clean audit lets the key's updates into the model, or raises the
+limit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS, appoint, record_batches, with_pause
@@ -25,15 +28,14 @@ from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import PeerId, RoundIndex, short_id
-from psyche_p2p.wire.commands import JuryVerdict, PassTrial, PeerSignature
-from psyche_p2p.wire.messages import Role, Verdict
-from psyche_p2p.wire.records import Audit, Member, MemberStatus, SuspectSearch
+from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, RecordVerdict
+from psyche_p2p.wire.messages import AuditOutcome, Role, Verdict
+from psyche_p2p.wire.records import WHOLE_PERMILLE, Audit, Member
 
 MIN_JUDGES = 4
 """Smallest jury that tolerates a Byzantine judge; a smaller one settles nothing in the log."""
 MAX_FALSE_ACCUSATIONS = 2
-_ALWAYS = 1000
 
 
 # Sampling audits and auditors
@@ -44,69 +46,34 @@ def draw_audits(state: State) -> State:
 
     This block's seed was unpredictable until the window's last round had closed.
     """
-    window, last = state.rules.reset_interval_rounds, state.closed_count - 1
-    is_new_window = last % window == 0
+    last = state.closed_count - 1
+    is_new_window = _find_window(state, last) == last
     if is_new_window and last > state.epoch_since_round:
-        first = RoundIndex(max(last - window, state.epoch_since_round))
-        oldest = last - AUDIT_WINDOWS * window
-        state = replace(
-            state,
-            audits=tuple(audit for audit in state.audits if audit.first_round >= oldest),
-            searches=tuple(search for search in state.searches if search.first_round >= oldest),
-        )
-        state = _draw_search(_draw(state, first, last - first), first)
+        state = draw_window(state, last)
     return record_batches(state, is_new_window=is_new_window)
 
 
-def _draw(state: State, first: RoundIndex, most: int) -> State:
-    """Add the sampled audits of a window, all with one geometrically distributed length.
+def draw_window(state: State, end: int) -> State:
+    """Sample the audits of the window that ends before round `end`, and tend the open ones.
 
-    A short audit catches a peer that always cheats, yet no round is safe from a long one. Rounds
-    wait for the busiest auditor, so one random value decides for all members, and each audits its
-    neighbor in a random ring.
+    Rounds wait for the busiest auditor, so one random value decides for all trainers. Those that
+    have left are included, or a cheater could leave to evade its audit.
     """
-    randomness = hash_parts("audit", state.seed)
-    chance, length = (int.from_bytes(randomness[at : at + 8], "little") for at in (0, 8))
-    rounds = min(most, length & -length or most)
-    members = _list_auditable(state)
-    on_trial = {(audit.peer, audit.first_round) for audit in state.audits}
+    first, oldest = _find_window(state, end - 1), end - count_open_rounds(state.rules)
+    state = replace(state, audits=tuple(a for a in state.audits if a.first_round >= oldest))
+    for audit in state.audits:
+        if all(member.peer != audit.auditor for member in _list_candidates(state, audit)):
+            state = _hand_over(state, audit)
+    chance = int.from_bytes(hash_parts("audit", state.seed)[:8], "little") % WHOLE_PERMILLE
     sampled = [
-        member
-        for member in members
-        if chance % _ALWAYS < _compute_audit_permille(state, member, first)
-        and (member.peer, first) not in on_trial
+        _order_audit(state, member, first, end)
+        for member in state.members
+        if member.largest_batch
+        and (chance < state.rules.audit_permille or is_suspect(state, member.peer))
+        and not state.is_on_probation(member.peer)
+        and find_audit(state, member.peer, first) is None
     ]
-    return _add_audits(state, sampled, first, rounds, {})
-
-
-def _add_audits(
-    state: State,
-    audited: Sequence[Member],
-    first: RoundIndex,
-    rounds: int,
-    trial_shares: Mapping[PeerId, int],
-) -> State:
-    """Give each member an auditor from those that follow it in a random ring and hold its tier.
-
-    The audit of a member in `trial_shares` ends its probation and proves that share.
-    """
-    ring = rank((member.peer for member in state.members), state.seed, "audit")
-    auditors = {auditor.peer: auditor for auditor in _list_auditors(state)}
-    for member in sorted(audited, key=lambda member: -member.largest_batch):  # pauses are scarce
-        peer, place = member.peer, ring.index(member.peer)
-        following = (auditors[other] for other in ring[place:] + ring[:place] if other in auditors)
-        candidates = (
-            (auditors[other], member.largest_batch)
-            for other in _select_others(state, following, member)
-        )
-        if (chosen := appoint(state, candidates, rounds, peer)) is None:
-            continue
-        trial = peer in trial_shares, trial_shares.get(peer, 0)
-        audit = Audit(peer, chosen.auditor.peer, first, chosen.rounds, state.seed, *trial)
-        state = replace(with_pause(state, chosen), audits=(*state.audits, audit))
-        if chosen.pause:
-            del auditors[audit.auditor]
-    return state
+    return _add_audits(state, sampled)
 
 
 def draw_trials(state: State) -> State:
@@ -114,171 +81,112 @@ def draw_trials(state: State) -> State:
 
     A window also ends with its epoch. One with too few updates proves too little and is dropped.
     """
-    window, end = state.rules.reset_interval_rounds, state.closed_count
-    worked = [member for member in state.members if member.trial_rounds]
-    if not worked or (end % window and state.open_rounds):
+    worked, end = [member for member in state.members if member.trial_rounds], state.closed_count
+    if not worked or (end % state.rules.reset_interval_rounds and state.open_rounds):
         return state
-    first = RoundIndex(max((end - 1) // window * window, state.epoch_since_round))
-    due = [
-        member
-        for member in worked
-        if member.trial_rounds >= state.rules.min_trial_rounds
-        and (state.is_on_probation(member.peer) or _proves_more(state, member))
-        and has_auditor(state, member)
-        and not _is_forgiven(state, member.peer, first)
-    ]
-    shares = {member.peer: _compute_trial_share(member) for member in due}
+    first, trials = _find_window(state, end - 1), []
+    for member in worked:
+        share, account = (
+            member.trial_permille // member.trial_rounds,
+            state.find_account(member.peer),
+        )
+        proves_more = state.is_trusted(member.peer) and account and share > account.proven_permille
+        is_due = proves_more or state.is_on_probation(member.peer)
+        if is_due and member.trial_rounds >= state.rules.min_trial_rounds:
+            audit = _order_audit(state, member, first, end)
+            trials.append(replace(audit, is_trial=True, share_permille=share))
     reset = {member.peer: replace(member, trial_rounds=0, trial_permille=0) for member in worked}
-    return _add_audits(with_members(state, reset), due, first, end - first, shares)
+    return _add_audits(with_members(state, reset), trials if state.rules.audit_permille else [])
 
 
-def _compute_trial_share(member: Member) -> int:
-    return member.trial_permille // member.trial_rounds
+def _find_window(state: State, index: int) -> RoundIndex:
+    """Return the first round of the window that holds this round of the current epoch."""
+    start = index - index % state.rules.reset_interval_rounds
+    return RoundIndex(max(start, state.epoch_since_round))
 
 
-def _proves_more(state: State, member: Member) -> bool:
-    account = require_account(state, member.peer)
-    return state.is_trusted(member.peer) and _compute_trial_share(member) > account.proven_permille
+def _order_audit(state: State, member: Member, first: RoundIndex, end: int) -> Audit:
+    """Describe the audit of a whole window; the trainer stands in for its auditor."""
+    peer, tier = member.peer, member.join.tier
+    return Audit(peer, peer, first, end - first, state.seed, tier, member.largest_batch)
 
 
-def _is_forgiven(state: State, peer: PeerId, first: RoundIndex) -> bool:
-    """Return True if this window began before the peer's conviction: it cannot fail twice in it."""
-    account = state.find_account(state.principal_of(peer))
-    return account is not None and account.failed_round is not None and first < account.failed_round
+def _add_audits(state: State, audits: Iterable[Audit]) -> State:
+    """Open these audits, but for windows begun before a conviction: one fault counts once."""
+    for audit in sorted(audits, key=lambda audit: -audit.samples):  # pauses are scarce
+        account = state.find_account(state.principal_of(audit.peer))
+        is_forgiven = account is not None and audit.first_round < (account.failed_round or 0)
+        chosen = None if is_forgiven else appoint(state, _list_candidates(state, audit), audit)
+        if chosen is not None:
+            opened = replace(audit, auditor=chosen.auditor.peer, rounds=chosen.rounds)
+            state = replace(with_pause(state, chosen), audits=(*state.audits, opened))
+    return state
+
+
+def _hand_over(state: State, audit: Audit) -> State:
+    """Give an open audit to its next candidate, if there is one now."""
+    chosen = appoint(state, _list_candidates(state, audit), audit)
+    if chosen is None:
+        return state
+    return _replace_audit(with_pause(state, chosen), replace(audit, auditor=chosen.auditor.peer))
+
+
+def _list_candidates(state: State, audit: Audit) -> Iterator[Member]:
+    """Yield an audit's possible auditors, as they follow its trainer in a random ring."""
+    ring = rank({audit.peer, *(member.peer for member in state.members)}, audit.seed, "audit")
+    able = set(_list_able(state, audit.peer, audit.tier)).difference(audit.declined)
+    auditors = {member.peer: member for member in _list_auditors(state) if member.peer in able}
+    place = ring.index(audit.peer)
+    return (auditors[peer] for peer in ring[place:] + ring[:place] if peer in auditors)
 
 
 def has_auditor(state: State, member: Member) -> bool:
     """Return True if some voter can audit this trainer. Without one its probation never ends."""
-    return state.rules.audit_permille > 0 and bool(
-        _select_others(state, _list_auditors(state), member)
-    )
+    able = _list_able(state, member.peer, member.join.tier)
+    return state.rules.audit_permille > 0 and any(a.peer in able for a in _list_auditors(state))
 
 
-def _draw_search(state: State, first: RoundIndex) -> State:
-    """Select a trainer of the largest model to search this window for the top suspect.
-
-    Any suspect may turn out to be the top one, so the auditor is chosen for the heaviest.
-    """
-    auditors = _list_auditors(state)
-    largest = min((auditor.join.tier for auditor in auditors), default=None)
-    if largest is None or state.rules.audit_permille == 0:
-        return state
-    holders = {auditor.peer: auditor for auditor in auditors if auditor.join.tier == largest}
-    sizes = {member.peer: member.largest_batch for member in state.members}
-    unsampled = sizes.keys() - {audit.peer for audit in state.audits if audit.first_round == first}
-    candidates = (
-        (holders[peer], max((sizes[other] for other in unsampled - {peer}), default=0))
-        for peer in rank(holders, state.seed, "search")
-    )
-    if (chosen := appoint(state, candidates, 1, "search")) is None:
-        return state
-    search = SuspectSearch(chosen.auditor.peer, first, state.seed)
-    return replace(with_pause(state, chosen), searches=(*state.searches, search))
+def is_suspect(state: State, peer: PeerId) -> bool:
+    """Return True if every window of this trainer is audited, until one passes."""
+    account = state.find_account(peer)
+    return account is not None and account.is_suspect
 
 
-def _compute_audit_permille(state: State, member: Member, first: RoundIndex) -> int:
-    """Return a member's audit probability in permille.
-
-    It is scaled so that audits take `audit_fraction` of all trainers' time, and doubled for members
-    without voting rights. A member that has failed an audit is always audited, except for windows
-    begun before its conviction, in which the same fault may have persisted.
-    """
-    share, window = state.rules.audit_permille, state.rules.reset_interval_rounds
-    account = state.find_account(state.principal_of(member.peer))
-    if share and account is not None and account.failed_round is not None:
-        return _ALWAYS if first >= account.failed_round else 0
-    chances = 2 * share * window // ((window - 1).bit_length() + 2)
-    return chances if member.has_voting_rights else 2 * chances
+def _list_auditors(state: State) -> Iterator[Member]:
+    for voter in state.voters:
+        account = state.find_account(state.principal_of(voter.peer))
+        if account is None or account.false_accusations < MAX_FALSE_ACCUSATIONS:
+            yield voter
 
 
-def _list_auditable(state: State) -> list[Member]:
-    """Return the trainers subject to random audits; those on probation have their own.
-
-    Members that withdrew or were dropped are included, or a cheater could leave to evade an audit.
-    """
+def _list_able(state: State, peer: PeerId, tier: Tier) -> list[PeerId]:
+    """Return the voters that can replay work at this tier, and do not share a peer's principal."""
+    account, principal = state.find_account(peer), state.principal_of(peer)
     return [
-        member
-        for member in _list_trainers(state.members)
-        if member.status is not MemberStatus.EJECTED and not state.is_on_probation(member.peer)
+        voter.peer
+        for voter in (() if account is None or account.is_banned else state.voters)
+        if Role.TRAINER in voter.join.roles
+        and voter.join.tier <= tier
+        and state.principal_of(voter.peer) != principal
     ]
 
 
-def _list_auditors(state: State) -> list[Member]:
-    return [voter for voter in _list_trainers(state.voters) if not _is_distrusted(state, voter)]
-
-
-def _is_distrusted(state: State, member: Member) -> bool:
-    account = state.find_account(state.principal_of(member.peer))
-    return account is not None and account.false_accusations >= MAX_FALSE_ACCUSATIONS
-
-
-def _list_trainers(members: Iterable[Member]) -> list[Member]:
-    return [member for member in members if Role.TRAINER in member.join.roles]
-
-
-def _select_others(state: State, trainers: Iterable[Member], member: Member) -> list[PeerId]:
-    """Return the trainers that can replay this member's work and do not share its principal."""
-    tier, principal = member.join.tier, state.principal_of(member.peer)
-    able = (trainer.peer for trainer in trainers if trainer.join.tier <= tier)
-    return [peer for peer in able if state.principal_of(peer) != principal]
+def count_open_rounds(rules: Rules) -> int:
+    """Return the age of a window's first round up to which its audits survive a draw."""
+    return AUDIT_WINDOWS * rules.reset_interval_rounds
 
 
 def count_past_rounds(rules: Rules) -> int:
     """Return how many rounds of history a trainer needs for audits."""
-    return (AUDIT_WINDOWS + 1) * rules.reset_interval_rounds if rules.audit_permille > 0 else 0
+    return count_open_rounds(rules) + rules.reset_interval_rounds if rules.audit_permille else 0
 
 
 # Verdicts
 
 
 def find_audit(state: State, peer: PeerId, first_round: RoundIndex) -> Audit | None:
-    """Return the open audit of a peer's rounds from `first_round`, or None.
-
-    It was either sampled, or follows from a search in which the peer is a suspect.
-    """
-    about = (peer, first_round)
-    sampled = next(
-        (audit for audit in state.audits if (audit.peer, audit.first_round) == about), None
-    )
-    if sampled is not None:
-        return sampled
-    searches = (search for search in state.searches if search.first_round == first_round)
-    return next(
-        (
-            _audit_of_search(search, peer)
-            for search in searches
-            if peer in list_suspects(state, search)
-        ),
-        None,
-    )
-
-
-def list_suspects(state: State, search: SuspectSearch) -> frozenset[PeerId]:
-    """Return the trainers that a search's auditor can re-execute and no other audit covers.
-
-    A convicted trainer is exempt for windows begun before its conviction.
-    """
-    auditor, first = state.find_member(search.auditor), search.first_round
-    if auditor is None:
-        return frozenset()
-    sampled = {audit.peer for audit in state.audits if audit.first_round == first}
-    accounts = {
-        member.peer: state.find_account(state.principal_of(member.peer)) for member in state.members
-    }
-    return frozenset(
-        member.peer
-        for member in _list_auditable(state)
-        if member.join.tier >= auditor.join.tier
-        and state.principal_of(member.peer) != state.principal_of(search.auditor)
-        and member.peer not in sampled
-        and (account := accounts[member.peer]) is not None
-        and (account.failed_round is None or account.failed_round <= first)
-    )
-
-
-def _audit_of_search(search: SuspectSearch, peer: PeerId) -> Audit:
-    """Return the audit that a search turns into: one round exposes a peer that always cheats."""
-    return Audit(peer, search.auditor, search.first_round, 1, search.seed)
+    """Return the open audit of a peer's rounds from `first_round`, or None."""
+    return next((a for a in state.audits if (a.peer, a.first_round) == (peer, first_round)), None)
 
 
 def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
@@ -286,18 +194,11 @@ def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
 
     A jury too small to convict still judges: each judge stops trusting a peer it finds guilty.
     """
-    able = _list_able(state, audit)
+    able = _list_able(state, audit.peer, audit.tier)
     if audit.auditor not in able:
         return frozenset()
     others = rank((peer for peer in able if peer != audit.auditor), audit.seed, "judge")
     return frozenset((audit.auditor, *others[: MAX_COMMITTEE - 1]))
-
-
-def _list_able(state: State, audit: Audit) -> list[PeerId]:
-    suspect = state.find_member(audit.peer)
-    if suspect is None or suspect.status is MemberStatus.EJECTED:
-        return []
-    return _select_others(state, _list_trainers(state.voters), suspect)
 
 
 def has_jury(state: State, audit: Audit) -> bool:
@@ -306,146 +207,162 @@ def has_jury(state: State, audit: Audit) -> bool:
     All f Byzantine voters may be among the few that hold the trainer's tier. And where the jury is
     a sample, it may by chance contain more than their share of them.
     """
-    judges, able = len(list_judges(state, audit)), len(_list_able(state, audit))
+    judges, able = len(list_judges(state, audit)), len(_list_able(state, audit.peer, audit.tier))
     faulty = max_faulty(len(state.voters))
     return judges >= MIN_JUDGES and (compute_quorum(judges) > faulty or 5 * faulty <= 2 * able)
 
 
-def require_audit(state: State, verdict: Verdict) -> Audit:
-    """Return the audit that a verdict refers to. Raises Rejected unless it is open."""
+def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
+    """Return True if this verdict comes from a judge of an open audit that has not declined it."""
     audit = find_audit(state, verdict.peer, verdict.first_round)
+    return audit is not None and judge in list_judges(state, audit).difference(audit.declined)
+
+
+def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[JuryVerdict]:
+    """Yield the commands that settle the accusations among these verdicts."""
+    for accusation in verdicts:
+        said = accusation.message
+        is_failed = said.outcome is AuditOutcome.FAIL
+        audit = find_audit(state, said.peer, said.first_round) if is_failed else None
+        if audit is None or (accusation.sender, said) != (audit.auditor, _say(audit, True)):
+            continue
+        others = list_judges(state, audit) - {audit.auditor}
+        for is_failed in (True, False):
+            agreeing = {
+                s.sender: s.signature for s in verdicts if s.message == _say(audit, is_failed)
+            }
+            judges = tuple(PeerSignature(p, agreeing[p]) for p in sorted(others & agreeing.keys()))
+            if has_jury(state, audit) and len(judges) >= _count_needed(state, audit, is_failed):
+                yield JuryVerdict(
+                    audit.peer, audit.first_round, accusation.signature, is_failed, judges
+                )
+
+
+def _say(audit: Audit, is_failed: bool) -> Verdict:
+    outcome = AuditOutcome.FAIL if is_failed else AuditOutcome.PASS
+    return Verdict(audit.peer, audit.first_round, outcome)
+
+
+def _count_needed(state: State, audit: Audit, is_failed: bool) -> int:
+    """Return how many verdicts, besides the accusation, convict, or make a quorum impossible."""
+    if is_failed:
+        return _count_quorum(state, audit, len(audit.declined)) - 1
+    judges = len(list_judges(state, audit))
+    return judges - compute_quorum(judges) + 1
+
+
+def _count_quorum(state: State, audit: Audit, absent: int) -> int:
+    """Return the quorum of a jury without its absent judges, which never shrinks to f."""
+    judges, faulty = len(list_judges(state, audit)), max_faulty(len(state.voters))
+    remaining = compute_quorum(max(MIN_JUDGES, judges - absent))
+    return min(compute_quorum(judges), max(remaining, faulty + 1))
+
+
+def _require_verdict(
+    state: State, judge: PeerId, verdict: Verdict, signature: bytes, verify: Verify
+) -> None:
+    if not is_of_use(state, judge, verdict):
+        raise Rejected(f"{short_id(judge)} does not judge {short_id(verdict.peer)}'s work")
+    require_signed(verify, state.genesis, judge, verdict, signature)
+
+
+def _require_audit(state: State, peer: PeerId, first: RoundIndex) -> Audit:
+    audit = find_audit(state, peer, first)
     if audit is None:
-        what = f"the work of {short_id(verdict.peer)} from round {verdict.first_round} on"
+        what = f"the work of {short_id(peer)} from round {first} on"
         raise Rejected(f"{what} has no open audit: it was not sampled, is settled, or expired")
     return audit
-
-
-def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
-    """Return True if this verdict comes from a judge of an open audit."""
-    audit = find_audit(state, verdict.peer, verdict.first_round)
-    return audit is not None and judge in list_judges(state, audit)
-
-
-def make_judgements(
-    state: State, verdicts: Collection[Signed]
-) -> Iterator[JuryVerdict | PassTrial]:
-    """Yield the commands that these verdicts justify, one per audit."""
-    for audit_key in sorted(
-        {(signed.message.peer, signed.message.first_round) for signed in verdicts}
-    ):
-        audit = find_audit(state, *audit_key)
-        if audit is None:
-            continue
-        by_judge = {
-            signed.sender: signed
-            for signed in verdicts
-            if (signed.message.peer, signed.message.first_round) == audit_key
-        }
-        accusation = by_judge.pop(audit.auditor, None)
-        if accusation is None:
-            continue
-        if not accusation.message.is_failed:
-            if audit.is_trial and audit.auditor in list_judges(state, audit):
-                yield PassTrial(*audit_key, accusation.signature)
-            continue
-        for is_failed in (True, False):
-            judges = list_judges(state, audit).intersection(
-                peer for peer, signed in by_judge.items() if signed.message.is_failed is is_failed
-            )
-            signatures = (PeerSignature(peer, by_judge[peer].signature) for peer in sorted(judges))
-            command = JuryVerdict(*audit_key, accusation.signature, is_failed, tuple(signatures))
-            if _find_shortfall(state, audit, command) is None:
-                yield command
-
-
-def _find_shortfall(state: State, audit: Audit, command: JuryVerdict) -> str | None:
-    """Return why these verdicts do not settle the audit yet, or None if they do.
-
-    A conviction takes a quorum of the jury. An acquittal takes enough passing verdicts to make that
-    quorum impossible.
-    """
-    if not has_jury(state, audit):
-        return "too few voters can judge this audit"
-    count = len(list_judges(state, audit))
-    guilty = compute_quorum(count) - 1  # the accusation counts as one
-    needed = guilty if command.is_failed else count - guilty
-    given = len(command.judges)
-    return f"{given} of {needed} verdicts in addition to the accusation" if given < needed else None
 
 
 # Consequences
 
 
 def apply_jury_verdict(state: State, command: JuryVerdict, verify: Verify) -> State:
-    """Settle an accusation by its jury's verdict.
-
-    A first failed audit forfeits the trainer's points of this epoch, since hardware may fail once.
-    The second ejects it. An auditor with two false accusations audits no more.
-    """
-    accusation = Verdict(command.peer, command.first_round, is_failed=True)
-    audit = require_audit(state, accusation)
-    shortfall = _find_shortfall(state, audit, command)
-    if shortfall:
-        raise Rejected(shortfall)
+    """Settle an accusation by its jury's verdict. An auditor refuted twice audits no more."""
+    audit = _require_audit(state, command.peer, command.first_round)
+    if not has_jury(state, audit):
+        raise Rejected("too few voters can judge this audit")
+    given, needed = len(command.judges), _count_needed(state, audit, command.is_failed)
+    if given < needed:
+        raise Rejected(f"{given} of {needed} verdicts in addition to the accusation")
     require_rising([judge.peer for judge in command.judges], "judges")
     if any(judge.peer == audit.auditor for judge in command.judges):
         raise Rejected(f"{short_id(audit.auditor)} accuses, and cannot judge as well")
-    verdict = replace(accusation, is_failed=command.is_failed)
-    statements = [(audit.auditor, accusation, command.accusation)]
-    statements += [(judge.peer, verdict, judge.signature) for judge in command.judges]
-    judges = list_judges(state, audit)
-    for peer, message, signature in statements:
-        if peer not in judges:
-            raise Rejected(f"{short_id(peer)} does not judge {short_id(audit.peer)}'s work")
-        require_signed(verify, state.genesis, peer, message, signature)
-    settled = replace(
-        state,
-        audits=tuple(other for other in state.audits if other != audit),
-        searches=tuple(
-            search for search in state.searches if _audit_of_search(search, audit.peer) != audit
-        ),
-    )
+    _require_verdict(state, audit.auditor, _say(audit, True), command.accusation, verify)
+    for judge in command.judges:
+        _require_verdict(state, judge.peer, _say(audit, command.is_failed), judge.signature, verify)
     if command.is_failed:
-        return _punish(settled, audit.peer)
-    return _note_false_accusation(settled, audit.auditor)
+        return convict(state, audit.peer)
+    accuser = require_account(state, state.principal_of(audit.auditor))
+    refuted = replace(accuser, false_accusations=accuser.false_accusations + 1)
+    state = replace(state, accounts=state.accounts.updated({accuser.peer: refuted}))
+    return _pass(state, audit, audit.rounds)
 
 
-def apply_pass_trial(state: State, command: PassTrial, verify: Verify) -> State:
-    """End a probation and record the proven share, on the selected auditor's passing verdict."""
-    verdict = Verdict(command.peer, command.first_round, is_failed=False)
-    audit = require_audit(state, verdict)
-    if not audit.is_trial:
-        raise Rejected(f"this audit of {short_id(audit.peer)} is not a trial")
-    if audit.auditor not in list_judges(state, audit):
-        raise Rejected(f"{short_id(audit.auditor)} no longer audits {short_id(audit.peer)}")
-    require_signed(verify, state.genesis, audit.auditor, verdict, command.signature)
-    account = require_account(state, audit.peer)
-    proven = max(account.proven_permille, audit.share_permille)
-    passed = replace(account, has_passed_probation=True, proven_permille=proven)
-    return replace(
-        state,
-        accounts=state.accounts.updated({audit.peer: passed}),
-        audits=tuple(other for other in state.audits if other != audit),
+def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -> State:
+    """Record that the auditor passes the work, or that it or a judge could not re-execute it.
+
+    Work that a quorum finds unauditable costs its trainer points and weight. That is no conviction:
+    a crash can cause it.
+    """
+    judge, verdict = command.judge, command.verdict
+    audit = _require_audit(state, verdict.peer, verdict.first_round)
+    is_passed = verdict.outcome is AuditOutcome.PASS
+    if verdict.outcome is AuditOutcome.FAIL or (is_passed and judge != audit.auditor):
+        raise Rejected("this verdict counts only as part of a jury's")
+    _require_verdict(state, judge, verdict, command.signature, verify)
+    if is_passed:
+        return _pass(state, audit, audit.rounds - verdict.skipped_rounds)
+    blames = audit.unauditable_count + (verdict.outcome is AuditOutcome.UNAUDITABLE)
+    audit = replace(audit, declined=(*audit.declined, judge), unauditable_count=blames)
+    if has_jury(state, audit) and blames >= _count_quorum(
+        state, audit, len(audit.declined) - blames
+    ):
+        return _demote(_close(state, audit), audit.peer)
+    state = _replace_audit(state, audit)
+    return _hand_over(state, audit) if judge == audit.auditor else state
+
+
+def _pass(state: State, audit: Audit, rounds: int) -> State:
+    """Close an audit whose first `rounds` were reproduced; a trial ends and proves its share."""
+    state, account = _close(state, audit), require_account(state, audit.peer)
+    if rounds <= 0:
+        return state
+    passed = replace(
+        account,
+        is_suspect=False,
+        has_passed_probation=account.has_passed_probation or audit.is_trial,
+        proven_permille=max(account.proven_permille, audit.share_permille),
     )
+    return replace(state, accounts=state.accounts.updated({audit.peer: passed}))
 
 
-def _punish(state: State, peer: PeerId) -> State:
-    """Record a failed audit in the principal's account: a new delegate is no fresh start."""
+def convict(state: State, peer: PeerId) -> State:
+    """Record a failed audit in the principal's account: a new delegate is no fresh start.
+
+    Hardware may fail once, so only the second conviction ejects.
+    """
     account = require_account(state, state.principal_of(peer))
     others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
-    settled = replace(state, audits=tuple(others))
+    state = replace(state, audits=tuple(others))
     if account.failed_round is not None:
-        return eject(settled, peer)
+        return eject(state, peer)
     failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
-    punished = forfeit(settled, failed)
-    unproven = {
-        key: replace(require_account(punished, key), proven_permille=0)
-        for key in list_keys(punished, account.peer)
-    }
-    return replace(punished, accounts=punished.accounts.updated(unproven))
+    return _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
 
 
-def _note_false_accusation(state: State, peer: PeerId) -> State:
-    account = require_account(state, state.principal_of(peer))
-    noted = replace(account, false_accusations=account.false_accusations + 1)
-    return replace(state, accounts=state.accounts.updated({account.peer: noted}))
+def _demote(state: State, peer: PeerId) -> State:
+    """Forfeit a member's pending points, and make its keys unproven suspects."""
+    state = forfeit(state, require_account(state, state.principal_of(peer)))
+    accounts = map(state.find_account, list_keys(state, state.principal_of(peer)))
+    suspects = {a.peer: replace(a, proven_permille=0, is_suspect=True) for a in accounts if a}
+    return replace(state, accounts=state.accounts.updated(suspects))
+
+
+def _close(state: State, audit: Audit) -> State:
+    closed = find_audit(state, audit.peer, audit.first_round)
+    return replace(state, audits=tuple(other for other in state.audits if other != closed))
+
+
+def _replace_audit(state: State, audit: Audit) -> State:
+    return replace(state, audits=(*_close(state, audit).audits, audit))

@@ -30,7 +30,7 @@ AnyCommand: TypeAlias = (
     | wire.EjectForCommitments
     | wire.JuryVerdict
     | wire.Enter
-    | wire.PassTrial
+    | wire.RecordVerdict
     | wire.Revoke
 )
 
@@ -46,7 +46,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
     CommandKind.JURY_VERDICT: wire.JuryVerdict,
     CommandKind.ENTER: wire.Enter,
-    CommandKind.PASS_TRIAL: wire.PassTrial,
+    CommandKind.RECORD_VERDICT: wire.RecordVerdict,
     CommandKind.REVOKE: wire.Revoke,
 }
 _KINDS = {command_type: kind for kind, command_type in _TYPES.items()}

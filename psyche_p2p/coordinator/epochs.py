@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
+from psyche_p2p.coordinator.audits import draw_window
 from psyche_p2p.coordinator.committee import score, select_committee
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
@@ -138,17 +139,25 @@ def _list_retained(state: State) -> Iterator[Member]:
     awaited = {slot.trainer for slot in slots} | {slot.teacher for slot in slots}
     for member in state.members:
         is_here = member.status is MemberStatus.ACTIVE or member.has_voting_rights
-        if is_here or member.peer in awaited or state.has_worked(member.peer):
+        has_worked = member.largest_batch > 0 or state.has_worked(member.peer)
+        if is_here or member.peer in awaited or has_worked:
             yield member
 
 
 def list_late(state: State) -> dict[PeerId, Applicant]:
-    """Return the waiting trainers that could enter this epoch."""
+    """Return the waiting trainers that could enter this epoch.
+
+    An audit replays a window at one tier, so a trainer with work in it cannot return at another.
+    """
     active = {member.peer for member in state.active_members}
+    tiers = {member.peer: member.join.tier for member in state.members if member.largest_batch}
+    tiers |= {slot.trainer: slot.tier for opened in state.open_rounds for slot in opened.slots}
     return {
         applicant.peer: applicant
         for applicant in state.applicants
-        if Role.TRAINER in applicant.join.roles and applicant.peer not in active
+        if Role.TRAINER in applicant.join.roles
+        and applicant.peer not in active
+        and tiers.get(applicant.peer, applicant.join.tier) == applicant.join.tier
     }
 
 
@@ -212,6 +221,8 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     require_epoch(state, command.epoch)
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
+    if not is_spent(state):  # or no peer would stay to audit
+        state = draw_window(state, state.closed_count)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
@@ -224,8 +235,6 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         param_round=state.closed_count,
         param_roots=command.param_roots,
         closing_committee=(),
-        audits=tuple(audit for audit in state.audits if audit.is_trial),
-        searches=(),
     )
     return prune_accounts(closed)
 
@@ -294,12 +303,14 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
     Voters that are not warm keep their voting rights, or the Byzantine share of the rest would
     grow.
     """
-    known = {member.peer: member.tokens_per_s for member in state.members}
+    known = {member.peer: member for member in state.members}
     voters = _select_voters(state, warm)
     working = {
         member.peer: replace(
             member,
-            tokens_per_s=known.get(member.peer) or member.tokens_per_s,
+            tokens_per_s=known.get(member.peer, member).tokens_per_s or member.tokens_per_s,
+            paused_until_round=known.get(member.peer, member).paused_until_round,
+            largest_batch=known.get(member.peer, member).largest_batch,
             has_voting_rights=member.peer in voters,
         )
         for member in (new_member(entrant.peer, entrant.join) for entrant in warm)

@@ -180,7 +180,14 @@ def invite(state: State, peer: PeerId) -> State:
     if state.roster.is_full_member(peer):
         raise Rejected(f"{short_id(peer)} may join already, as a full member")
     opened, account = _open_account(state, peer)
-    welcome = replace(account, is_banned=False, is_invited=True, failed_round=None, principal=None)
+    welcome = replace(
+        account,
+        is_banned=False,
+        is_invited=True,
+        failed_round=None,
+        is_suspect=False,
+        principal=None,
+    )
     if account.is_banned:
         welcome = replace(welcome, pardon_height=state.height + 1, pardon_round=state.next_round)
     return replace(opened, accounts=opened.accounts.updated({peer: welcome}))

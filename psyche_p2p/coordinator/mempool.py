@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
-from psyche_p2p.coordinator.audits import is_of_use, list_suspects, make_judgements
+from psyche_p2p.coordinator.audits import is_of_use, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
@@ -26,6 +26,7 @@ from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
 from psyche_p2p.wire.messages import (
+    AuditOutcome,
     OwnerOrder,
     Recount,
     Refusal,
@@ -34,7 +35,7 @@ from psyche_p2p.wire.messages import (
     WarmupDone,
     Withdraw,
 )
-from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound, SuspectSearch
+from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound
 
 _ROUNDS_AHEAD = 4  # beyond the rounds known to be open: other peers may be a few blocks ahead
 _MAX_EARLY = 64  # commitments per sender for rounds that are not open here yet
@@ -125,7 +126,7 @@ class Mempool:
         self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
         """Keyed by judge and audit: each judge has one verdict."""
         self._is_settled = False
-        """True if the verdicts suffice to settle an audit."""
+        """True if the verdicts suffice to settle an accusation."""
         self._evidence: dict[PeerId, AnyCommand] = {}
         self.refused_joins = RefusedJoins()
         """Reset in every epoch."""
@@ -225,17 +226,7 @@ class Mempool:
     def is_accused(self, audit: Audit) -> bool:
         """Return True if the auditor has reported this audit as failed."""
         verdict = self._verdicts.get((audit.auditor, audit.peer, audit.first_round))
-        return verdict is not None and verdict.message.is_failed
-
-    def find_accused(self, search: SuspectSearch) -> PeerId | None:
-        """Return the one suspect that a search's auditor has accused, if any."""
-        accused = [
-            peer
-            for (judge, peer, first), verdict in self._verdicts.items()
-            if (judge, first) == (search.auditor, search.first_round) and verdict.message.is_failed
-        ]
-        suspects = list_suspects(self._state, search) if accused else frozenset()
-        return next((peer for peer in accused if peer in suspects), None)
+        return verdict is not None and verdict.message.outcome is AuditOutcome.FAIL
 
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a quorum holds an update from every trainer that the round waits for.
@@ -483,23 +474,9 @@ class Mempool:
         key = (envelope.sender, verdict.peer, verdict.first_round)
         if key in self._verdicts or not is_of_use(self._state, envelope.sender, verdict):
             return False
-        if self._accuses_another(envelope.sender, verdict):
-            return False
         self._verdicts[key] = as_signed(envelope)
         self._update_is_settled()
         return True
-
-    def _accuses_another(self, sender: PeerId, verdict: Verdict) -> bool:
-        """Return True if this search has accused a peer already.
-
-        Otherwise its auditor could make juries re-execute the work of all trainers.
-        """
-        return any(
-            (search.auditor, search.first_round) == (sender, verdict.first_round)
-            and verdict.peer in list_suspects(self._state, search)
-            and self.find_accused(search) is not None
-            for search in self._state.searches
-        )
 
     def _update_is_settled(self) -> None:
         self._is_settled = any(make_judgements(self._state, self._verdicts.values()))

@@ -10,20 +10,21 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from psyche_p2p.coordinator.audits import find_audit
+from psyche_p2p.coordinator.audits import find_audit, is_suspect
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import PeerFaulted
-from psyche_p2p.ids import short_id
-from psyche_p2p.wire import Block, Commitment, Envelope, Vote
+from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.wire import AuditOutcome, Block, Commitment, Envelope, Verdict, Vote
 from psyche_p2p.wire.commands import (
     CloseRound,
     EjectForCommitments,
     EjectForVotes,
     JuryVerdict,
+    RecordVerdict,
 )
 
 
@@ -90,6 +91,7 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
     An omission from a block proves nothing: an invalid update is reported by the peers that checked
     it.
     """
+    unauditable = set[PeerId]()
     for data in block.commands:
         match decode_command(data):
             case CloseRound() as command:
@@ -100,6 +102,13 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
                 yield PeerFaulted(peer, f"block {first.height}: two votes for one view")
             case JuryVerdict() as command:
                 yield from _find_audit_faults(before, command)
+            case RecordVerdict(verdict=Verdict(peer, first, outcome)) if (
+                outcome is not AuditOutcome.PASS
+            ):
+                is_settled = find_audit(before, peer, first) and not find_audit(after, peer, first)
+                if is_settled and peer not in unauditable and is_suspect(after, peer):
+                    unauditable.add(peer)
+                    yield PeerFaulted(peer, f"a quorum could not audit its work from round {first}")
             case _:
                 pass
 

@@ -78,7 +78,7 @@ def due_commands(state: State, statements: Statements, now_ms: int) -> tuple[Any
     working, urgent = _take(at_now, _urgent(at_now, statements))
     main = _phase_command(working, statements)
     room = _MAX_SIDE_COMMANDS - len(urgent)
-    joined, joins = _take(working, _joins(working, statements), room)
+    joined, joins = _take(working, _unhurried(working, statements), room)
     if isinstance(main, wire.OpenEpoch) and not _applies(joined, main):
         joined, joins = working, []  # unknown keys would evict the applicants that were enough
     is_enough_now = working.enough_since_ms is None and joined.enough_since_ms is not None
@@ -185,7 +185,7 @@ def _signatures(
 
 
 def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
-    """Yield the commands that get a block at once: proofs, verdicts, orders and withdrawals."""
+    """Yield the commands that get a block at once: proofs, juries, orders and withdrawals."""
     yield from statements.evidence
     yield from make_judgements(state, statements.verdicts)
     orders = [order for order in statements.orders if order.sender == state.rules.owner]
@@ -197,8 +197,13 @@ def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
         yield wire.Release(signed.sender, signed.message, signed.signature)
 
 
-def _joins(state: State, statements: Statements) -> Iterator[AnyCommand]:
-    """Yield the joins, those of known peers first, so that Sybil keys cannot crowd them out."""
+def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
+    """Yield the commands that can wait for a block: single verdicts, then joins.
+
+    Known peers' joins come first, so that Sybil keys cannot crowd them out.
+    """
+    for signed in statements.verdicts:
+        yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
 
     def rank(signed: Signed) -> tuple[bool, int, PeerId]:
         return state.is_unknown_key(signed.sender), signed.message.nonce, signed.sender

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.coordinator.audits import apply_jury_verdict, apply_pass_trial
+from psyche_p2p.coordinator.audits import apply_jury_verdict, apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
     AnyCommand,
     compute_block_hash,
@@ -57,7 +57,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.EjectForCommitments: apply_eject_for_commitments,
     wire.JuryVerdict: apply_jury_verdict,
     wire.Enter: apply_enter,
-    wire.PassTrial: apply_pass_trial,
+    wire.RecordVerdict: apply_record_verdict,
     wire.Revoke: apply_revoke,
 }
 

@@ -108,25 +108,16 @@ class CompareTargets:
 
 
 @dataclass(frozen=True, slots=True)
-class FindSuspect:
-    """Find the suspect whose updates in these rounds are the most anomalous: `SuspectFound`."""
-
-    first_round: RoundIndex
-    rounds: int
-    suspects: frozenset[PeerId]
-
-
-@dataclass(frozen=True, slots=True)
 class RepeatWork:
     """Re-execute another trainer's audited rounds, alongside our own work: `WorkRepeated`."""
 
     audit: Audit
     is_accused: bool
     """True if this peer judges an accusation and others wait; False if it is the auditor."""
-    micro_batch: int = 1
+    micro_batch: int
     """The most samples to re-execute without giving way to our own work."""
-    due_round: int | None = None
-    """Once so many rounds have closed, the next re-executed round is the last; None: all count."""
+    due_round: int
+    """Once so many rounds have closed, the next re-executed round is the last."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +196,6 @@ Effect: TypeAlias = (
     | Train
     | MakeTargets
     | CompareTargets
-    | FindSuspect
     | RepeatWork
     | ApplyRounds
     | ReplaceParameters

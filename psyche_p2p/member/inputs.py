@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
-from psyche_p2p.wire import Commitment, DecidedBlock, Envelope
+from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -76,20 +76,10 @@ class TargetsMade:
 
 
 @dataclass(frozen=True, slots=True)
-class SuspectFound:
-    """The trainer with the highest anomaly score in the window from `first_round`."""
-
-    first_round: RoundIndex
-    peer: PeerId
-
-
-@dataclass(frozen=True, slots=True)
 class WorkRepeated:
-    """The result of re-executing audited rounds; not delivered if that was inconclusive."""
+    """The result of re-executing audited rounds."""
 
-    peer: PeerId
-    first_round: RoundIndex
-    is_failed: bool
+    verdict: Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +139,6 @@ Input: TypeAlias = (
     | BlobMissing
     | UpdateTrained
     | TargetsMade
-    | SuspectFound
     | WorkRepeated
     | ParametersChanged
     | ParametersRecounted

@@ -56,7 +56,6 @@ from psyche_p2p.member.inputs import (
     ParametersChanged,
     ParametersRecounted,
     Speed,
-    SuspectFound,
     TargetsMade,
     TimerFired,
     UpdateTrained,
@@ -226,10 +225,8 @@ class Member:
                 self._follow(self._voting.on_height(peer, height))
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
-            case SuspectFound():
-                self._audits.on_found(event)
-            case WorkRepeated():
-                self._audits.on_repeated(event)
+            case WorkRepeated(verdict):
+                self._audits.on_verdict(verdict)
             case ParametersChanged() | ParametersRecounted() | Speed():
                 self._on_trainer(event)
             case LeaveRequested(reason):

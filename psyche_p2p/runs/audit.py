@@ -34,7 +34,7 @@ class PeerAudit:
     rounds: tuple[Reexecuted, ...]
     """The re-executed rounds, up to the first that did not match."""
     passed: bool | None
-    """True if every round matched, False if one did not, None if the audit is inconclusive."""
+    """True if every round matched, False if one did not, None if one cannot be re-executed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ the margins).
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -25,7 +26,7 @@ import torch
 from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout, read_update
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
-from psyche_p2p.errors import ModelError
+from psyche_p2p.errors import LocalError, ResourceError
 from psyche_p2p.ids import BatchInterval, BlobHash, Tier
 from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
 from psyche_p2p.model.spec.lora import BasePrecision
@@ -49,10 +50,8 @@ from psyche_p2p.train.trainer import Trainer, apply_round, undo_round
 
 SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
-HONEST_DISTANCE, FAILING_DISTANCE = 3.0, 6.0
-"""The distance up to which a round passes, and above which it fails, in units of our own bf16
-error. In between the audit is inconclusive (see `find_verdict`).
-"""
+HONEST_DISTANCE = 3.0
+"""The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
 OpenState = Callable[[BasePrecision], TrainingState]
 """Builds the model for an audit; for LoRA, with the base model in the given precision."""
 SLICE_S = 0.01
@@ -81,7 +80,7 @@ class AuditExecutor:
             self._call.start(partial(self.reexecute, command))
             self._seconds = 0.0
         elif not self._call.is_suspended:
-            raise ModelError(f"no re-execution of round {command.work.round} is suspended")
+            raise LocalError(f"no re-execution of round {command.work.round} is suspended")
         began = time.monotonic()
         result = self._call.resume(SLICE_S)
         self._seconds += time.monotonic() - began
@@ -96,9 +95,9 @@ class AuditExecutor:
             self._auditor = Auditor(open_state, store, command.work, self._call.pause)
             self._auditor.begin(replay_start)
         if self._auditor is None:
-            raise ModelError(f"round {command.work.round} cannot be re-executed without a start")
+            raise LocalError(f"round {command.work.round} cannot be re-executed without a start")
         result = self._auditor.reexecute(command.work)
-        if result.is_same is False:
+        if not result.is_same:
             producer = read_layout(store.read(_hash(command.work.update))).header.producer
             culprit = command.work.settled.principal_of(producer)
             assert culprit is not None, "the log has no update without its trainer"
@@ -109,7 +108,7 @@ class AuditExecutor:
 
     def _open(self, tier: Tier, micro_batch: int, base: BasePrecision) -> TrainingState:
         if tier < self._state.tier:
-            raise ModelError(f"work at tier {tier} takes more of the model than we hold")
+            raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
         gc.collect()
         return_freed_memory(self._state.device)
         require_audit_memory(self._state.config, tier, self._state.device, base)
@@ -145,7 +144,7 @@ class Auditor:
         self._trainers = _open_trainers(self._state, pause)
         self._bf16_state: OptimizerState | None = None
         """The optimizer state of our bf16 re-execution, if the trainer appears to use bf16."""
-        self._last_distance = 0.0
+        self._doubt = 0.0
         self._unapplied: deque[Apply] = deque()
 
     @property
@@ -157,7 +156,7 @@ class Auditor:
         """Restore the trainer's starting state; the preceding round may not have been applied."""
         optimizer, before = self._state.optimizer, replay_start.before
         optimizer.reset_state()
-        self._bf16_state, self._last_distance = None, 0.0
+        self._bf16_state, self._doubt = None, 0.0
         self._unapplied.clear()
         arrays = read_dense(read_layout(self._state.store.read(_hash(replay_start.parameters))))
         tensors = {name: torch.from_numpy(array.copy()) for name, array in arrays.items()}
@@ -177,6 +176,8 @@ class Auditor:
 
     def reexecute(self, work: Work) -> Reexecuted:
         """Re-execute a round, and continue from the published update; not valid after a failure."""
+        if not self._is_of_our_tier(work.update):  # the log fixes a trainer's tier for the window
+            return Reexecuted(work.round, 0, 1.0, is_fresh=False, is_same=False, seconds=0.0)
         base = _find_base(self._state.store, work)
         if base is not self._base:
             saved, self._base = self._state.optimizer.state_dict(), base
@@ -223,9 +224,8 @@ class Auditor:
             optimizer.load_state_dict(exact)
             distance /= optimizer.measure_distance(bf16_signs) + _ROUNDED * count
         optimizer.commit_update(work.round, published)
-        is_same = find_verdict(differing, distance, self._last_distance)
-        self._bf16_state, self._last_distance = bf16_state, distance or 0.0
-        is_fresh = update.header.is_fresh
+        self._bf16_state, self._doubt = bf16_state, add_doubt(self._doubt, differing, distance)
+        is_fresh, is_same = update.header.is_fresh, self._doubt <= HONEST_DISTANCE
         return Reexecuted(work.round, len(published), differing, is_fresh, is_same, 0.0, distance)
 
     def _train(self, work: Work, precision: Precision) -> SignUpdate:
@@ -261,8 +261,6 @@ class Auditor:
         return read_layout(self._state.store.read(_hash(blob))).header.tier == self._state.tier
 
     def _read(self, blob: str) -> Update:
-        if not self._is_of_our_tier(blob):
-            raise ModelError("the audited trainer has rejoined at another tier")
         return read_update(read_layout(self._state.store.read(_hash(blob))))
 
 
@@ -285,7 +283,7 @@ def _open_trainers(state: TrainingState, pause: Callable[[], None]) -> dict[Prec
 
 
 def find_tier(store: BlobStore, work: Work) -> Tier:
-    """Return the tier at which the work was done; its trainer may have rejoined at another."""
+    """Return the tier at which the work was done; its trainer may have changed it since."""
     return read_layout(store.read(_hash(work.update))).header.tier
 
 
@@ -295,17 +293,15 @@ def _find_base(store: BlobStore, work: Work) -> BasePrecision:
     return BasePrecision(stated) if stated else BasePrecision.FLOAT32
 
 
-def find_verdict(differing: float, distance: float | None, last_distance: float) -> bool | None:
-    """Return True for a pass, False for a failure, and None if the audit is inconclusive.
+def add_doubt(doubt: float, differing: float, distance: float | None) -> float:
+    """Return an audit's doubt after one more round; it fails above `HONEST_DISTANCE`.
 
-    Rounding errors grow through a window, and an honest trainer's may outgrow ours, but gradually.
-    So a round fails only if its distance is also a sharp rise from that of the round before.
+    Doubt is the cumulative sum (CUSUM) of distance beyond `HONEST_DISTANCE`: one round at twice
+    that fails, and so do several at less. Where rounding is ruled out, any mismatch fails.
     """
     if differing <= SAME:
-        return True
-    if distance is None or distance > FAILING_DISTANCE * max(1.0, last_distance):
-        return False
-    return True if distance <= HONEST_DISTANCE else None
+        return doubt
+    return math.inf if distance is None else max(0.0, doubt + distance - HONEST_DISTANCE)
 
 
 def _hash(blob: str) -> BlobHash:

@@ -45,7 +45,7 @@ COMMANDS = (
     commands.EjectForCommitments,
     commands.JuryVerdict,
     commands.Enter,
-    commands.PassTrial,
+    commands.RecordVerdict,
     commands.Revoke,
 )
 

@@ -19,7 +19,15 @@ from psyche_p2p.ids import (
     SchemaHash,
     Signature,
 )
-from psyche_p2p.wire.messages import Commitment, Join, OwnerOrder, Revocation, Vote, Withdraw
+from psyche_p2p.wire.messages import (
+    Commitment,
+    Join,
+    OwnerOrder,
+    Revocation,
+    Verdict,
+    Vote,
+    Withdraw,
+)
 
 
 class CommandKind(IntEnum):
@@ -36,7 +44,7 @@ class CommandKind(IntEnum):
     EJECT_FOR_COMMITMENTS = 9
     JURY_VERDICT = 10
     ENTER = 11
-    PASS_TRIAL = 12
+    RECORD_VERDICT = 12
     REVOKE = 13
 
 
@@ -222,14 +230,13 @@ class JuryVerdict:
     """The auditor's signature over its failing Verdict."""
     is_failed: bool
     judges: tuple[PeerSignature, ...]
-    """The other judges' signatures over the Verdict with this `is_failed`."""
+    """The other judges' signatures over a failing Verdict, or else a passing one."""
 
 
 @dataclass(frozen=True, slots=True)
-class PassTrial:
-    """End a probation and prove a share, because the auditor reproduced the trainer's window."""
+class RecordVerdict:
+    """An auditor passes the work, or it or a judge could not re-execute it."""
 
-    peer: PeerId
-    first_round: RoundIndex
+    judge: PeerId
+    verdict: Verdict
     signature: Signature
-    """The auditor's, over its passing Verdict."""

@@ -161,13 +161,26 @@ class Refusal:
     blob_hash: BlobHash
 
 
+class AuditOutcome(IntEnum):
+    """How a re-execution ended."""
+
+    PASS = 1
+    FAIL = 2
+    UNAUDITABLE = 3
+    """The work lacks an input that its trainer must keep, or does not run."""
+    ABSTAIN = 4
+    """The judge lacks the memory, the history or the time."""
+
+
 @dataclass(frozen=True, slots=True)
 class Verdict:
     """An auditor's or judge's result of re-executing a trainer's audited rounds."""
 
     peer: PeerId
     first_round: RoundIndex
-    is_failed: bool
+    outcome: AuditOutcome
+    skipped_rounds: int = 0
+    """Of an auditor's pass: the audit's last rounds, which it did not replay."""
 
 
 @dataclass(frozen=True, slots=True)

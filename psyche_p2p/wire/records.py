@@ -107,6 +107,8 @@ class Account:
     is_founder: bool = False
     proven_permille: int = 0
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
+    is_suspect: bool = False
+    """True from a conviction or unauditable work to the next clean audit: all windows are drawn."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,20 +200,17 @@ class Audit:
     rounds: int
     seed: BlobHash
     """The seed of the block that sampled it, which also selects the jury."""
+    tier: Tier
+    samples: int
+    """The samples of the trainer's largest update in the window."""
     is_trial: bool = False
     """If True, the auditor's passing verdict ends a probation, and proves `share_permille`."""
     share_permille: int = 0
     """The share of a round that a passing verdict proves."""
-
-
-@dataclass(frozen=True, slots=True)
-class SuspectSearch:
-    """An order to find a window's most anomalous trainer, and re-execute one of its rounds."""
-
-    auditor: PeerId
-    first_round: RoundIndex
-    seed: BlobHash
-    """The seed of the block that selected the auditor."""
+    declined: tuple[PeerId, ...] = ()
+    """The auditors and judges that could not re-execute the work."""
+    unauditable_count: int = 0
+    """How many of those blame the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,7 +250,6 @@ class StateRecord:
     genesis: BlockHash
     epoch_since_round: RoundIndex
     audits: tuple[Audit, ...]
-    searches: tuple[SuspectSearch, ...]
     invitations: tuple[InvitationRecord, ...]
     trained_samples: int
     """The samples of the token budget whose updates were accepted."""

@@ -18,7 +18,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import short_id
 from psyche_p2p.runs.audit import PeerAudit, audit_run
 
-_VERDICTS = {True: "pass", False: "FAIL", None: "inconclusive"}
+_VERDICTS = {True: "pass", False: "FAIL", None: "unauditable"}
 
 
 @click.command(epilog="Example: psyche-peer audit --home ~/.psyche-p2p --data-dir data")

@@ -221,10 +221,10 @@ class State(StateRecord):
     def is_granted(self, peer: PeerId) -> bool:
         """Return True if this peer's share of a round has no limit.
 
-        That holds for founders and the owner's invitees, until they fail an audit.
+        That holds for founders and the owner's invitees, unless they are convicted or suspect.
         """
         account = self.find_account(peer)
-        if account is None or account.failed_round is not None:
+        if account is None or account.failed_round is not None or account.is_suspect:
             return False
         return self.roster.is_full_member(peer) or (account.is_founder and self.is_trusted(peer))
 
@@ -315,7 +315,6 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         genesis=block_hash,
         epoch_since_round=rules.first_round,
         audits=(),
-        searches=(),
         invitations=roster.invitations,
         trained_samples=rules.first_trained_samples,
         returned_batches=(),

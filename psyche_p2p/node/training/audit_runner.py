@@ -15,7 +15,7 @@ from typing import Protocol
 
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
-from psyche_p2p.errors import StorageError, Unavailable
+from psyche_p2p.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import RepeatWork
@@ -24,10 +24,12 @@ from psyche_p2p.member.inputs import Input, WorkRepeated
 from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.node.training.trainer_client import TrainerFailed, make_apply
 from psyche_p2p.train.ipc.messages import Apply, Reexecute, Reexecuted, ReplayStart, Work
-from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire import AttestedBlob, AuditOutcome, Verdict
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
+_FAULTS_OF_THE_WORK = (ExitCode.MODEL, ExitCode.INVALID)
+"""Failures that any auditor would meet: a loss that is not finite, or invalid teacher targets."""
 _log = get_logger(__name__)
 
 
@@ -124,40 +126,51 @@ class AuditRunner:
             self._has_waiting.clear()
 
     async def _audit(self, request: RepeatWork) -> None:
-        """Run an audit while it is open. One that may have crashed the trainer is not retried."""
+        """Run an audit to its verdict. One that may have crashed the trainer is not retried."""
+        audit, outcome, results = request.audit, None, list[Reexecuted]()
         try:
-            while self._is_open(request.audit) and not await self._replay(request):
-                pass
+            while outcome is None and self._is_open(audit):
+                results.clear()
+                outcome = await self._replay(request, results)
         except (TrainerFailed, Unavailable, StorageError, BlobError) as error:
-            _log.warning("audit abandoned", peer=short_id(request.audit.peer), cause=str(error))
+            _log.warning("could not audit", peer=short_id(audit.peer), cause=str(error))
+            is_work = isinstance(error, TrainerFailed) and error.exit_code in _FAULTS_OF_THE_WORK
+            outcome = AuditOutcome.UNAUDITABLE if is_work else AuditOutcome.ABSTAIN
+        if outcome is not None:
+            self._report(request, outcome, results)
 
-    async def _replay(self, request: RepeatWork) -> bool:
-        """Re-execute the audited rounds and report the result; return False if interrupted."""
+    async def _replay(self, request: RepeatWork, results: list[Reexecuted]) -> AuditOutcome | None:
+        """Re-execute the audited rounds into `results`; return None if interrupted.
+
+        When time runs out an auditor passes what it has reproduced. A judge abstains, because the
+        accusation may concern a later round.
+        """
         audit, restarts = request.audit, self._trainer.restarts
         offer = await self._find_parameters(audit.first_round)
         if offer is None:
             raise StorageError(f"no snapshot for round {audit.first_round} is left")
         start = make_replay_start(self._history, audit.peer, audit.first_round, offer)
         works = list_work(self._history, audit.peer, audit.first_round, audit.rounds)
-        results: list[Reexecuted] = []
+        try:
+            for work in works:
+                update = BlobHash(bytes.fromhex(work.update))
+                await self._fetch_teacher_targets(update, RoundIndex(work.round))
+        except (Unavailable, BlobError) as error:
+            _log.warning("no teacher targets to audit", peer=short_id(audit.peer), cause=str(error))
+            return AuditOutcome.UNAUDITABLE
         for work in works:
-            update = BlobHash(bytes.fromhex(work.update))
-            await self._fetch_teacher_targets(update, RoundIndex(work.round))
-            is_due = (
-                request.due_round is not None and self._history.closed_count >= request.due_round
-            )
-            is_last = is_due or work is works[-1]
+            is_last = work is works[-1] or self._history.closed_count >= request.due_round
             command = Reexecute(work, None if results else start, is_last, request.micro_batch)
             result = await self._run_slices(command, audit, restarts)
             if result is None:
-                return False
+                return None
             results.append(result)
-            if is_last or not result.is_same:
-                self._report(audit, results)
-                return True
-        if request.is_accused:  # an auditor's passing verdict would end a probation
-            self._dispatch(WorkRepeated(audit.peer, audit.first_round, is_failed=False))
-        return True
+            if not result.is_same:
+                return AuditOutcome.FAIL
+            if is_last:
+                break
+        is_cut_short = request.is_accused and len(results) < len(works)
+        return AuditOutcome.ABSTAIN if is_cut_short else AuditOutcome.PASS
 
     async def _run_slices(
         self, command: Reexecute, audit: Audit, restarts: int
@@ -172,19 +185,21 @@ class AuditRunner:
                 return response
             command = replace(command, replay_start=None, is_resumed=True)
 
-    def _report(self, audit: Audit, results: list[Reexecuted]) -> None:
-        """Report the verdict, unless the last round was inconclusive."""
-        if results[-1].is_same is None:
-            return
-        is_failed = not results[-1].is_same
+    def _report(
+        self, request: RepeatWork, outcome: AuditOutcome, results: list[Reexecuted]
+    ) -> None:
+        audit, skipped = request.audit, 0
+        if outcome is AuditOutcome.PASS and not request.is_accused:
+            end = results[-1].round + 1 if results else audit.first_round
+            skipped = max(0, audit.first_round + audit.rounds - end)
         self._dispatch(
             events.Audited(
                 peer=audit.peer,
                 first_round=audit.first_round,
                 rounds=len(results),
-                differing=round(max(result.differing for result in results), 6),
-                verdict="fail" if is_failed else "pass",
+                differing=round(max((result.differing for result in results), default=0.0), 6),
+                verdict=outcome.name.lower(),
                 seconds=round(sum(result.seconds for result in results), 3),
             )
         )
-        self._dispatch(WorkRepeated(audit.peer, audit.first_round, is_failed))
+        self._dispatch(WorkRepeated(Verdict(audit.peer, audit.first_round, outcome, skipped)))

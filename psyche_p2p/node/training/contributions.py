@@ -16,16 +16,12 @@ from psyche_p2p.blobs import (
     Expectation,
     Origin,
     Reason,
-    StoredSigns,
-    Update,
     expect_run_targets,
     has_signs,
     list_tensors,
-    open_update,
     read_layout,
     validate_blob,
 )
-from psyche_p2p.blobs.anomaly_score import most_anomalous_peer
 from psyche_p2p.blobs.validate import Flaw
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -158,27 +154,10 @@ class Contributions:
         )
 
     async def fetch_teacher_targets(self, update: BlobHash, round_index: RoundIndex) -> None:
-        """Fetch the teacher targets that an update was trained on, or raise StorageError."""
+        """Fetch the teacher targets that an update was trained on, or raise Unavailable."""
         targets_commitment = read_layout(self._store.read(update)).header.targets_commitment
-        if targets_commitment is None:
-            return
-        try:
+        if targets_commitment is not None:
             await self.fetch(targets_commitment.commitment.blob_hash, round_index)
-        except (Unavailable, BlobError) as error:
-            raise StorageError(f"a student's teacher targets are unavailable: {error}") from error
-
-    async def most_anomalous_peer(
-        self, rounds: Iterable[Mapping[PeerId, BlobHash]], suspects: frozenset[PeerId]
-    ) -> PeerId | None:
-        """Return the suspect with the highest anomaly score over the stored updates."""
-        updates = (
-            {peer: self._open_update(blob) for peer, blob in blobs.items() if self._store.has(blob)}
-            for blobs in rounds
-        )
-        return await asyncio.to_thread(most_anomalous_peer, updates, suspects)
-
-    def _open_update(self, blob: BlobHash) -> Update[StoredSigns]:
-        return open_update(read_layout(self._store.read(blob)))
 
     async def _fetch(
         self, blob: BlobHash, likely: Iterable[PeerId], size_bytes: int | None = None

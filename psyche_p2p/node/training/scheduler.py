@@ -37,7 +37,6 @@ from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
     Evaluate,
-    FindSuspect,
     MakeTargets,
     RepeatWork,
     ReplaceParameters,
@@ -49,7 +48,6 @@ from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
     Roots,
-    SuspectFound,
     TargetsMade,
     UpdateTrained,
 )
@@ -98,7 +96,6 @@ ParameterWork: TypeAlias = (
     | Train
     | MakeTargets
     | CompareTargets
-    | FindSuspect
     | RepeatWork
     | ReplaceParameters
     | StoreParameters
@@ -181,8 +178,6 @@ class TrainerScheduler:
             case CompareTargets():
                 if secrets.randbelow(_COMPARED) == 0:  # unpredictable to the other teacher
                     self._queue_training(partial(self._compare, effect))
-            case FindSuspect():
-                self._jobs.put_nowait(partial(self._find_suspect, effect))
             case RepeatWork():
                 self._jobs.put_nowait(partial(self._queue_audit, effect))
             case ReplaceParameters():
@@ -316,7 +311,7 @@ class TrainerScheduler:
 
     def _is_audited(self, audit: Audit) -> bool:
         """Return whether the log still awaits the audit's result."""
-        return find_audit(self._member.state, audit.peer, audit.first_round) == audit
+        return find_audit(self._member.state, audit.peer, audit.first_round) is not None
 
     async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
         """Return the newest valid local snapshot from before round `index`."""
@@ -326,22 +321,6 @@ class TrainerScheduler:
             if is_known and await asyncio.to_thread(self._source.find_fault, offer) is None:
                 return offer
         return None
-
-    async def _find_suspect(self, request: FindSuspect) -> None:
-        """Find the most anomalous suspect in these rounds, and report it to the member."""
-        indices = range(request.first_round, request.first_round + request.rounds)
-        rounds = [
-            {update.trainer: update.blob_hash for update in closed.accepted}
-            for closed in map(self._history.round, map(RoundIndex, indices))
-            if closed is not None
-        ]
-        try:
-            peer = await self._contributions.most_anomalous_peer(rounds, request.suspects)
-        except (StorageError, BlobError) as error:  # our own work does not depend on it
-            _log.warning("suspect search failed", cause=str(error))
-            return
-        if peer is not None:
-            self._dispatch(SuspectFound(request.first_round, peer))
 
     async def _store_for(self, tiers: frozenset[Tier]) -> None:
         """Snapshot this peer's tier and the requested smaller ones, while no round is open."""

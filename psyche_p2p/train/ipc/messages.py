@@ -328,8 +328,8 @@ class Reexecuted:
     """The signs that only one side has, as a fraction of the trainer's; at worst above 1."""
     is_fresh: bool
     """True if the update states that the optimizer state was reset before the round."""
-    is_same: bool | None
-    """True for a pass, False for a failure, None if bf16 rounding may explain the difference."""
+    is_same: bool
+    """False if the audit fails with this round: rounding does not explain the signs so far."""
     seconds: float
     distance: float | None = None
     """The update's distance from ours, in units of our bf16 error; None if bf16 is ruled out."""

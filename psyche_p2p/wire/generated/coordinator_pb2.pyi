@@ -25,7 +25,7 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_EJECT_FOR_COMMITMENTS: _ClassVar[CommandKind]
     COMMAND_KIND_JURY_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
-    COMMAND_KIND_PASS_TRIAL: _ClassVar[CommandKind]
+    COMMAND_KIND_RECORD_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
 
 class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -55,7 +55,7 @@ COMMAND_KIND_EJECT_FOR_VOTES: CommandKind
 COMMAND_KIND_EJECT_FOR_COMMITMENTS: CommandKind
 COMMAND_KIND_JURY_VERDICT: CommandKind
 COMMAND_KIND_ENTER: CommandKind
-COMMAND_KIND_PASS_TRIAL: CommandKind
+COMMAND_KIND_RECORD_VERDICT: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
 MEMBER_STATUS_UNSPECIFIED: MemberStatus
 MEMBER_STATUS_ACTIVE: MemberStatus
@@ -282,15 +282,15 @@ class JuryVerdict(_message.Message):
     judges: _containers.RepeatedCompositeFieldContainer[PeerSignature]
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., accusation: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., judges: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
-class PassTrial(_message.Message):
-    __slots__ = ("peer", "first_round", "signature")
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
+class RecordVerdict(_message.Message):
+    __slots__ = ("judge", "verdict", "signature")
+    JUDGE_FIELD_NUMBER: _ClassVar[int]
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    peer: bytes
-    first_round: int
+    judge: bytes
+    verdict: _round_pb2.Verdict
     signature: bytes
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, judge: _Optional[bytes] = ..., verdict: _Optional[_Union[_round_pb2.Verdict, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Applicant(_message.Message):
     __slots__ = ("peer", "join")
@@ -333,7 +333,7 @@ class Member(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., trial_rounds: _Optional[int] = ..., paused_until_round: _Optional[int] = ..., trial_permille: _Optional[int] = ..., max_permille: _Optional[int] = ..., largest_batch: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille", "is_suspect")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -349,6 +349,7 @@ class Account(_message.Message):
     HAS_PASSED_PROBATION_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDER_FIELD_NUMBER: _ClassVar[int]
     PROVEN_PERMILLE_FIELD_NUMBER: _ClassVar[int]
+    IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -364,7 +365,8 @@ class Account(_message.Message):
     has_passed_probation: bool
     is_founder: bool
     proven_permille: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., proven_permille: _Optional[int] = ...) -> None: ...
+    is_suspect: bool
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., proven_permille: _Optional[int] = ..., is_suspect: _Optional[bool] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
@@ -453,35 +455,33 @@ class Delegation(_message.Message):
     def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
 
 class Audit(_message.Message):
-    __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "is_trial", "share_permille")
+    __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "tier", "samples", "is_trial", "share_permille", "declined", "unauditable_count")
     PEER_FIELD_NUMBER: _ClassVar[int]
     AUDITOR_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
     IS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     SHARE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
+    DECLINED_FIELD_NUMBER: _ClassVar[int]
+    UNAUDITABLE_COUNT_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     auditor: bytes
     first_round: int
     rounds: int
     seed: bytes
+    tier: int
+    samples: int
     is_trial: bool
     share_permille: int
-    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ...) -> None: ...
-
-class SuspectSearch(_message.Message):
-    __slots__ = ("auditor", "first_round", "seed")
-    AUDITOR_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    SEED_FIELD_NUMBER: _ClassVar[int]
-    auditor: bytes
-    first_round: int
-    seed: bytes
-    def __init__(self, auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., seed: _Optional[bytes] = ...) -> None: ...
+    declined: _containers.RepeatedScalarFieldContainer[bytes]
+    unauditable_count: int
+    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "cold_since_round", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "searches", "invitations", "trained_samples", "returned_batches", "amendments")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "cold_since_round", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -515,7 +515,6 @@ class StateRecord(_message.Message):
     GENESIS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
     AUDITS_FIELD_NUMBER: _ClassVar[int]
-    SEARCHES_FIELD_NUMBER: _ClassVar[int]
     INVITATIONS_FIELD_NUMBER: _ClassVar[int]
     TRAINED_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     RETURNED_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -553,9 +552,8 @@ class StateRecord(_message.Message):
     genesis: bytes
     epoch_since_round: int
     audits: _containers.RepeatedCompositeFieldContainer[Audit]
-    searches: _containers.RepeatedCompositeFieldContainer[SuspectSearch]
     invitations: _containers.RepeatedCompositeFieldContainer[InvitationRecord]
     trained_samples: int
     returned_batches: _containers.RepeatedCompositeFieldContainer[_common_pb2.BatchInterval]
     amendments: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Amendment]
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., searches: _Optional[_Iterable[_Union[SuspectSearch, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ...) -> None: ...

@@ -1,28 +1,47 @@
-"""The cost of audits, over many rounds."""
+"""The cost of the default audits and their time to conviction, over many draws.
+
+Run with `-s` for the figures in docs/benchmarks.md.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
+from itertools import count
+from statistics import median
 
-import pytest
-
-from psyche_p2p.coordinator.audits import (
-    draw_audits,
-)
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import draw_audits, list_judges
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash
-from tests.unit.coordinator.test_audits import DRAWS, audited
+from tests.support.coordinator.world import make_config
+from tests.unit.coordinator.test_audits import audited, deliver_verdicts
+
+TRIALS = 1000
 
 
-@pytest.mark.parametrize("window", [3, 16, 40])
-def test_audits_take_the_configured_fraction_of_training_time(window: int) -> None:
-    world = audited(share=0.06, window=window)
-    repeated, longest, draws = 0, 0, 5 * DRAWS
-    for number in range(draws):
-        seed = BlobHash(hash_bytes(b"%d" % number))
-        drawn = draw_audits(replace(world.state, seed=seed, audits=())).audits
-        repeated += sum(audit.rounds for audit in drawn)
-        longest += sum(audit.rounds == window for audit in drawn)
-    share = repeated / (draws * len(world.state.members) * window)
-    assert 0.05 < share < 0.065
-    assert longest > 0, "some round is never audited"
+def test_cheating_in_the_second_half_of_each_window_is_convicted_within_150_rounds() -> None:
+    """The coordinator is real. Replays are modelled: each takes as long as the training did."""
+    defaults = make_config()
+    window = defaults.optimizer.reset_interval_rounds
+    world = audited(share=defaults.committee.audit_fraction, window=window)
+    start, cheater = replace(world.state, audits=()), world.state.members[0].peer
+    states: Iterator[State] = (
+        draw_audits(replace(start, seed=BlobHash(hash_bytes(b"%d" % number)))) for number in count()
+    )
+    until_cheat, trained, replayed, waits = window // 2 + 1, 0, 0, []
+    for trial in range(TRIALS):
+        for windows, state in enumerate(states, 1):
+            trained += window * len(state.members)
+            replayed += sum(audit.rounds for audit in state.audits)
+            found = [a for a in state.audits if a.peer == cheater and a.rounds >= until_cheat]
+            if found:
+                waits.append(windows * window + 1 + 2 * until_cheat)  # the auditor, then the jury
+                break
+        if trial < 10:
+            world.state = state
+            assert deliver_verdicts(world, found[0], list_judges(state, found[0]))
+    share = replayed / (trained + replayed)
+    print(f"median {median(waits)} rounds, audits take {share:.1%} of the time")  # noqa: T201
+    assert median(waits) <= 150
+    assert 0.08 < share <= 0.1

@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train.audit import FAILING_DISTANCE, HONEST_DISTANCE, SAME
+from psyche_p2p.train.audit import HONEST_DISTANCE, SAME
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.audited_run import TINY, AuditedRun, Participant, make_config
 from tests.unit.train.test_audit import WINDOW, Run, config
@@ -45,7 +45,7 @@ def test_bf16_rounding_passes_and_a_swapped_sample_fails(
     assert first.is_same
     assert second.is_same is False
     assert second.distance is not None
-    assert second.distance > 2 * FAILING_DISTANCE
+    assert second.distance > 4 * HONEST_DISTANCE
 
 
 @pytest.mark.parametrize("precision", Precision)

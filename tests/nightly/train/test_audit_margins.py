@@ -5,14 +5,13 @@ Run with `-s` for the figures in docs/benchmarks.md.
 
 from __future__ import annotations
 
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train.audit import FAILING_DISTANCE, SAME
+from psyche_p2p.train.audit import HONEST_DISTANCE, SAME
 from tests.support.train.audited_run import (
     SMALLEST_BF16,
     TINY,
@@ -32,18 +31,15 @@ def test_no_honest_trainer_is_accused_in_500_rounds(
     results = AuditedRun(tmp_path, make_config(TINY, WINDOW), (FLOAT32, BFLOAT16)).play(ROUNDS)
     exact, rounded = results[FLOAT32], results[BFLOAT16]
     distances = [result.distance or 0.0 for result in rounded]
-    rise = max(after / max(1.0, before) for before, after in pairwise(distances))
     print(  # noqa: T201
         f"float32: {len(exact)} rounds, at most {max(r.differing for r in exact):.2%} differ; "
         f"bf16: {len(rounded)} rounds, at most {max(r.differing for r in rounded):.0%} differ, "
-        f"distance {max(distances):.2f}, rise {rise:.2f}, "
-        f"{sum(result.is_same is None for result in rounded)} inconclusive"
+        f"distance {max(distances):.2f}"
     )
     assert [result.is_same for result in exact] == [True] * ROUNDS
-    assert all(result.is_same is not False for result in rounded)
-    assert len(rounded) > 0.9 * ROUNDS, "too many audits ended without a verdict"
+    assert [result.is_same for result in rounded] == [True] * ROUNDS
     assert max(result.differing for result in rounded) > SAME, "there was nothing to explain"
-    assert rise < FAILING_DISTANCE / 2
+    assert max(distances) < HONEST_DISTANCE, "honest work raised doubt"
 
 
 def test_honest_trainer_of_the_smallest_bf16_model_passes(tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,
+    AuditOutcome,
     Block,
     Capabilities,
     Commitment,
@@ -304,7 +305,7 @@ class World:
 
     def _passing_verdicts(self) -> tuple[Signed, ...]:
         return tuple(
-            self.sign(audit.auditor, Verdict(audit.peer, audit.first_round, is_failed=False))
+            self.sign(audit.auditor, Verdict(audit.peer, audit.first_round, AuditOutcome.PASS))
             for audit in self.state.audits
             if audit.is_trial and audit.auditor not in self.dead
             if audit.peer not in self.cheats

@@ -109,7 +109,9 @@ def _messages() -> list[Any]:
             teacher=Identity.from_seed(b"\x02" * 32).peer_id,
             blob_hash=BlobHash(b"\x33" * 32),
         ),
-        wire.Verdict(Identity.from_seed(b"\x02" * 32).peer_id, RoundIndex(288), True),
+        wire.Verdict(
+            Identity.from_seed(b"\x02" * 32).peer_id, RoundIndex(288), wire.AuditOutcome.FAIL
+        ),
     ]
 
 

@@ -24,7 +24,7 @@ from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, View
-from psyche_p2p.wire import Block, Phase, Verdict, Vote, VoteStep, Withdraw, encode
+from psyche_p2p.wire import AuditOutcome, Block, Phase, Verdict, Vote, VoteStep, Withdraw, encode
 from psyche_p2p.wire.commands import (
     BeginTraining,
     CloseEpoch,
@@ -34,6 +34,7 @@ from psyche_p2p.wire.commands import (
     OpenEpoch,
     OwnerCommand,
     PeerSignature,
+    RecordVerdict,
     Release,
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -123,14 +124,22 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     @rule(is_guilty=st.booleans(), count=st.integers(0, 4), data=st.data())
     def judge(self, is_guilty: bool, count: int, data: st.DataObject) -> None:
         audit = data.draw(st.sampled_from(self.world.state.audits))
-        about = Verdict(audit.peer, audit.first_round, is_failed=True)
+        about = Verdict(audit.peer, audit.first_round, AuditOutcome.FAIL)
         others = sorted(list_judges(self.world.state, audit) - {audit.auditor})
-        verdicts = [self.world.sign(judge, replace(about, is_failed=is_guilty)) for judge in others]
+        said = about if is_guilty else replace(about, outcome=AuditOutcome.PASS)
+        verdicts = [self.world.sign(judge, said) for judge in others]
         judges = tuple(
             PeerSignature(signed.sender, signed.signature) for signed in verdicts[:count]
         )
         accusation = self.world.sign(audit.auditor, about).signature
         self.offer(JuryVerdict(audit.peer, audit.first_round, accusation, is_guilty, judges))
+
+    @precondition(lambda self: self.world.state.audits)
+    @rule(judge=people, outcome=st.sampled_from(AuditOutcome), data=st.data())
+    def record(self, judge: PeerId, outcome: AuditOutcome, data: st.DataObject) -> None:
+        audit = data.draw(st.sampled_from(self.world.state.audits))
+        verdict = Verdict(audit.peer, audit.first_round, outcome, data.draw(st.integers(0, 3)))
+        self.offer(RecordVerdict(judge, verdict, self.world.sign(judge, verdict).signature))
 
     @rule(epoch=st.integers(0, 3))
     def hurry(self, epoch: int) -> None:

@@ -57,7 +57,7 @@ def draw(world: World) -> list[State]:
     """Return the states after the first draw, for many seeds."""
     before = {member.peer: member for member in world.state.members}
     world.run_until(Phase.TRAIN, rounds=WINDOW + 1)
-    state = replace(with_members(world.state, before), audits=(), searches=())
+    state = replace(with_members(world.state, before), audits=())
     head = state.open_rounds[0]  # the other was planned after the draw
     state = replace(state, open_rounds=(head, replace(head, round=state.open_rounds[1].round)))
     return [draw_audits(seeded) for seeded in reseed(state)]
@@ -84,13 +84,6 @@ def test_fast_trainers_mostly_audit_each_other_and_never_pause() -> None:
         assert list_pauses(state).keys() == {audit.auditor for audit in slow}
 
 
-def test_search_mostly_goes_to_a_fast_trainer_and_pauses_a_slow_one() -> None:
-    states = draw(start([30, 30, 1], share=0.001))
-    slow = [state for state in states if state.searches[0].auditor == peer(2)]
-    assert 0.03 < len(slow) / DRAWS < 0.15
-    assert all(list_pauses(state)[peer(2)] >= 30 for state in slow)
-
-
 @pytest.mark.parametrize(("speed", "longest"), [(2, WINDOW), (4, 8), (30, 1)])
 def test_slow_auditor_replays_fewer_rounds_and_is_paused_for_them(speed: int, longest: int) -> None:
     """At half speed it replays whole windows, so no claim just above that ends long audits."""
@@ -103,12 +96,12 @@ def test_slow_auditor_replays_fewer_rounds_and_is_paused_for_them(speed: int, lo
             needed = speed * audit.rounds
             assert needed <= list_pauses(state)[audit.auditor] < 1.5 * needed
         assert peer(0) not in list_pauses(state)
-    assert max(lengths) == longest
+    assert lengths == {longest}
 
 
 def test_pause_covers_the_bf16_pass_of_a_large_model() -> None:
     assert TWO_PASS_PARAMETERS == FLOAT32_PARAMETERS
-    state = replace(draw(start([20, 1]))[0], audits=(), searches=())
+    state = replace(draw(start([20, 1]))[0], audits=())
     idle = {member.peer: replace(member, paused_until_round=0) for member in state.members}
     rules = replace(state.rules, active_parameters=(TWO_PASS_PARAMETERS,) * 3)
     assert list_pauses(draw_audits(replace(with_members(state, idle), rules=rules)))[peer(1)] >= 40
@@ -122,7 +115,6 @@ def test_paused_auditor_gets_no_slots_and_no_more_audits_and_stays_a_member() ->
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
         state = world.state
         assert [slot.trainer for slot in state.open_rounds[-1].slots] == [peer(0)]
-        assert all(search.auditor == peer(0) for search in state.searches[1:])
         assert sum(audit.auditor == peer(1) for audit in state.audits) == 1
     world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
     assert peer(1) in {slot.trainer for slot in world.state.open_rounds[-1].slots}

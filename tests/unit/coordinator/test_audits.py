@@ -15,22 +15,32 @@ from psyche_p2p.coordinator.audits import (
     draw_audits,
     find_audit,
     has_jury,
+    is_suspect,
     list_judges,
-    list_suspects,
     make_judgements,
 )
+from psyche_p2p.coordinator.epochs import ready_statement
+from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.state.replicated import new_member
+from psyche_p2p.coordinator.state.require import require_account
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex
-from psyche_p2p.wire import Phase, Verdict, Withdraw
-from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, Release
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.wire import AuditOutcome, Phase, Verdict, Withdraw
+from psyche_p2p.wire.commands import Enter, JuryVerdict, PeerSignature, RecordVerdict, Release
 from psyche_p2p.wire.records import Audit
-from tests.support.coordinator.world import World, identity, make_config, make_join, total_points
+from tests.support.coordinator.world import (
+    World,
+    admit,
+    identity,
+    make_config,
+    make_join,
+    total_points,
+)
 
 WINDOW = 2
-DRAWS = 3000
+DRAWS = 9000
 
 
 def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW) -> World:
@@ -52,7 +62,9 @@ def audit_of(world: World, peer: PeerId | None = None) -> Audit:
 
 
 def verdict(audit: Audit, *, is_failed: bool = True) -> Verdict:
-    return Verdict(audit.peer, audit.first_round, is_failed)
+    return Verdict(
+        audit.peer, audit.first_round, AuditOutcome.FAIL if is_failed else AuditOutcome.PASS
+    )
 
 
 def deliver_verdicts(
@@ -94,13 +106,11 @@ def test_every_trainer_is_audited_and_none_by_itself() -> None:
     assert max(ages) <= AUDIT_WINDOWS * WINDOW + 2
 
 
-@pytest.mark.parametrize("share", [1.0, 0.001])
-def test_trainer_that_left_before_sampling_is_still_audited(share: float) -> None:
+def test_trainer_that_left_before_sampling_is_still_audited() -> None:
     """The sampling block is predictable: a cheater could leave for it, and return."""
-    world = audited(share=share)
+    world = audited()
     leaver = world.state.members[0].peer
-    gone = world.sign(leaver, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(leaver, gone.message, gone.signature))
+    withdraw(world, leaver)
     first = RoundIndex(WINDOW)
     world.run_until(Phase.TRAIN, rounds=2 * WINDOW + 1)
     audit = find_audit(world.state, leaver, first)
@@ -113,7 +123,7 @@ def test_trainer_that_left_before_sampling_is_still_audited(share: float) -> Non
 
 @pytest.mark.parametrize("peers", [3, 16])
 def test_busiest_auditor_stays_within_the_audit_fraction(peers: int) -> None:
-    world = audited(peers, share=0.06, window=16)
+    world = audited(peers, share=0.1, window=16)
     waited, pairs = 0, Counter[tuple[PeerId, PeerId]]()
     for number in range(DRAWS):
         seed = BlobHash(hash_bytes(b"%d" % number))
@@ -121,7 +131,7 @@ def test_busiest_auditor_stays_within_the_audit_fraction(peers: int) -> None:
         loads = Counter(audit.auditor for audit in drawn for _ in range(audit.rounds))
         waited += max(loads.values(), default=0)
         pairs.update((audit.peer, audit.auditor) for audit in drawn)
-    assert waited / (DRAWS * 16) < 0.065
+    assert waited / (DRAWS * 16) < 0.11
     assert len(pairs) == peers * (peers - 1)
     assert max(pairs.values()) < 3 * min(pairs.values()), "colluders could predict their auditor"
 
@@ -188,54 +198,139 @@ def test_auditor_with_two_false_accusations_audits_no_more() -> None:
         assert accuser not in {audit.auditor for audit in draw_audits(state).audits}
 
 
-def searched(peers: int = 5) -> World:
-    """Start a run with almost no random audits, so that only searches select trainers."""
-    world = audited(peers, share=0.001)
-    assert world.state.audits == ()
-    return world
+def record(
+    world: World, audit: Audit, judge: PeerId, outcome: AuditOutcome, skipped: int = 0
+) -> Audit | None:
+    """Put a single verdict into the log, and return the audit if it is still open."""
+    said = Verdict(audit.peer, audit.first_round, outcome, skipped)
+    world.decide(RecordVerdict(judge, said, world.sign(judge, said).signature))
+    return find_audit(world.state, audit.peer, audit.first_round)
 
 
-def find(world: World, peer: PeerId) -> Audit:
-    """Return the audit of this peer that follows from the newest search able to select it."""
-    while peer == world.state.searches[-1].auditor:
+def test_pass_closes_an_audit_with_the_next_block_and_gets_none_of_its_own() -> None:
+    world = audited()
+    audit = audit_of(world)
+    passing = (world.sign(audit.auditor, verdict(audit, is_failed=False)),)
+    assert due_commands(world.state, Statements(verdicts=passing), world.clock_ms) == ()
+    world.pool = replace(world.pool, verdicts=passing)
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
+    assert audit not in world.state.audits
+
+
+@pytest.mark.parametrize("outcome", [AuditOutcome.ABSTAIN, AuditOutcome.UNAUDITABLE])
+def test_declined_audit_goes_on_and_only_a_quorum_blames_the_work(outcome: AuditOutcome) -> None:
+    """Even then it convicts no trainer, however often: a crash can make honest work unauditable."""
+    world = audited(7)
+    peer, is_blamed = world.state.members[0].peer, outcome is AuditOutcome.UNAUDITABLE
+    for _ in range(3):
+        audit: Audit | None = audit_of(world, peer)
+        for _ in range(5):
+            assert audit is not None
+            assert audit.auditor not in audit.declined
+            before, audit = world.state, record(world, audit, audit.auditor, outcome)
+        assert (audit is None, is_suspect(world.state, peer)) == (is_blamed, is_blamed)
+        assert len(list(find_misconduct(before, world.state, world.blocks[-1]))) == is_blamed
+        account = require_account(world.state, peer)
+        assert (account.failed_round, account.epoch_points == 0) == (None, is_blamed)
+        assert world.state.is_granted(peer) is not is_blamed
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + WINDOW)
-    audit = find_audit(world.state, peer, world.state.searches[-1].first_round)
-    assert audit is not None
-    return audit
 
 
-def test_suspect_of_a_search_is_judged_like_a_sampled_trainer() -> None:
-    world = searched()
-    cheater = world.state.members[0].peer
-    for is_banned in (False, True):
-        audit = find(world, cheater)
-        assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-        account = world.state.find_account(cheater)
-        assert account is not None
-        assert account.is_banned is is_banned
-        if is_banned:
-            break
-        for search in world.state.searches:
-            assert find_audit(world.state, cheater, search.first_round) is None, "that is forgiven"
-        world.run_until(Phase.TRAIN, rounds=world.state.next_round + 2 * WINDOW)
+def test_suspect_is_audited_in_every_window_until_one_passes() -> None:
+    world = audited()
+    peer = world.state.members[0].peer
+    convict(world, peer)
+    world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=1))
+    for skipped, stays in ((WINDOW, True), (0, False)):
+        world.state = replace(world.state, audits=())
+        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3 * WINDOW)
+        assert {audit.peer for audit in world.state.audits} == {peer}
+        record(world, audit_of(world), audit_of(world).auditor, AuditOutcome.PASS, skipped)
+        assert is_suspect(world.state, peer) is stays
 
 
-def test_search_accuses_one_trainer_and_a_false_accusation_counts() -> None:
-    world = searched()
-    search = world.state.searches[-1]
-    first, second, *_ = sorted(list_suspects(world.state, search))
-    mempool = Mempool(world.state)
-    assert mempool.find_accused(search) is None
-    for peer, is_taken in ((first, True), (second, False)):
-        accusation = Verdict(peer, search.first_round, is_failed=True)
-        assert mempool.take(world.envelope(search.auditor, accusation)) is is_taken
-    assert mempool.find_accused(search) == first
-    audit = find(world, first)
-    assert deliver_verdicts(world, audit, [audit.auditor], others(world, audit))
-    account = world.state.find_account(audit.auditor)
-    assert account is not None
-    assert account.false_accusations == 1
-    assert search not in world.state.searches
+@pytest.mark.parametrize("count", range(5, 14))
+def test_f_byzantine_judges_harm_no_trainer_however_many_honest_ones_abstain(count: int) -> None:
+    world, most = audited(count), max_faulty(count)
+    audit = audit_of(world)
+    byzantine, honest = (
+        [audit.auditor, *others(world, audit)[: most - 1]],
+        others(world, audit)[most - 1 :],
+    )
+    for judge in honest:
+        assert record(world, audit, judge, AuditOutcome.ABSTAIN) is not None
+        assert not deliver_verdicts(world, audit, byzantine)
+    for judge in reversed(byzantine):
+        assert record(world, audit, judge, AuditOutcome.UNAUDITABLE) is not None
+        with pytest.raises(Rejected, match="does not judge"):
+            record(world, audit, judge, AuditOutcome.UNAUDITABLE)
+    assert not is_suspect(world.state, audit.peer)
+
+
+def test_judge_that_abstains_does_not_save_a_cheater_with_a_colluder() -> None:
+    world = audited(7)
+    audit = audit_of(world)
+    _colluder, unable, *honest = others(world, audit)
+    assert not deliver_verdicts(world, audit, [audit.auditor, *honest])
+    record(world, audit, unable, AuditOutcome.ABSTAIN)
+    assert deliver_verdicts(world, audit, [audit.auditor, *honest])
+
+
+def withdraw(world: World, peer: PeerId) -> None:
+    gone = world.sign(peer, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(peer, gone.message, gone.signature))
+
+
+def test_audit_of_an_auditor_that_left_is_handed_over() -> None:
+    world = audited(6)
+    audit = audit_of(world)
+    withdraw(world, audit.auditor)
+    world.run_until(Phase.TRAIN, rounds=2 * WINDOW + 1)
+    handed = find_audit(world.state, audit.peer, audit.first_round)
+    assert handed is not None
+    assert deliver_verdicts(world, handed, list_judges(world.state, handed))
+
+
+def test_last_rounds_of_an_epoch_are_audited_even_if_their_trainer_leaves() -> None:
+    world = audited(window=8)
+    leaver = world.state.members[0].peer
+    world.wait(100_000)
+    world.run_until(Phase.COOLDOWN)
+    end = world.state.closed_count
+    withdraw(world, leaver)
+    world.run_until(Phase.TRAIN)
+    assert world.state.find_member(leaver) is None
+    audit = audit_of(world, leaver)
+    assert (audit.first_round, audit.rounds) == (8, end - 8)
+    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
+    assert is_suspect(world.state, leaver)
+
+
+def test_trainer_cannot_change_its_tier_within_a_window_and_is_convicted_for_it() -> None:
+    """It did true work at a small tier, and would return to fake the rest at the full one."""
+    window, cheater = 8, identity(1)
+    config = make_config(
+        run={"total_rounds": 100},
+        committee={"audit_fraction": 1.0},
+        optimizer={"reset_interval_rounds": window},
+    )
+    world = World.start(config, {n: make_join(tier=int(n == 1)) for n in range(1, 8)})
+    world.run_until(Phase.TRAIN, rounds=1)
+    withdraw(world, cheater.peer_id)
+    world.wait(1)
+    world.decide(admit(cheater, make_join(nonce=world.clock_ms), world.run_id))
+    ready = world.sign(cheater.peer_id, ready_statement(world.state))
+    with pytest.raises(Rejected, match="not a waiting trainer"):
+        world.decide(Enter(world.state.epoch, (PeerSignature(ready.sender, ready.signature),)))
+    tiers = set()
+    while (state := world.state).closed_count < 2 * window:
+        slots = [(opened.round, slot) for opened in state.open_rounds for slot in opened.slots]
+        tiers |= {(index // window, s.tier) for index, s in slots if s.trainer == cheater.peer_id}
+        world.run_until(Phase.TRAIN, rounds=state.closed_count + 1)
+    assert tiers - {(2, 0)} == {(0, 1), (1, 0)}
+    audit = audit_of(world, cheater.peer_id)
+    assert (audit.first_round, audit.rounds, audit.tier) == (0, window, 1)
+    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
 
 
 def test_passing_verdicts_without_an_accusation_settle_nothing() -> None:
@@ -361,8 +456,8 @@ def test_byzantine_majority_of_a_tier_cannot_convict(
     joins = [make_join(tier=0 if index < holders else 1) for index in range(voters)]
     members = (new_member(identity(index).peer_id, join) for index, join in enumerate(joins))
     state = replace(World.start(make_config()).state, members=tuple(members))
-    peer, auditor = identity(0).peer_id, identity(1).peer_id
-    audit = Audit(peer, auditor, RoundIndex(0), 1, state.seed)
+    peer, auditor = identity(1).peer_id, identity(0).peer_id
+    audit = Audit(peer, auditor, RoundIndex(0), 1, state.seed, Tier(0), 1)
     assert (len(list_judges(state, audit)) if has_jury(state, audit) else 0) == judges
 
 

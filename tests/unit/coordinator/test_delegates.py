@@ -14,6 +14,7 @@ from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId
+from psyche_p2p.wire import AuditOutcome
 from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, Release
 from psyche_p2p.wire.messages import OwnerAction, Verdict, Withdraw
 from psyche_p2p.wire.records import Delegation, MemberStatus, Trust
@@ -183,7 +184,7 @@ def convict(world: World, suspect: Identity) -> None:
             if audit.peer == suspect.peer_id:
                 judges = list_judges(world.state, audit)
                 assert MEMBER.peer_id not in judges, "a member does not judge its own delegate"
-                verdict = Verdict(audit.peer, audit.first_round, is_failed=True)
+                verdict = Verdict(audit.peer, audit.first_round, AuditOutcome.FAIL)
                 signatures = {peer: world.sign(peer, verdict).signature for peer in sorted(judges)}
                 accusation = signatures.pop(audit.auditor)
                 others = tuple(PeerSignature(*item) for item in signatures.items())

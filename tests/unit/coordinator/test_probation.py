@@ -16,8 +16,8 @@ from psyche_p2p.events import MemberChanged
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.node.training.trainer_client import make_apply
-from psyche_p2p.wire import Phase, Verdict
-from psyche_p2p.wire.commands import PassTrial
+from psyche_p2p.wire import AuditOutcome, Phase, Verdict
+from psyche_p2p.wire.commands import RecordVerdict
 from psyche_p2p.wire.records import Audit, ClosedRound, Trust
 from tests.support.coordinator.closing import commitments_of, head, holding, points_of
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
@@ -57,9 +57,10 @@ def list_trials(world: World) -> list[Audit]:
     return [audit for audit in world.state.audits if audit.is_trial]
 
 
-def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True) -> PassTrial:
-    verdict = world.sign(signer, Verdict(audit.peer, audit.first_round, is_failed=not passes))
-    return PassTrial(audit.peer, audit.first_round, verdict.signature)
+def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True) -> RecordVerdict:
+    verdict = Verdict(audit.peer, audit.first_round, AuditOutcome.PASS)
+    signed = verdict if passes else replace(verdict, outcome=AuditOutcome.FAIL)
+    return RecordVerdict(audit.auditor, verdict, world.sign(signer, signed).signature)
 
 
 @pytest.mark.parametrize(("founders", "slots"), [(1, 1), (3, 1), (4, 1), (5, 2), (7, 3)])
@@ -100,13 +101,13 @@ def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
     train(world, WINDOW + 1)
     (audit,) = list_trials(world)
     other_voter = next(peer for peer in committee_at(world.state) if peer != audit.auditor)
-    routine = next(drawn for drawn in world.state.audits if not drawn.is_trial)
+    by_other = replace(sign_pass(world, audit, other_voter), judge=other_voter)
     for command, reason in (
         (sign_pass(world, audit, NEWCOMER), "did not sign"),
         (sign_pass(world, audit, other_voter), "did not sign"),
         (sign_pass(world, audit, audit.auditor, passes=False), "did not sign"),
         (sign_pass(world, replace(audit, first_round=head(world).round), audit.auditor), "no open"),
-        (sign_pass(world, routine, routine.auditor), "not a trial"),
+        (by_other, "only as part of a jury"),
     ):
         with pytest.raises(Rejected, match=reason):
             world.decide(command)

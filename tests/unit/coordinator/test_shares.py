@@ -203,7 +203,7 @@ def test_limit_grows_with_each_passed_audit_and_a_conviction_resets_it() -> None
     join_with(world, identity(12), make_code(world.run_id, salt=5))  # a jury needs four others
     begin_next_epoch(world)
     world.cheats, seen = set(), [samples_of(world, DELEGATE)]
-    for _ in range(6 * WINDOW):
+    for _ in range(10 * WINDOW):  # every window is drawn, which keeps the slow auditors busy
         close_rounds(world, 1)
         seen.append(samples_of(world, DELEGATE))
     assert (list(dict.fromkeys(seen))[:2], seen[-1]) == ([11, 22], 24)

@@ -17,10 +17,10 @@ from psyche_p2p.coordinator import (
     state_root,
 )
 from psyche_p2p.errors import Rejected, WireError
-from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash
+from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment
-from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord, SuspectSearch
+from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -72,8 +72,11 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         amendments=(Amendment(learning_rate=1.0),),
         returned_batches=(BatchInterval(0, 1),),
         epoch_since_round=RoundIndex(1),
-        audits=(Audit(identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed),),
-        searches=(SuspectSearch(identity(1).peer_id, RoundIndex(0), state.seed),),
+        audits=(
+            Audit(
+                identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed, Tier(0), 1
+            ),
+        ),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
     )

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from psyche_p2p import events
-from psyche_p2p.errors import StorageError
+from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
@@ -15,11 +15,13 @@ from psyche_p2p.node.training.audit_runner import AuditRunner
 from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
+from psyche_p2p.wire import AuditOutcome, Verdict
 from psyche_p2p.wire.records import Audit
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import in_training
 from tests.support.coordinator.world import identity
 
+PASS, FAIL, UNAUDITABLE, ABSTAIN = AuditOutcome
 SETTLED = 6
 SNAPSHOT = ParameterOffer(Tier(0), RoundIndex(1), BlobHash(b"b" * 32), 1)
 
@@ -42,7 +44,7 @@ class Harness:
         """The log closes all audits after this many commands."""
         self.commands: list[Reexecute] = []
         self.dispatched: list[Input | events.Event] = []
-        self.outcomes: list[bool | Suspended | Exception | None] = []
+        self.outcomes: list[bool | Suspended | Exception] = []
         """Outcomes of the next commands; later rounds match in one slice."""
         self.parameters: ParameterOffer | None = SNAPSHOT
         self.round_without_targets: int | None = None
@@ -63,7 +65,7 @@ class Harness:
 
     async def _fetch_targets(self, _update: BlobHash, round_index: RoundIndex) -> None:
         if round_index == self.round_without_targets:
-            raise StorageError("no peer has it")
+            raise Unavailable("no peer has it")
 
     async def ask(self, command: Reexecute) -> Reexecuted | Suspended:
         self.commands.append(command)
@@ -75,7 +77,7 @@ class Harness:
             return is_same
         return Reexecuted(command.work.round, 9, 0.0, False, is_same, 0.0)
 
-    def play(self, *requests: RepeatWork) -> list[WorkRepeated]:
+    def play(self, *requests: RepeatWork) -> list[Verdict]:
         """Run these audits, and return the results sent to the member."""
 
         async def scenario() -> None:
@@ -86,15 +88,21 @@ class Harness:
             assert running.cancel(), running.exception()
 
         asyncio.run(scenario())
-        return [message for message in self.dispatched if isinstance(message, WorkRepeated)]
+        return [message.verdict for message in self.dispatched if isinstance(message, WorkRepeated)]
 
     def about(
         self, peer: int, first: int = 2, rounds: int = 2, accused: bool = False
     ) -> RepeatWork:
         audit = Audit(
-            self.peers[peer], self.peers[0], RoundIndex(first), rounds, SNAPSHOT.blob_hash
+            self.peers[peer],
+            self.peers[0],
+            RoundIndex(first),
+            rounds,
+            SNAPSHOT.blob_hash,
+            Tier(0),
+            1,
         )
-        return RepeatWork(audit, accused)
+        return RepeatWork(audit, accused, micro_batch=1, due_round=100)
 
 
 def test_accusations_go_before_routine_audits() -> None:
@@ -107,7 +115,7 @@ def test_accusations_go_before_routine_audits() -> None:
     results = harness.play(first, later, accused)
     assert [command.work.round for command in harness.commands] == [2, 2, 3, 2, 3]
     assert [result.peer for result in results] == [harness.peers[index] for index in (3, 1, 2)]
-    assert not any(result.is_failed for result in results)
+    assert {(result.outcome, result.skipped_rounds) for result in results} == {(PASS, 0)}
     begun = [command.replay_start for command in harness.commands]
     assert [start is None for start in begun] == [False, False, True, False, True]
     assert begun[0] is not None
@@ -119,7 +127,7 @@ def test_suspended_round_is_resumed_until_it_has_a_result() -> None:
     harness = Harness()
     harness.outcomes = [Suspended(), Suspended(), True, Suspended()]
     (result,) = harness.play(replace(harness.about(1), micro_batch=3))
-    assert not result.is_failed
+    assert result.outcome is PASS
     sent = [(command.work.round, command.is_resumed) for command in harness.commands]
     assert sent == [(2, False), (2, True), (2, True), (3, False), (3, True)]
     assert {command.micro_batch for command in harness.commands} == {3}
@@ -143,33 +151,45 @@ def test_audit_that_is_due_passes_the_rounds_reproduced_so_far() -> None:
     for due_round, rounds in ((SETTLED + 1, 3), (SETTLED, 1)):
         harness = Harness()
         (result,) = harness.play(replace(harness.about(1, rounds=3), due_round=due_round))
-        assert not result.is_failed
+        assert result.outcome is PASS
         assert [command.is_last for command in harness.commands] == [False] * (rounds - 1) + [True]
+        assert result.skipped_rounds == 3 - rounds
+
+
+def test_judge_that_runs_out_of_time_abstains() -> None:
+    """A pass would speak for rounds that it has not seen, and count against an honest accuser."""
+    harness = Harness()
+    (result,) = harness.play(replace(harness.about(1, accused=True), due_round=SETTLED))
+    assert result.outcome is ABSTAIN
 
 
 def test_one_mismatched_round_fails_the_audit() -> None:
     harness = Harness()
     harness.outcomes = [False]
     (result,) = harness.play(harness.about(1))
-    assert result.is_failed
+    assert result.outcome is FAIL
     (event,) = [event for event in harness.dispatched if isinstance(event, events.Audited)]
     assert (event.peer, event.rounds, event.verdict) == (harness.peers[1], 1, "fail")
 
 
-def test_inconclusive_audit_reports_nothing() -> None:
-    """Causes: limited precision, a missing blob, or a trainer crash, which is not retried."""
-    failed = TrainerFailed(Failed("Reexecute", "no such blob", "", 5))
-    for trouble in (None, failed, TrainerLost("gone")):
+def test_audit_that_cannot_run_says_whose_fault_that_is() -> None:
+    for trouble, outcome in (
+        (TrainerFailed(Failed("Reexecute", "no such blob", "", ExitCode.STORAGE)), ABSTAIN),
+        (TrainerFailed(Failed("Reexecute", "no memory", "", ExitCode.RESOURCES)), ABSTAIN),
+        (TrainerLost("gone"), ABSTAIN),
+        (TrainerFailed(Failed("Reexecute", "the loss is nan", "", ExitCode.MODEL)), UNAUDITABLE),
+    ):
         harness = Harness()
         harness.outcomes = [trouble]
         results = harness.play(harness.about(1), harness.about(2, rounds=1))
-        assert [result.peer for result in results] == [harness.peers[2]]
+        assert [result.outcome for result in results] == [outcome, PASS]
     harness = Harness()
     harness.parameters = None
-    assert harness.play(harness.about(1)) == []
+    assert [result.outcome for result in harness.play(harness.about(1))] == [ABSTAIN]
     harness = Harness()
     harness.round_without_targets = 3
-    assert harness.play(harness.about(1)) == []
+    assert [result.outcome for result in harness.play(harness.about(1))] == [UNAUDITABLE]
+    assert harness.commands == []
 
 
 def test_audit_restarts_after_a_trainer_restart() -> None:
@@ -179,16 +199,11 @@ def test_audit_restarts_after_a_trainer_restart() -> None:
     assert [command.work.round for command in harness.commands] == [2, 2, 3]
 
 
-def test_peer_without_updates_passes_an_accusation() -> None:
-    """The accusation is false: the log shows that the peer has no update."""
-    harness = Harness()
-    idle = Audit(identity(40).peer_id, harness.peers[0], RoundIndex(2), 2, SNAPSHOT.blob_hash)
-    (result,) = harness.play(RepeatWork(idle, is_accused=True))
-    assert not result.is_failed
-    assert harness.commands == []
-
-
-def test_an_auditor_passes_no_probation_without_having_reproduced_work() -> None:
-    harness = Harness()
-    idle = Audit(identity(40).peer_id, harness.peers[0], RoundIndex(2), 2, SNAPSHOT.blob_hash, True)
-    assert harness.play(RepeatWork(idle, is_accused=False)) == []
+def test_peer_without_updates_passes_an_accusation_but_earns_no_clean_audit() -> None:
+    for is_accused, skipped in ((True, 0), (False, 2)):
+        harness = Harness()
+        request = harness.about(1, accused=is_accused)
+        idle = replace(request.audit, peer=identity(40).peer_id)
+        (result,) = harness.play(replace(request, audit=idle))
+        assert (result.outcome, result.skipped_rounds) == (PASS, skipped)
+        assert harness.commands == []

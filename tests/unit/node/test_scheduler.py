@@ -19,7 +19,6 @@ from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
     Evaluate,
-    FindSuspect,
     MakeTargets,
     RepeatWork,
     ReplaceParameters,
@@ -30,7 +29,6 @@ from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
     Speed,
-    SuspectFound,
     TargetsMade,
     UpdateTrained,
 )
@@ -40,7 +38,7 @@ from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.wire import Commitment, SignedCommitment, encode
-from psyche_p2p.wire.records import Audit, ClosedRound, SuspectSearch
+from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import head, in_training
 from tests.support.coordinator.world import make_config, param_roots
@@ -186,12 +184,6 @@ class Harness:
 
     def is_open(self, index: RoundIndex) -> bool:
         return index in {opened.round for opened in self.world.state.open_rounds}
-
-    async def most_anomalous_peer(
-        self, rounds: list[dict[PeerId, BlobHash]], suspects: frozenset[PeerId]
-    ) -> PeerId | None:
-        """Return the first suspect with an accepted update in every round."""
-        return min(suspects.intersection(*rounds), default=None)
 
     async def fetch_teacher_targets(self, _update: BlobHash, _round: RoundIndex) -> None:
         """Do nothing: there are no students."""
@@ -502,30 +494,11 @@ def test_teacher_is_reported_only_after_a_full_window_of_mismatches(
     assert named == [teacher] * times
 
 
-def test_suspect_search_reports_its_result(tmp_path: Path) -> None:
-    harness = Harness(tmp_path, closed=3)
-    peers = sorted(member.peer for member in harness.world.state.members)
-    suspects = (frozenset(peers[1:]), frozenset[PeerId]())
-    harness.work(*(FindSuspect(RoundIndex(1), 16, group) for group in suspects))
-    found = [message for message in harness.dispatched if isinstance(message, SuspectFound)]
-    assert found == [SuspectFound(RoundIndex(1), peers[1])]
-
-
-def test_suspect_from_a_search_counts_as_audited(tmp_path: Path) -> None:
-    harness = Harness(tmp_path)
-    auditor, peer, *_ = (member.peer for member in harness.world.state.members)
-    search = SuspectSearch(auditor, RoundIndex(0), BLOB)
-    found = Audit(peer, auditor, RoundIndex(0), 1, BLOB)
-    assert not harness.scheduler._is_audited(found)
-    harness.world.state = replace(harness.world.state, searches=(search,))
-    assert harness.scheduler._is_audited(found)
-
-
 def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None:
     """The fake trainer never finishes the replay."""
     harness = Harness(tmp_path, closed=2)
     auditor, peer, *_ = (member.peer for member in harness.world.state.members)
-    audit = Audit(peer, auditor, RoundIndex(0), 1, BLOB)
+    audit = Audit(peer, auditor, RoundIndex(0), 1, BLOB, Tier(0), 1)
     harness.world.state = replace(harness.world.state, audits=(audit,))
     harness.audit_allowance_s = None
     opened = harness.world.state.open_rounds
@@ -536,7 +509,7 @@ def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None
 
     async def act() -> None:
         harness.own = (ParameterOffer(Tier(0), RoundIndex(0), BLOB, 1),)
-        harness.scheduler.perform(RepeatWork(audit, is_accused=False))
+        harness.scheduler.perform(RepeatWork(audit, False, micro_batch=1, due_round=100))
         await asyncio.wait_for(until_slice(), 60)
         harness.commands.clear()
         for own in opened:

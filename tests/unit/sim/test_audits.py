@@ -13,11 +13,20 @@ from psyche_p2p.wire.records import Account
 ATTACKERS = (1, 4)
 
 
-def play(*attacks: Attack, peers: int = 7) -> tuple[World, list[Account]]:
+def play(
+    *attacks: Attack, window: int = 1, abstainers: tuple[int, ...] = ()
+) -> tuple[World, list[Account]]:
     """Run with every round audited; return the world and the attackers' accounts."""
     byzantine = tuple((index, attacks) for index in ATTACKERS)
     world = World(
-        Schedule(seed=3, peers=peers, rounds=20, byzantine=byzantine, reset_interval_rounds=1)
+        Schedule(
+            seed=3,
+            peers=7,
+            rounds=20,
+            byzantine=byzantine,
+            reset_interval_rounds=window,
+            abstainers=abstainers,
+        )
     )
     result = world.run(200_000)
     assert result.violations == ()
@@ -26,13 +35,26 @@ def play(*attacks: Attack, peers: int = 7) -> tuple[World, list[Account]]:
     return world, [account for account in accounts if account is not None]
 
 
-@pytest.mark.parametrize("others", [(), (Attack.FALSE_JUDGE,), (Attack.FALSE_ACCUSER,)])
+@pytest.mark.parametrize(
+    "others", [(), (Attack.FALSE_JUDGE,), (Attack.FALSE_ACCUSER,), (Attack.OBSTRUCTING_JUDGE,)]
+)
 def test_false_work_is_ejected_despite_colluders(
     others: tuple[Attack, ...],
 ) -> None:
     world, byzantine = play(Attack.FALSE_WORK, *others)
     assert [account.is_banned for account in byzantine] == [True, True]
     assert world.monitor.judged == {account.peer for account in byzantine}
+
+
+def test_late_false_work_is_convicted_despite_a_colluder_and_a_judge_without_memory() -> None:
+    _, byzantine = play(Attack.LATE_FALSE_WORK, Attack.FALSE_JUDGE, window=4, abstainers=(2,))
+    assert all(account.failed_round is not None for account in byzantine)
+
+
+def test_unauditable_work_counts_against_its_trainer_without_a_conviction() -> None:
+    world, byzantine = play(Attack.UNAUDITABLE_WORK)
+    assert [account.is_suspect for account in byzantine] == [True, True]
+    assert world.monitor.judged == set()
 
 
 def test_withdrawing_after_a_failed_audit_forfeits_points() -> None:

@@ -41,7 +41,7 @@ def test_machine_that_joins_ends_the_run_sooner() -> None:
 
 
 def test_restarts_cost_no_tokens() -> None:
-    crashes = tuple(Fault(FaultKind.CRASH, 2000 * peer, 1500, (peer,)) for peer in (1, 3))
+    crashes = tuple(Fault(FaultKind.CRASH, 2000 * peer, 4000, (peer,)) for peer in (1, 3))
     _, closed = play(replace(PAIR, peers=4, speeds=(SPEED,) * 4, faults=crashes))
     assert len(closed) > ROUNDS
     batches = sorted(update.batch for each in closed for update in each.accepted)

@@ -34,7 +34,8 @@ def test_json_figures() -> None:
     assert result.exit_code == 0
     figures = json.loads(result.stdout)
     assert figures.keys() >= FIGURES
-    assert (figures["rounds_decided"], figures["violations"]) == (3, 0)
+    assert figures["rounds_decided"] >= 3, "samples of missing updates may take more rounds"
+    assert figures["violations"] == 0
 
 
 def test_exceeding_the_fault_bound_prints_a_warning() -> None:

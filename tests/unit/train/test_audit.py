@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ModelError
+from psyche_p2p.errors import LocalError, ResourceError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Signature
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import audit
-from psyche_p2p.train.audit import SAME, AuditExecutor, find_verdict
+from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor, add_doubt
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Apply,
@@ -251,7 +252,7 @@ def test_work_of_a_larger_tier_is_not_audited(tmp_path: Path, config: RunConfig)
     run.play(WINDOW + 1)
     smaller = AuditExecutor(open_training_state(setup_of(tmp_path, config, 1, 9)))
     replay_start = ReplayStart(run.snapshots[WINDOW], (), None)
-    with pytest.raises(ModelError, match="more of the model than we hold"):
+    with pytest.raises(ResourceError, match="more of the model than we hold"):
         smaller.reexecute(Reexecute(run.works[WINDOW][0], replay_start))
 
 
@@ -270,7 +271,7 @@ def test_slices_are_micro_batches_and_change_no_result(
     audits = AuditExecutor(state)
     whole = audits.reexecute(command)
     assert whole.distance is not None, "there was no bf16 pass"
-    with pytest.raises(ModelError, match="is suspended"):
+    with pytest.raises(LocalError, match="is suspended"):
         audits.run_slice(replace(command, is_resumed=True))
     assert audits.run_slice(Reexecute(run.works[0][1], start)) == Suspended()
 
@@ -305,10 +306,15 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("distance", "last_distance", "verdict"),
-    [(2.9, 0.0, True), (4.0, 0.0, None), (6.5, 0.9, False), (6.5, 2.9, None), (18.0, 2.9, False)],
+    ("distances", "failing"),
+    [
+        ([2.9] * 16, None),
+        ([4.0, 1.0] * 8, None),
+        ([0.9, 6.5], 1),
+        ([4.4] * 16, 2),
+        ([4.4, None], 1),
+    ],
 )
-def test_distance_fails_a_round_only_as_a_sharp_rise(
-    distance: float, last_distance: float, verdict: bool | None
-) -> None:
-    assert find_verdict(0.2, distance, last_distance) is verdict
+def test_doubt_adds_up(distances: list[float | None], failing: int | None) -> None:
+    doubts = list(accumulate(distances, lambda doubt, d: add_doubt(doubt, 0.2, d), initial=0.0))[1:]
+    assert next((n for n, doubt in enumerate(doubts) if doubt > HONEST_DISTANCE), None) == failing

@@ -64,10 +64,16 @@ class Attack(Enum):
     """Joins epochs, then sends nothing."""
     FALSE_WORK = "false-work"
     """Submits well-formed updates that fail an audit."""
+    LATE_FALSE_WORK = "late-false-work"
+    """Like `FALSE_WORK`, but only in the second half of each window."""
+    UNAUDITABLE_WORK = "unauditable-work"
+    """Submits updates that no peer can re-execute."""
     RUNAWAY = "runaway"
     """Like `FALSE_WORK`, but withdraws and goes silent as soon as it is accused."""
     FALSE_ACCUSER = "false-accuser"
     """Accuses every peer that it audits."""
+    OBSTRUCTING_JUDGE = "obstructing-judge"
+    """Withholds its verdicts, passes anything, abstains, or calls the work unauditable."""
     FALSE_JUDGE = "false-judge"
     """Inverts its verdicts as a juror."""
 
@@ -99,7 +105,7 @@ class Attack(Enum):
     SMALLER_TIER = "smaller-tier"
     """Submits only the signs that fall into the next smaller tier."""
     LATE_POISONING = "late-poisoning"
-    """Like `COVERED_FAINT`, but spares a window's first quarter, where most audits end."""
+    """Like `COVERED_FAINT`, but spares a window's first quarter, which slow auditors replay."""
     RESAMPLED_ROLLOUTS = "resampled-rollouts"
     """Samples a teacher's on-policy rollouts with another round's seed."""
 
@@ -161,6 +167,7 @@ ON_REAL_PEERS = (
     Attack.STRAGGLER,
     Attack.FALSE_SIZE,
     Attack.SILENT_ONCE_WARM,
+    Attack.LATE_FALSE_WORK,
     *_span(Attack.JOIN_FLOOD, Attack.RARE_WORDS),
     Attack.EQUIVOCATING_TRAINER,
     Attack.BAD_TEACHER,

@@ -42,6 +42,7 @@ _ATTACKS = (
     Attack.STALE_UPDATE,
     Attack.ANOTHERS_BATCH,
     Attack.LAST_BATCH,
+    Attack.LATE_FALSE_WORK,
     Attack.HALF_BATCH,
     Attack.OTHER_TEXT,
     Attack.WRONG_TOKENS,

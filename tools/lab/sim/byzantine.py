@@ -29,6 +29,7 @@ from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import (
     Attestation,
+    AuditOutcome,
     Block,
     Commitment,
     Envelope,
@@ -100,8 +101,12 @@ class ByzantinePeer(SimPeer):
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment as the active attacks alter it."""
         honest = super().make_commitment(train)
-        if self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
-            self.world.false_work.add((self.keys.peer, train.opened.round))
+        work, window = (self.keys.peer, train.opened.round), self.state.rules.reset_interval_rounds
+        is_late = Attack.LATE_FALSE_WORK in self._attacks and work[1] % window >= window // 2
+        if is_late or self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
+            self.world.false_work.add(work)
+        if Attack.UNAUDITABLE_WORK in self._attacks:
+            self.world.unauditable_work.add(work)
         if Attack.COPYING_TRAINER in self._attacks:
             others = [signed.message for signed in self._commitments_of(train.opened)]
             payload = self._rng.choice([honest, *others]).payload_hash
@@ -122,11 +127,16 @@ class ByzantinePeer(SimPeer):
             self.world.bad_targets.add(commitment.blob_hash)
         return commitment
 
-    def fails_audit(self, audit: Audit) -> bool:
-        is_failed = super().fails_audit(audit)
-        if audit.auditor == self.keys.peer:
-            return is_failed or Attack.FALSE_ACCUSER in self._attacks
-        return not is_failed if Attack.FALSE_JUDGE in self._attacks else is_failed
+    def judge(self, audit: Audit) -> AuditOutcome | None:
+        outcome, is_auditor = super().judge(audit), audit.auditor == self.keys.peer
+        if Attack.OBSTRUCTING_JUDGE in self._attacks:
+            choices = (None, AuditOutcome.UNAUDITABLE, AuditOutcome.ABSTAIN, AuditOutcome.PASS)
+            return choices[(audit.seed[0] + self.index) % len(choices)]
+        if is_auditor and Attack.FALSE_ACCUSER in self._attacks:
+            return AuditOutcome.FAIL
+        if not is_auditor and Attack.FALSE_JUDGE in self._attacks:
+            return AuditOutcome.PASS if outcome is AuditOutcome.FAIL else AuditOutcome.FAIL
+        return outcome
 
     def training_ms(self, train: Train) -> int:
         """Return the training time that the attack needs, once the usual round time is known."""
@@ -176,7 +186,8 @@ class ByzantinePeer(SimPeer):
 
     def _is_accused_by(self, envelope: Envelope) -> bool:
         message = envelope.message
-        return isinstance(message, Verdict) and message.is_failed and message.peer == self.keys.peer
+        is_about_us = isinstance(message, Verdict) and message.peer == self.keys.peer
+        return is_about_us and message.outcome is AuditOutcome.FAIL
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
         message = envelope.message

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from lab.sim import duties
 from psyche_p2p.coordinator import (
@@ -14,7 +15,7 @@ from psyche_p2p.coordinator import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.audits import find_audit
+from psyche_p2p.coordinator.audits import find_audit, is_suspect
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Role, Vote, VoteStep
@@ -119,6 +120,8 @@ class Monitor:
                 self._check_ejected(command.peer)
             if isinstance(command, JuryVerdict):
                 self._check_judged(before, command)
+        for peer in filter(partial(is_suspect, after), self.honest):
+            self.report("no honest peer is a suspect", f"{peer} at height {block.height}")
         self._check_evidence(block, after)
         self._check_points(after)
         if self.is_calm:
@@ -180,16 +183,15 @@ class Monitor:
     def _check_judged(self, before: State, command: JuryVerdict) -> None:
         """Check that no honest peer is convicted, as trainer or as accuser.
 
-        This holds only while the voters able to re-execute the work are within the fault bound.
+        For an accuser this holds only while the voters able to judge are within the fault bound.
         """
         audit = find_audit(before, command.peer, command.first_round)
         assert audit is not None, "it was settled"
-        tier = next(member.join.tier for member in before.members if member.peer == command.peer)
-        able = _holders(before.voters, duties.MAX_TIER - tier) - {command.peer}
+        able = _holders(before.voters, duties.MAX_TIER - audit.tier) - {command.peer}
         size = min(len(able), _MAX_JURORS)
-        needed = _quorum(size) if command.is_failed else size - _quorum(size) + 1
+        is_outvoted = not command.is_failed and len(able - self.honest) > size - _quorum(size)
         fault = command.peer if command.is_failed else audit.auditor
-        if fault in self.honest and len(able - self.honest) < needed:
+        if fault in self.honest and not is_outvoted:
             self.report("no honest peer is found guilty", f"{fault}, judged for {command.peer}")
         self.judged.add(fault)
 

@@ -23,7 +23,6 @@ from psyche_p2p.member.effects import (
     Effect,
     FetchTargets,
     FetchUpdate,
-    FindSuspect,
     MakeTargets,
     PersistCommitments,
     RecountParameters,
@@ -46,7 +45,6 @@ from psyche_p2p.member.inputs import (
     MessageReceived,
     ParametersChanged,
     ParametersRecounted,
-    SuspectFound,
     TargetsMade,
     TimerFired,
     UpdateTrained,
@@ -55,11 +53,13 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.member.member import Keys, Member, MemberConfig, PersistedState
 from psyche_p2p.wire import (
     Attestation,
+    AuditOutcome,
     Block,
     Commitment,
     DecidedBlock,
     Envelope,
     Proposal,
+    Verdict,
     Vote,
     VoteStep,
 )
@@ -118,6 +118,7 @@ class Environment(Protocol):
     unavailable: set[BlobHash]
     bad_targets: set[BlobHash]
     false_work: set[tuple[PeerId, int]]
+    unauditable_work: set[tuple[PeerId, int]]
 
     def send(self, source: int, target: int, message: Any) -> None: ...
     def send_all(self, source: int, envelope: Envelope) -> None: ...
@@ -280,8 +281,6 @@ class SimPeer:
                 self._append(effect)
             case FetchUpdate(signed) | FetchTargets(signed):
                 self._fetch(signed, is_targets=isinstance(effect, FetchTargets))
-            case FindSuspect():
-                self._later(APPLY_MS, self._find_suspect, effect)
             case Train() | MakeTargets() | RepeatWork():
                 self._compute(effect)
             case ApplyRounds() | ReplaceParameters() | RecountParameters():
@@ -390,21 +389,20 @@ class SimPeer:
         """Return the commitment to the targets for one of our students."""
         return duties.make_targets(command, self.keys.peer)
 
-    def _find_suspect(self, request: FindSuspect) -> None:
-        """Report a suspect that faked work in these rounds, or else the first suspect."""
-        rounds = range(request.first_round, request.first_round + request.rounds)
-        guilty = {peer for peer, index in self.world.false_work if index in rounds}
-        for peer in sorted(request.suspects & guilty or request.suspects)[:1]:
-            self.handle(SuspectFound(request.first_round, peer))
-
     def _finish_audit(self, audit: Audit) -> None:
-        is_failed = self.fails_audit(audit)
-        self.handle(WorkRepeated(audit.peer, audit.first_round, is_failed))
+        outcome = self.judge(audit)
+        if outcome is not None:
+            self.handle(WorkRepeated(Verdict(audit.peer, audit.first_round, outcome)))
 
-    def fails_audit(self, audit: Audit) -> bool:
-        """Return True if re-executing the audited rounds reveals false work."""
-        repeated = range(audit.first_round, audit.first_round + audit.rounds)
-        return any((audit.peer, index) in self.world.false_work for index in repeated)
+    def judge(self, audit: Audit) -> AuditOutcome | None:
+        """Return the outcome of re-executing the audited rounds; None to withhold it."""
+        rounds = range(audit.first_round, audit.first_round + audit.rounds)
+        replayed = {(audit.peer, index) for index in rounds}
+        if self.index in self.world.schedule.abstainers:
+            return AuditOutcome.ABSTAIN
+        if replayed & self.world.unauditable_work:
+            return AuditOutcome.UNAUDITABLE
+        return AuditOutcome.FAIL if replayed & self.world.false_work else AuditOutcome.PASS
 
     def _change_parameters(
         self, effect: ApplyRounds | ReplaceParameters | RecountParameters

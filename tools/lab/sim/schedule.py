@@ -18,7 +18,15 @@ STATEMENT_ATTACKS = (Attack.FALSE_SIZE,)
 PRESENCE_ATTACKS = (Attack.LATE_FREE_RIDER, Attack.STRAGGLER, Attack.SILENT_ONCE_WARM)
 """Attacks that feign participation at the expense of working peers."""
 
-AUDIT_ATTACKS = (Attack.FALSE_WORK, Attack.RUNAWAY, Attack.FALSE_ACCUSER, Attack.FALSE_JUDGE)
+AUDIT_ATTACKS = (
+    Attack.FALSE_WORK,
+    Attack.LATE_FALSE_WORK,
+    Attack.UNAUDITABLE_WORK,
+    Attack.RUNAWAY,
+    Attack.FALSE_ACCUSER,
+    Attack.FALSE_JUDGE,
+    Attack.OBSTRUCTING_JUDGE,
+)
 
 
 class FaultKind(Enum):
@@ -68,6 +76,9 @@ class Schedule:
     """True if students wait for teacher targets."""
     reset_interval_rounds: int = 16
     """Maximum rounds per audit, and the interval at which audits are sampled."""
+    audit_fraction: float = 1.0
+    abstainers: tuple[int, ...] = ()
+    """The peers that lack the memory to audit."""
     has_real_signatures: bool = False
     speeds: tuple[int, ...] = ()
     """Each peer's tokens per second. Without them batches are equal and take a random time."""
@@ -112,6 +123,7 @@ _FALSE_SHARE = 0.5
 _DISTILLING_SHARE = 0.5
 _STATEMENT_SHARE = 0.25
 _AUDITED_SHARE = 0.5
+_ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
 _SPEEDS = (200, 600, 1000, 4000)
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
@@ -203,7 +215,11 @@ def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
         (index, (*attacks, *rng.sample(AUDIT_ATTACKS, rng.randint(0, 2))))
         for index, attacks in schedule.byzantine
     )
-    return replace(schedule, byzantine=byzantine, reset_interval_rounds=1)
+    abstainers = tuple(index for index in range(schedule.peers) if rng.random() < _ABSTAINING_SHARE)
+    window = rng.choice((1, 1, 2))
+    return replace(
+        schedule, byzantine=byzantine, reset_interval_rounds=window, abstainers=abstainers
+    )
 
 
 def _random_links(rng: random.Random) -> LinkModel:

@@ -81,6 +81,8 @@ class World:
         self.bad_targets: set[BlobHash] = set()
         self.false_work: set[tuple[PeerId, int]] = set()
         """The (peer, round) pairs whose update would fail an audit."""
+        self.unauditable_work: set[tuple[PeerId, int]] = set()
+        """The pairs whose update no peer can re-execute."""
         self.accused: set[PeerId] = set()
         """Peers that an honest peer has reported as faulty."""
         self.view_changes = 0
@@ -323,7 +325,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "data": {"sequence_length": 128},
         "optimizer": {"reset_interval_rounds": schedule.reset_interval_rounds},
-        "committee": {"audit_fraction": 1.0},
+        "committee": {"audit_fraction": schedule.audit_fraction},
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
     }
     return check_run_config(values, "simulation")

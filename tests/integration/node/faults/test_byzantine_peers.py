@@ -31,7 +31,7 @@ REFUSED = {
 LONGER_EPOCHS = (*SHORT_EPOCHS, "members.max_missed_rounds=3", "rounds.epoch_s=20")
 WINDOW, WINDOWS_TRIED = 4, 4
 ONE_EPOCH = (*SHORT_EPOCHS, "rounds.epoch_s=3000", f"optimizer.reset_interval_rounds={WINDOW}")
-AUDITED = (*ONE_EPOCH, "committee.audit_fraction=0.25")
+AUDITED = (*ONE_EPOCH, "committee.audit_fraction=0.5")
 
 
 def test_invalid_contributions_are_reported_and_refused(tmp_path: Path) -> None:
