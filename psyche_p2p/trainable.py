@@ -120,7 +120,7 @@ def _make_create(trainable: Trainable) -> click.Command:
         config = add_owner(config, out)
         run_file = write_run_file(out, config)
         click.echo(f"run {config.run.name}, id {run_id(config).hex()}")
-        click.echo(f"begin it with: python {sys.argv[0]} start --run-file {run_file}")
+        click.echo(f"begin it with: python {sys.argv[0]} start {run_file.parent}")
         click.echo(f"others, who need this program, too: python {sys.argv[0]} join psyche:...")
 
     return create

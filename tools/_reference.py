@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
-import inspect
 import json
 import sys
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -18,6 +15,7 @@ from pydantic.fields import FieldInfo
 
 from psyche_p2p.cli.main import cli
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import read_field_docs
 from psyche_p2p.events import EVENTS
 from psyche_p2p.observe.metrics import METRICS
 
@@ -56,7 +54,7 @@ def _describe_command(
 
 def _describe_section(section: type[BaseModel], path: str) -> Iterator[str]:
     nested = {key: _find_section(field.annotation) for key, field in section.model_fields.items()}
-    docs = _read_field_docs(section)
+    docs = read_field_docs(section)
     if path:
         yield f"## `[{path}]`"
     yield _flatten(section.__doc__)
@@ -106,7 +104,7 @@ def _describe_events() -> Iterator[str]:
         "has `time_ms` (Unix time), `event` (the name below), and the event's own fields."
     )
     for name, event in EVENTS.items():
-        docs = _read_field_docs(event)
+        docs = read_field_docs(event)
         rows = [
             (f"`{field.name}`", f"`{field.type}`", docs.get(field.name, ""))
             for field in dataclasses.fields(event)
@@ -120,21 +118,6 @@ def _describe_metrics() -> Iterator[str]:
     yield "A peer serves these at `/metrics` on its `--dashboard-port`."
     rows = [(f"`{name}`", spec.kind, spec.help) for name, spec in METRICS.items()]
     yield _make_table(("metric", "type", "meaning"), rows)
-
-
-def _read_field_docs(owner: type) -> dict[str, str]:
-    """Return the attribute docstrings of a class and its bases, which Python does not keep."""
-    docs = {}
-    for base in reversed(owner.__mro__):
-        if not base.__module__.startswith("psyche_p2p."):
-            continue
-        (definition,) = ast.parse(inspect.getsource(base)).body
-        assert isinstance(definition, ast.ClassDef)
-        for pair in pairwise(definition.body):
-            match pair:
-                case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
-                    docs[name] = _flatten(text)
-    return docs
 
 
 def _flatten(text: str | None) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 _TERMINAL_INTERVAL_S, _PIPE_INTERVAL_S = 0.5, 3.0
-_CLEAR_LINE = "\r\x1b[K"
+CLEAR_LINE = "\r\x1b[K"
 
 
 @contextmanager
@@ -24,7 +24,7 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
     def repeat() -> None:
         while not done.wait(_TERMINAL_INTERVAL_S if is_terminal else _PIPE_INTERVAL_S):
             line = f"{labels[-1]} ... {time.monotonic() - began_s:.0f} s"
-            stream.write(_CLEAR_LINE + line if is_terminal else line + "\n")
+            stream.write(CLEAR_LINE + line if is_terminal else line + "\n")
             stream.flush()
 
     thread = threading.Thread(target=repeat, name="activity", daemon=True)
@@ -35,5 +35,5 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
         done.set()
         thread.join()
         if is_terminal:
-            stream.write(_CLEAR_LINE)
+            stream.write(CLEAR_LINE)
             stream.flush()

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Protocol
 
 import click
 
-from psyche_p2p.cli.options import PATH, Option, with_options
+from psyche_p2p.cli.options import PATH, Option, changes_option, with_options
 from psyche_p2p.config.load import shipped_names
 from psyche_p2p.errors import ExitCode, StorageError
 from psyche_p2p.files import storage_error, write_atomically
@@ -61,13 +61,6 @@ def _require_folder(_ctx: click.Context, param: click.Parameter, path: Path | No
     return path
 
 
-changes_option = click.option(
-    "--set",
-    "changes",
-    multiple=True,
-    metavar="SECTION.KEY=VALUE",
-    help="Override a key of the run configuration. Repeatable.",
-)
 json_option = click.option(
     "--json",
     "json_path",

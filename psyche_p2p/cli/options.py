@@ -22,6 +22,13 @@ allow_host_option = click.option(
 )
 
 
+changes_option = click.option(
+    "--set",
+    "changes",
+    multiple=True,
+    metavar="SECTION.KEY=VALUE",
+    help="Override a key of the run configuration. Repeatable.",
+)
 open_option = click.option(
     "--open",
     "is_open",

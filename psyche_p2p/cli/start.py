@@ -43,6 +43,7 @@ from psyche_p2p.node.network.invite_code import (
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
+    RUN_FILE,
     TOKENS_FOLDER,
     PeerOptions,
     parse_listen,
@@ -77,7 +78,7 @@ _RUN_SELECTION = (
         "--run-file",
         type=PATH,
         metavar="FILE",
-        help="The run's TOML configuration. Needed only to start a new run.",
+        help="The run's TOML configuration, if it is not in a run directory.",
     ),
 )
 """The options that select a run and its peers."""
@@ -122,7 +123,7 @@ _SHARED = (
         "--store-gb",
         type=click.FloatRange(min=0.01),
         help="The disk budget for updates and weight snapshots, in GB. With a small one, older "
-        "rounds cannot be audited.  [default: 17, or 39 per billion parameters, but at most three "
+        "rounds cannot be audited.  [default: 17, or 66 per billion parameters, but at most three "
         "quarters of the free disk]",
     ),
     click.option(
@@ -262,10 +263,8 @@ _PASSED_THROUGH = (
 )  # fmt: skip
 
 
-@click.command(
-    epilog="Example: psyche-peer start --tier 0 --bootstrap "
-    "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."
-)
+@click.command(epilog="Example: psyche-peer start my-run")
+@click.argument("directory", metavar="[RUN]", type=PATH, required=False)
 @with_options(*_RUN_SELECTION, *_SHARED, *_TRAINER)
 @click.option(
     "--checkpoint",
@@ -274,12 +273,12 @@ _PASSED_THROUGH = (
     help="The initial weights, for the first peers of a run that starts from a pretrained model "
     "or continues another run.",
 )
-def start(**args: Any) -> int:
+def start(directory: Path | None, **args: Any) -> int:
     """Train in a run until it finishes or you press Ctrl-C.
 
-    To start a new run, pass the --run-file that `psyche-peer run create` wrote; the model and data
-    beside it are found automatically. To join a run, pass a peer's address as --bootstrap, or use
-    `psyche-peer join` with an invite code. The configuration, block log and weights are then
+    RUN is the directory that `psyche-peer run create` wrote. Training begins at once, unless the
+    run was created with --trainers, and other machines join later with `psyche-peer join`. Without
+    RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
     downloaded from peers and verified. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
     once.
 
@@ -297,6 +296,10 @@ def start(**args: Any) -> int:
       12   weights diverged from the run's three times in a row
       130  second Ctrl-C
     """
+    if directory is not None:
+        if args["run_file"] is not None:
+            raise click.UsageError("give either RUN or --run-file")
+        args["run_file"] = _find_run_file(directory)
     options = _options(args, _parse_run_selection(args))
     if options.run_file is not None:
         options = _add_files_beside(options, options.run_file)
@@ -353,6 +356,16 @@ def witness(**args: Any) -> int:
     return _run(options, args["dashboard_port"], args["track"])
 
 
+def _find_run_file(directory: Path) -> Path:
+    path = directory if directory.is_file() else directory / RUN_FILE
+    if not path.is_file():
+        raise ConfigError(
+            f"{str(directory)!r} is not a run directory: it has no {RUN_FILE}",
+            "make one with: psyche-peer run create, or join a run with: psyche-peer join",
+        )
+    return path
+
+
 def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
     """Default to the files that `run create` put beside the run file, and offer to share those.
 
@@ -375,8 +388,8 @@ def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
     """Parse the options that select a run and its peers."""
     if not args["bootstrap"] and args["run_file"] is None:
         raise ConfigError(
-            "neither --bootstrap nor --run-file is given",
-            "join a run with: psyche-peer join, or begin one with --run-file FILE",
+            "neither a run nor --bootstrap is given",
+            "join a run with: psyche-peer join, or begin one with: psyche-peer start RUN",
         )
     trusted_block: str | None = args["trusted_block"]
     codes = [parse_invite_code(text) for text in args["bootstrap"] if text.startswith(SCHEME)]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import ast
 import difflib
+import inspect
 import json
 import re
 import sys
-from collections.abc import Iterator, Mapping
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,6 +31,7 @@ SHIPPED = Path(__file__).with_name("shipped")
 """The directory of the built-in configurations, each stored as NAME.toml."""
 MAX_CONFIG_BYTES = 1 << 20
 _MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
+_COMMENT_COLUMNS = 98
 SomeSection = TypeVar("SomeSection", bound=Section)
 RENAMED_KEYS = {
     "beginning": "resume",
@@ -117,11 +122,65 @@ def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
     return config
 
 
-def toml_lines(config: RunConfig) -> Iterator[str]:
-    """Yield the configuration as loadable TOML, marking default values with a comment."""
+def parse_changes(texts: Iterable[str]) -> dict[str, Any]:
+    """Parse SECTION.KEY=VALUE overrides. A value is JSON, or else a string."""
+    changes = {}
+    for text in texts:
+        key, separator, value = map(str.strip, text.partition("="))
+        if not separator or "." not in key:
+            raise ConfigError(f"--set {text}: this is not SECTION.KEY=VALUE")
+        try:
+            changes[key] = json.loads(value)
+        except ValueError:
+            changes[key] = value
+    return changes
+
+
+def require_known_keys(keys: Iterable[str]) -> None:
+    """Raise InvalidConfigError, with a suggestion, for a dotted key that the schema lacks."""
+    known = set(known_keys(RunConfig))
+    if problems := [_unknown_key(key, RunConfig) for key in keys if key not in known]:
+        raise InvalidConfigError("--set", problems)
+
+
+def apply_changes(values: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Override the plain values of a configuration by dotted key, in place, and return them."""
+    require_known_keys(changes)
+    for key, value in changes.items():
+        *path, name = key.split(".")
+        section = values
+        for part in path:
+            section = section.setdefault(part, {})
+        section[name] = value
+    return values
+
+
+def with_changes(config: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+    """Override values by dotted key, and validate the result."""
+    return check_run_config(apply_changes(config.model_dump(), changes), "the new run")
+
+
+def toml_lines(config: RunConfig, *, is_brief: bool = False) -> Iterator[str]:
+    """Yield the configuration as loadable TOML, marking default values with a comment.
+
+    `is_brief` leaves those out, and explains each other key. The run id is the same, because the
+    defaults are part of the protocol version, which is always written.
+    """
     for name in RunConfig.model_fields:
-        yield ""
-        yield from _section_lines(name, getattr(config, name))
+        yield from _section_lines(f"[{name}]", getattr(config, name), is_brief)
+
+
+def read_field_docs(owner: type) -> dict[str, str]:
+    """Return the attribute docstrings of a class and its bases, which Python does not keep."""
+    docs = {}
+    for base in reversed(owner.__mro__):
+        if base.__module__.startswith("psyche_p2p."):
+            (definition,) = ast.parse(inspect.getsource(base)).body
+            for pair in pairwise(ast.iter_child_nodes(definition)):
+                match pair:
+                    case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                        docs[name] = " ".join(text.split())
+    return docs
 
 
 def known_keys(section: type[Section], prefix: str = "") -> Iterator[str]:
@@ -191,14 +250,17 @@ def _validate(kind: type[SomeSection], values: Mapping[str, Any], source: str) -
 def _problem(detail: ErrorDetails, kind: type[Section]) -> Problem:
     key = ".".join(str(part) for part in detail["loc"] if not str(part).startswith("literal["))
     if detail["type"] == "extra_forbidden":
-        renamed = RENAMED_KEYS.get(re.sub(r"\.\d+(?=\.)", "", key))
-        if renamed is not None:
-            is_converted = key.endswith("_rounds") and renamed.endswith("_tokens")
-            hint = _ROUNDS_TO_TOKENS if is_converted else ""
-            return Problem(key, None, f"was renamed to {renamed}{hint}")
-        return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
+        return _unknown_key(key, kind)
     value = None if detail["type"] == "missing" else detail["input"]
     return Problem(key, value, _wording(detail))
+
+
+def _unknown_key(key: str, kind: type[Section]) -> Problem:
+    renamed = RENAMED_KEYS.get(re.sub(r"\.\d+(?=\.)", "", key))
+    if renamed is None:
+        return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
+    is_converted = key.endswith("_rounds") and renamed.endswith("_tokens")
+    return Problem(key, None, f"was renamed to {renamed}{_ROUNDS_TO_TOKENS * is_converted}")
 
 
 def _wording(detail: ErrorDetails) -> str:
@@ -238,32 +300,28 @@ def _suggestion(key: str, kind: type[Section]) -> str:
     return f"; did you mean {elsewhere[0]}?" if elsewhere else ""
 
 
-def _section_lines(prefix: str, section: Section) -> Iterator[str]:
+def _section_lines(header: str, section: Section, is_brief: bool) -> Iterator[str]:
     """Yield a section as TOML: its header, its keys, then its subsections."""
-    yield f"[{prefix}]"
-    yield from _value_lines(prefix, section)
-
-
-def _value_lines(prefix: str, section: Section) -> Iterator[str]:
-    inner: list[tuple[str, Section]] = []
-    listed: list[tuple[str, Section]] = []
+    prefix = header.strip("[]")
+    docs = read_field_docs(type(section)) if is_brief else {}
+    keys: list[str] = []
+    inner: list[str] = []
     for name, info in type(section).model_fields.items():
         value = getattr(section, name)
-        if isinstance(value, Section):
-            inner.append((name, value))
-            continue
-        if isinstance(value, tuple) and value and isinstance(value[0], Section):
-            listed += [(name, item) for item in value]
-            continue
         is_default = not info.is_required() and value == info.default
-        yield f"{name} = {_toml_value(value)}" + ("  # default" if is_default else "")
-    for name, value in inner:
-        yield ""
-        yield from _section_lines(f"{prefix}.{name}", value)
-    for name, value in listed:
-        yield ""
-        yield f"[[{prefix}.{name}]]"
-        yield from _value_lines(f"{prefix}.{name}", value)
+        if isinstance(value, Section):
+            inner += _section_lines(f"[{prefix}.{name}]", value, is_brief)
+        elif isinstance(value, tuple) and value and isinstance(value[0], Section):
+            for item in value:
+                inner += _section_lines(f"[[{prefix}.{name}]]", item, is_brief)
+        elif not is_brief:
+            keys.append(f"{name} = {_toml_value(value)}" + "  # default" * is_default)
+        elif not is_default:
+            sentence = re.split(r"(?<=\.) ", docs[name])[0]
+            keys += (f"# {line}" for line in textwrap.wrap(sentence, _COMMENT_COLUMNS))
+            keys.append(f"{name} = {_toml_value(value)}")
+    yield from ("", header, *keys) if keys else ()
+    yield from inner
 
 
 def _toml_value(value: Any) -> str:

@@ -3,6 +3,8 @@
 Times are in seconds, sizes in bytes, fractions between 0 and 1. All peers agree on these values,
 which are hashed into the run id. Per-machine settings (device, directories) are command-line
 options instead. Cross-key constraints are in `rules.py`.
+
+Run files omit default values, so changing a default changes the protocol version.
 """
 
 from __future__ import annotations

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from psyche_p2p.config import RunConfig, toml_lines
-from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.load import apply_changes, check_run_config, parse_changes
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.data.load import Downloads, list_places, load_samples, pin_data
 from psyche_p2p.errors import ConfigError
@@ -86,8 +84,7 @@ def make_run_config(
         values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
     # open admission is safe: the network listens on this machine only
     values["members"]["open"] = not values["members"]["allowlist"]
-    for change in changes:
-        apply_change(values, change)
+    apply_changes(values, parse_changes(changes))
     config = check_run_config(values, _SOURCE)
     if rounds is not None:
         config = _set_budget(config, rounds * config.round_tokens, changes)
@@ -105,8 +102,7 @@ def _set_budget(config: RunConfig, tokens: int, changes: Sequence[str]) -> RunCo
     values["run"]["total_tokens"] = tokens
     values["schedule"]["warmup_tokens"] = min(config.schedule.warmup_tokens, tokens // 4)
     values["schedule"]["decay_tokens"] = min(config.schedule.decay_tokens, tokens // 2)
-    for change in changes:
-        apply_change(values, change)
+    apply_changes(values, parse_changes(changes))
     return check_run_config(values, _SOURCE)
 
 
@@ -128,25 +124,3 @@ def require_tiers(tiers: Sequence[int], config: RunConfig) -> None:
 def write_run_file(config: RunConfig, path: Path) -> None:
     """Write the configuration as TOML."""
     write_atomically(path, "\n".join([*toml_lines(config), ""]).encode())
-
-
-def apply_change(values: dict[str, Any], change: str) -> None:
-    """Apply a SECTION.KEY=VALUE override; raise ConfigError for an unknown section."""
-    key, separator, text = change.partition("=")
-    *sections, name = key.strip().split(".")
-    if not separator or not sections:
-        raise ConfigError(f"--set {change}: this is not SECTION.KEY=VALUE")
-    section: Any = values
-    for part in sections:
-        section = section.get(part) if isinstance(section, Mapping) else None
-    if not isinstance(section, dict):
-        raise ConfigError(f"--set {change}: there is no section {'.'.join(sections)}")
-    section[name] = _value(text.strip())
-
-
-def _value(text: str) -> Any:
-    """Parse a number, boolean or list as JSON; anything else is a string."""
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text

@@ -16,8 +16,8 @@ from psyche_p2p.text import is_printable
 from psyche_p2p.wire.messages import InviteCode
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
-BASE_FOLDER = "base"
-"""Names of the files that `run create` puts beside a run file, where founders find them."""
+BASE_FOLDER, RUN_FILE = "base", "run.toml"
+"""Names of the files that `run create` puts into a run directory, where founders find them."""
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.config import ModelConfig, RunConfig, load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.documents import find_sources
@@ -32,7 +33,6 @@ from psyche_p2p.model.checkpoint.pretrained import (
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import count_parameters
@@ -48,13 +48,10 @@ from psyche_p2p.node.options import CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
 from psyche_p2p.runs.defaults import (
     RunSpec,
     choose_chat_length,
-    describe_defaults,
+    choose_text_length,
     make_default_config,
-    measure_round_s,
-    tune_timeouts,
 )
 from psyche_p2p.runs.folder import (
-    RUN_FILE,
     add_owner,
     link_base,
     make_run_folder,
@@ -66,12 +63,14 @@ from psyche_p2p.runs.folder import (
 from psyche_p2p.runs.lora_defaults import (
     DEFAULT_RANK,
     add_lora,
-    describe_memory,
     estimate_min_lora_bytes,
     supports_lora,
     with_lora_learning_rate,
 )
+from psyche_p2p.runs.measure import measure_model
+from psyche_p2p.runs.plan import LENGTH_KEY, NO_CHOICES, Choices, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.runs.summary import Summary, summarize
 from psyche_p2p.text import is_printable, round_off
 from psyche_p2p.train.devices.memory import available_bytes
 from psyche_p2p.train.ipc.formats import require_possible_size
@@ -88,7 +87,7 @@ _MAX_DESCRIPTION_LENGTH = 500
 
 @dataclass(frozen=True, slots=True)
 class CreatedRun:
-    """A new run directory, ready for `psyche-peer start --run-file`."""
+    """A new run directory, ready for `psyche-peer start`."""
 
     config: RunConfig
     run_file: Path
@@ -96,8 +95,8 @@ class CreatedRun:
     """The hash of the initial weights."""
     data_manifest: bytes
     """The hash of the data manifest."""
-    notes: tuple[str, ...]
-    """Human-readable notes on the chosen defaults and the resources that the run needs."""
+    summary: Summary
+    """The time and memory that the run will take."""
 
 
 def create_run(
@@ -111,6 +110,7 @@ def create_run(
     trainers: int | None = None,
     is_open: bool = False,
     with_checkpoint: bool = True,
+    choices: Choices = NO_CHOICES,
     progress: Progress = SILENT,
 ) -> CreatedRun:
     """Create a run from a configuration: pin its data, and write its initial weights.
@@ -125,6 +125,7 @@ def create_run(
         trainers: Overrides `members.init_min_members`.
         is_open: Admit peers without an invitation.
         with_checkpoint: Write the initial weights. Required with `pretrained`.
+        choices: A budget, and values that override the file's.
         progress: Progress callbacks.
 
     Returns:
@@ -142,14 +143,22 @@ def create_run(
     if pretrained is not None and not with_checkpoint:
         raise ConfigError("peers cannot compute pretrained weights", "omit `with_checkpoint`")
     _require_usable(out)
-    base = None if pretrained is None else _open_pretrained(pretrained, lora_rank)
+    base = None if pretrained is None else _open_pretrained(pretrained, lora_rank, progress)
     config = load_run_config(Path(run_file), None if base is None else base.config)
     config = with_members(config, trainers, is_open=is_open)
-    draft = _draft_from_config(
-        config, data_dir, allowed_hosts, base, lora_rank, progress, has_state=with_checkpoint
-    )
+    config = with_changes(config, choices.changes)
+    if lora_rank is None:
+        require_possible_size(config.model)
+    config, samples = _pin_data(config, data_dir, progress, allowed_hosts)
+    if base is not None and lora_rank is not None:
+        config = _make_lora_config(config, base, samples, lora_rank, progress)
+        config = with_changes(config, choices.changes)
+    config, summary = _plan(config, samples, base, choices, Planner.plan_budget, progress)
+    draft = _Draft(config, samples, summary)
+    if lora_rank is None:
+        draft = _add_weights(draft, base, data_dir, progress, has_state=with_checkpoint)
     make_run_folder(out)
-    return _write_run(out, draft, None if lora_rank is None else base)
+    return _write_run(out, draft, None if lora_rank is None else base, progress)
 
 
 def create_run_from_data(
@@ -161,9 +170,10 @@ def create_run_from_data(
     trainers: int | None = None,
     is_open: bool = False,
     private_data: bool = False,
+    choices: Choices = NO_CHOICES,
     progress: Progress = SILENT,
 ) -> CreatedRun:
-    """Create a fine-tuning run: tokenize a dataset and choose default hyperparameters for it.
+    """Create a fine-tuning run: tokenize a dataset, measure the model, and plan the rounds.
 
     If it is interrupted, the same call resumes tokenization.
 
@@ -172,15 +182,17 @@ def create_run_from_data(
         data: A file, directory or `hf://datasets/OWNER/NAME` URL of text or chats.
         out: The run directory to create.
         lora_rank: Train LoRA adapters of this rank in place of full fine-tuning.
-        trainers: The number of trainers required to start. Default: 2, or 1 in an open run.
+        trainers: The number of trainers required to start. Default: 1.
         is_open: Admit peers without an invitation.
         private_data: Do not let peers serve the data and base model to each other.
+        choices: The budget (default: three passes), and values that override the planned ones.
         progress: Progress callbacks.
 
     Returns:
         The chosen configuration and the path of its file.
 
     Raises:
+        ConfigError: A choice is invalid, or the budget is too small for one round.
         DataError: The dataset is invalid or too small.
         ModelError: The model is unsupported or cannot be found.
         ResourceError: The model does not fit in this machine's memory.
@@ -188,14 +200,13 @@ def create_run_from_data(
     """
     _require_usable(out)
     find_sources([data])  # fail on a wrong path before the model is downloaded
-    base = _open_pretrained(pretrained, lora_rank)
+    base = _open_pretrained(pretrained, lora_rank, progress)
     key = out / OWNER_KEY  # left by an interrupted call
     owner = load_key(key) if key.exists() else Identity.generate()
     description = "" if private_data else _describe_run(base, data)
-    trainers = trainers or (1 if is_open else 2)
-    spec = RunSpec(out.name, description, owner, trainers, not private_data, is_open)
-    draft = _draft_from_data(base, data, out, spec, lora_rank, progress)
-    return _write_run(out, draft, None if lora_rank is None else base)
+    spec = RunSpec(out.name, description, owner, trainers or 1, not private_data, is_open)
+    draft = _draft_from_data(base, data, out, spec, lora_rank, choices, progress)
+    return _write_run(out, draft, None if lora_rank is None else base, progress)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,15 +215,18 @@ class _Draft:
 
     config: RunConfig
     samples: SampleSource
-    state: Mapping[str, Tensor]
+    summary: Summary
+    state: Mapping[str, Tensor] = field(default_factory=dict)
     """The initial weights. Empty if no checkpoint is to be written."""
-    tokenizer_files: TokenizerFiles
+    tokenizer_files: TokenizerFiles = field(default_factory=dict)
     is_computable: bool = False
     """True if every peer can compute the whole initial checkpoint from the seed."""
-    notes: tuple[str, ...] = ()
 
 
-def _write_run(out: Path, draft: _Draft, lora_base: Checkpoint | None) -> CreatedRun:
+def _write_run(
+    out: Path, draft: _Draft, lora_base: Checkpoint | None, progress: Progress
+) -> CreatedRun:
+    progress.on_step("writing the run")
     manifest = draft.samples.manifest
     write_atomically(out / _MANIFEST, encode_manifest(manifest))
     root, config = _write_initial_weights(out, draft)
@@ -220,7 +234,7 @@ def _write_run(out: Path, draft: _Draft, lora_base: Checkpoint | None) -> Create
     run_file = write_run_file(out, config)
     if lora_base is not None:
         link_base(out, lora_base.folder)
-    return CreatedRun(config, run_file, root, manifest.digest, draft.notes)
+    return CreatedRun(config, run_file, root, manifest.digest, draft.summary)
 
 
 def _require_usable(out: Path) -> None:
@@ -228,8 +242,9 @@ def _require_usable(out: Path) -> None:
         require_free_name(out)
 
 
-def _open_pretrained(source: str, rank: int | None) -> Checkpoint:
+def _open_pretrained(source: str, rank: int | None, progress: Progress) -> Checkpoint:
     """Open a pretrained model, downloading it if needed, and record its hub name in its config."""
+    progress.on_step(f"opening {source}")
     base = open_checkpoint(find_model(source))
     _require_memory(base, rank)
     name = "" if Path(source).expanduser().is_dir() else source
@@ -250,78 +265,89 @@ def _describe_run(base: Checkpoint, data: str) -> str:
 
 
 def _draft_from_data(
-    base: Checkpoint, data: str, out: Path, spec: RunSpec, rank: int | None, progress: Progress
+    base: Checkpoint,
+    data: str,
+    out: Path,
+    spec: RunSpec,
+    rank: int | None,
+    choices: Choices,
+    progress: Progress,
 ) -> _Draft:
     """Tokenize a dataset into the run directory and draft a run with default hyperparameters."""
     if rank is None:
         require_possible_size(base.config)
-    path = base.folder / TOKENIZER
+    path, changes = base.folder / TOKENIZER, choices.changes
     plan = plan_preparation([data], load_encoder(path, None))
-    length = choose_chat_length(base.config, plan.size_bytes) if plan.has_chats else 0
+    length = _get_length(choices)
+    if plan.has_chats:
+        length = length or choose_chat_length(base.config, plan.size_bytes)
+        plan = replace(plan, sample_tokens=length)
     with _open_run_folder(out):
-        dataset = _prepare_tokens(
-            replace(plan, sample_tokens=length), out / TOKENS_FOLDER, progress
-        )
-        bos_id = 0 if length else find_bos_token(path)  # chat templates add BOS themselves
+        dataset = _prepare_tokens(plan, out / TOKENS_FOLDER, progress)
         defaults = make_default_config(
-            base.config, dataset, spec, chat_length=length, bos_token_id=bos_id
+            base.config,
+            dataset,
+            spec,
+            changes,
+            length=length or choose_text_length(base.config, dataset),
+            bos_token_id=0 if plan.has_chats else find_bos_token(path),  # templates add their own
         )
         config, samples = _pin_data(defaults, out / TOKENS_FOLDER, progress)
+        if rank is not None:
+            config = _make_lora_config(config, base, samples, rank, progress)
+            config = with_changes(with_lora_learning_rate(config), changes)
+        config, summary = _plan(config, samples, base, choices, Planner.plan_fine_tuning, progress)
+        draft = _Draft(config, samples, summary)
         if rank is None:
-            state = _make_initial_weights(config, base, samples, progress)
-            round_s = measure_round_s(config, model_from_state(config.model, state))
-        else:
-            config = with_lora_learning_rate(
-                _make_lora_config(config, base, samples, rank, progress)
-            )
-            state = {}
-            progress.on_message("measuring the round time")
-            round_s = _measure_lora_round_s(config, base)
-    config = tune_timeouts(config, round_s)
-    tokenizer_files: TokenizerFiles = sanitize_settings(read_tokenizer_files(base.folder))
-    if rank is None:
-        eos_id = find_answer_end(path) if length else None
-        tokenizer_files = (
-            tokenizer_files if eos_id is None else with_eos_token(tokenizer_files, eos_id)
-        )
-        config = _with_tokenizer_files(config, tokenizer_files)
+            eos_id = find_answer_end(path) if plan.has_chats else None
+            draft = _add_weights(draft, base, None, progress, eos_id=eos_id)
     if not (out / OWNER_KEY).exists():
         save_key(spec.owner, out / OWNER_KEY)
-    notes = (
-        describe_defaults(config, dataset, round_s),
-        f"all of this can be changed in {out / RUN_FILE} before the run begins",
-    )
-    return _Draft(config, samples, state, tokenizer_files, notes=notes)
+    return draft
 
 
-def _draft_from_config(
+def _get_length(choices: Choices) -> int:
+    """Return the chosen sequence length, or 0. The schema reports an invalid one later."""
+    length = choices.changes.get(LENGTH_KEY)
+    return max(0, length) if isinstance(length, int) else 0
+
+
+def _plan(
     config: RunConfig,
-    data_dir: Path | None,
-    allowed_hosts: tuple[str, ...],
+    samples: SampleSource,
     base: Checkpoint | None,
-    rank: int | None,
+    choices: Choices,
+    plan: Callable[[Planner], RunConfig],
+    progress: Progress,
+) -> tuple[RunConfig, Summary]:
+    """Measure the model, and return the planned run with its estimates."""
+    measured = measure_model(config, samples, base, progress)
+    planner = Planner(config, samples, measured, choices)
+    planned = plan(planner)
+    return planned, summarize(planned, samples, measured, planner.estimate_duration_s(planned))
+
+
+def _add_weights(
+    draft: _Draft,
+    base: Checkpoint | None,
+    data_dir: Path | None,
     progress: Progress,
     *,
-    has_state: bool,
+    has_state: bool = True,
+    eos_id: int | None = None,
 ) -> _Draft:
-    """Draft a run from an explicit configuration."""
-    if rank is None:
-        require_possible_size(config.model)
-    config, samples = _pin_data(config, data_dir, progress, allowed_hosts)
-    if base is not None and rank is not None:
-        config = _make_lora_config(config, base, samples, rank, progress)
-        notes = (f"a trainer needs {describe_memory(config)}",)
-        return _Draft(config, samples, {}, read_tokenizer_files(base.folder), notes=notes)
-    state = _make_initial_weights(config, base, samples, progress) if has_state else {}
+    """Add the initial weights and the tokenizer to the draft of a run that trains all weights."""
+    config = draft.config
+    state = _make_initial_weights(config, base, draft.samples, progress) if has_state else {}
     if base is None:
-        tokenizer_files = _find_tokenizer(config, data_dir) if state else {}
-        if not tokenizer_files:
-            return _Draft(config, samples, state, {}, is_computable=True)
-        return _Draft(
-            _with_tokenizer_files(config, tokenizer_files), samples, state, tokenizer_files
-        )
-    tokenizer_files = sanitize_settings(read_tokenizer_files(base.folder))
-    return _Draft(_with_tokenizer_files(config, tokenizer_files), samples, state, tokenizer_files)
+        files = _find_tokenizer(config, data_dir) if state else {}
+        if not files:
+            return replace(draft, state=state, is_computable=True)
+    else:
+        files = sanitize_settings(read_tokenizer_files(base.folder))
+        files = files if eos_id is None else with_eos_token(files, eos_id)
+    config = _with_tokenizer_files(config, files)
+    return replace(draft, config=config, state=state, tokenizer_files=files)
 
 
 def _require_memory(base: Checkpoint, rank: int | None) -> None:
@@ -370,7 +396,7 @@ def _open_run_folder(out: Path) -> Iterator[None]:
         make_run_folder(out)
     try:
         yield
-    except (DataError, ModelError):
+    except (ConfigError, DataError, ModelError, ResourceError):
         if not is_resumed and not (out / TOKENS_FOLDER / PREPARE_CHECKPOINT).exists():
             shutil.rmtree(out, ignore_errors=True)
         raise
@@ -412,9 +438,9 @@ def _make_initial_weights(
 ) -> dict[str, Tensor]:
     """Return the initial weights: random, or pretrained with FFN neurons sorted for the tiers."""
     if base is None:
-        progress.on_message("initializing weights")
+        progress.on_step("initializing weights")
         return initial_state(config.model, config.run.seed)
-    progress.on_message("checking the model and sorting its FFN neurons by importance")
+    progress.on_step("checking the model and sorting its FFN neurons by importance")
     model = model_from_state(config.model, base.read_state())
     tokens_bt = _read_unmasked(samples, -(-_IMPORTANCE_TOKENS // config.data.sequence_length))
     require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
@@ -429,27 +455,12 @@ def _make_lora_config(
 
     Reads only the first layers: trainers may quantize a model that does not fit here in fp32.
     """
-    progress.on_message("checking the model")
+    progress.on_step("checking the model")
     adapted = add_lora(config, base, rank)
     part = take_first_layers(base)
     model = model_from_state(part.config, part.read_state())
     require_same_loss(model, _read_unmasked(samples, 1)[:, :_COMPARED_TOKENS])
     return adapted
-
-
-def _measure_lora_round_s(config: RunConfig, base: Checkpoint) -> float:
-    """Estimate this machine's time per LoRA round by extrapolating from the first layers."""
-    part = take_first_layers(base)
-    adapted = part.config.model_copy(update={"lora": config.model.lora})
-    model = adapted_model(adapted, initial_state(adapted, config.run.seed), part.read_tensor)
-    seconds = measure_round_s(config.model_copy(update={"model": part.config}), model)
-    return seconds * _count_matmul_parameters(base.config) / _count_matmul_parameters(part.config)
-
-
-def _count_matmul_parameters(model: ModelConfig) -> int:
-    """Count the parameters in matrix multiplications, which excludes an untied embedding."""
-    looked_up = 0 if model.tie_word_embeddings else model.vocab_size * model.hidden_size
-    return count_parameters(model) - looked_up
 
 
 def _read_unmasked(samples: SampleSource, count: int) -> Tensor:

@@ -10,9 +10,11 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.node.options import BASE_FOLDER, OWNER_KEY
+from psyche_p2p.node.options import BASE_FOLDER, OWNER_KEY, RUN_FILE
 
-RUN_FILE = "run.toml"
+_PREFACE = """\
+# The values of this run that differ from the defaults; `psyche-peer run show FILE` lists all.
+# Every value is part of the run id, so edit this file only before the run begins."""
 
 
 def require_free_name(out: Path) -> None:
@@ -32,9 +34,9 @@ def make_run_folder(out: Path) -> None:
 
 
 def write_run_file(folder: Path, config: RunConfig) -> Path:
-    """Write the configuration to run.toml in the run directory, and return its path."""
+    """Write run.toml with the values that differ from the defaults, and return its path."""
     path = folder / RUN_FILE
-    write_atomically(path, ("\n".join(toml_lines(config)).lstrip() + "\n").encode())
+    write_atomically(path, "\n".join((_PREFACE, *toml_lines(config, is_brief=True), "")).encode())
     return path
 
 

@@ -10,7 +10,6 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, choose_alpha
-from psyche_p2p.text import round_off
 from psyche_p2p.train.devices.memory import estimate_adapter_bytes
 
 DEFAULT_RANK = 8
@@ -57,17 +56,6 @@ def with_lora_learning_rate(config: RunConfig) -> RunConfig:
     """Set the default LoRA learning rate, which does not depend on the model's width."""
     schedule = config.schedule.model_copy(update={"learning_rate": _LEARNING_RATE})
     return config.model_copy(update={"schedule": schedule})
-
-
-def describe_memory(config: RunConfig) -> str:
-    """Describe a LoRA trainer's minimum memory for each base model precision."""
-    needs = (
-        (estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True)), precision.value)
-        for precision in BasePrecision
-    )
-    return ", ".join(
-        f"{round_off(need / 1e9)} GB with --base-precision {name}" for need, name in needs
-    )
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:

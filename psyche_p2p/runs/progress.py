@@ -31,6 +31,8 @@ class Progress:
     """Takes a label and a number of steps. Its tracker receives increments."""
     track_reading: Callable[[], Tracker] = _untracked
     """Tracks a read of unknown size. Its tracker receives increments in bytes."""
+    on_step: Callable[[str], None] = _ignore
+    """Receives the name of each step as it begins."""
 
     def report_skipped(self, names: Sequence[str]) -> None:
         """Report the input files that were skipped because they hold no training text."""

@@ -19,8 +19,8 @@ from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
 from psyche_p2p.model.nn.inference import TierLoss
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.runs import infer
-from psyche_p2p.runs.folder import RUN_FILE
 from psyche_p2p.runs.progress import Progress
 
 _LABEL_WIDTH = 19

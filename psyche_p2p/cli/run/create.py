@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import json
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from psyche_p2p.cli.options import PATH, allow_host_option, open_option
-from psyche_p2p.cli.terminal import TERMINAL
+from psyche_p2p.cli.activity import CLEAR_LINE, show_activity
+from psyche_p2p.cli.options import PATH, allow_host_option, changes_option, open_option
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.node.storage.capacity import choose_store_bytes
-from psyche_p2p.runs.create import CreatedRun, create_run, create_run_from_data
-from psyche_p2p.runs.defaults import estimate_update_bytes
-from psyche_p2p.text import round_off
+from psyche_p2p.config.load import parse_changes
+from psyche_p2p.node.storage.capacity import estimate_update_bytes
+from psyche_p2p.runs.progress import Progress, Tracker
 
-_LINK_MBIT = 10
+if TYPE_CHECKING:
+    from psyche_p2p.runs.create import CreatedRun
+
+_POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +41,18 @@ class _Request:
     allowed_hosts: tuple[str, ...]
     lora_rank: int | None
     no_checkpoint: bool
+    minutes: float | None
+    passes: float | None
+    tokens: int | None
+    learning_rate: float | None
+    sequence_length: int | None
+    batch_size: int | None
+    changes: tuple[str, ...]
 
 
 @click.command(
     epilog="Example: psyche-peer run create --from HuggingFaceTB/SmolLM2-135M-Instruct "
-    "--data books/ --out my-run"
+    "--data books/ --minutes 30 --out my-run"
 )
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
 @click.option(
@@ -58,10 +70,40 @@ class _Request:
 )
 @click.option("--out", type=PATH, required=True, help="The run directory to create.")
 @click.option(
+    "--minutes",
+    type=_POSITIVE,
+    help="The budget in time, from start to exit on this machine. More machines finish sooner.",
+)
+@click.option(
+    "--passes",
+    type=_POSITIVE,
+    help="The budget in passes over the data.  [default: 3, but at least 30 rounds and at most a "
+    "week; or the budget in FILE]",
+)
+@click.option("--tokens", type=click.IntRange(1), help="The budget in tokens.")
+@click.option(
+    "--learning-rate",
+    type=_POSITIVE,
+    help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
+    "rest.  [default: 0.2 / hidden size; 0.01 with --lora-rank]",
+)
+@click.option(
+    "--sequence-length",
+    type=click.IntRange(1),
+    help="Tokens per sample. Shorter samples need less memory.  [default: 1,024, less for a "
+    "small dataset]",
+)
+@click.option(
+    "--batch-size",
+    type=click.IntRange(1),
+    help="Samples per round, over all trainers.  [default: 16; 4 to 256 to suit the budget]",
+)
+@changes_option
+@click.option(
     "--trainers",
     type=click.IntRange(1, 256),
-    help="The number of invited trainers required to start the run.  [default: 2; 1 with --open; "
-    "or the value in FILE]",
+    help="The number of invited trainers to wait for. Until the first epoch ends, only they have "
+    "voting rights.  [default: 1, or the value in FILE]",
 )
 @open_option
 @click.option(
@@ -85,12 +127,12 @@ def create(as_json: bool, **options: Any) -> None:
 
     FILE can also be the name of a built-in configuration, such as nano or small.
 
-    With --data, hyperparameters get default values. They are listed in OUT/run.toml, which can be
-    edited until the run starts. Chat data is trained with a completion-only loss.
+    It measures the model on this machine, fits the rounds to the budget, and prints the time and
+    memory that the run will take. Chat data is trained with a completion-only loss.
 
     \b
     OUT contains:
-      run.toml      the configuration, with the training data pinned by hash
+      run.toml      the values that differ from the defaults, with the data pinned by hash
       manifest.txt  the data manifest
       checkpoint/   the initial weights (not with --lora-rank)
       tokens/       the tokenized dataset (with --data)
@@ -103,16 +145,16 @@ def create(as_json: bool, **options: Any) -> None:
     """
     request = _Request(**options)
     _require_consistent(request)
-    run = _create_run(request)
+    with show_activity("starting") as relabel:
+        run = _create_run(request, _show_through(relabel))
     if as_json:
         click.echo(json.dumps(_describe_run(run)))
         return
     config = run.config
     click.echo(f"run {config.run.name}, id {run_id(config).hex()}")
-    click.echo(f"initial weights {run.param_root.hex()}")
-    for line in (_describe_traffic(config), _describe_disk(config), *run.notes):
+    for line in (*run.summary.lines, *_describe_sharing(config)):
         click.echo(line)
-    _print_next_steps(run.run_file, config, request.data_dir)
+    _print_next_steps(request.out, config, request.data_dir)
 
 
 def _require_consistent(request: _Request) -> None:
@@ -127,7 +169,33 @@ def _require_consistent(request: _Request) -> None:
         raise click.UsageError("--no-checkpoint: the first peers need the checkpoint of --from.")
 
 
-def _create_run(request: _Request) -> CreatedRun:
+def _show_through(relabel: Callable[[str], None]) -> Progress:
+    """Return callbacks that share the activity's line, and print messages above it."""
+
+    def track_bytes(label: str, total: int) -> Tracker:
+        return nullcontext(lambda done: relabel(f"{label} {done / max(1, total):.0%}"))
+
+    def track_reading() -> Tracker:
+        relabel("checking the data")
+        return nullcontext(lambda _: None)
+
+    def print_message(text: str) -> None:
+        click.echo(CLEAR_LINE * sys.stderr.isatty() + text, err=True)
+
+    return Progress(print_message, track_bytes, track_reading=track_reading, on_step=relabel)
+
+
+def _create_run(request: _Request, progress: Progress) -> CreatedRun:
+    # imported late: torch takes seconds to load
+    from psyche_p2p.runs.create import create_run, create_run_from_data
+    from psyche_p2p.runs.plan import BATCH_KEYS, LENGTH_KEY, Choices
+
+    named = dict.fromkeys(BATCH_KEYS, request.batch_size) | {
+        "schedule.learning_rate": request.learning_rate,
+        LENGTH_KEY: request.sequence_length,
+    }
+    changes = {key: value for key, value in named.items() if value} | parse_changes(request.changes)
+    choices = Choices(request.minutes, request.passes, request.tokens, changes)
     if request.pretrained is not None and request.data is not None:
         return create_run_from_data(
             request.pretrained,
@@ -137,7 +205,8 @@ def _create_run(request: _Request) -> CreatedRun:
             trainers=request.trainers,
             is_open=request.is_open,
             private_data=request.private_data,
-            progress=TERMINAL,
+            choices=choices,
+            progress=progress,
         )
     assert request.path is not None, "checked by _require_consistent"
     return create_run(
@@ -150,11 +219,12 @@ def _create_run(request: _Request) -> CreatedRun:
         trainers=request.trainers,
         is_open=request.is_open,
         with_checkpoint=not request.no_checkpoint,
-        progress=TERMINAL,
+        choices=choices,
+        progress=progress,
     )
 
 
-def _describe_run(run: CreatedRun) -> dict[str, str | int]:
+def _describe_run(run: CreatedRun) -> dict[str, str | float | None]:
     """Return the object that `--json` prints."""
     config = run.config
     return {
@@ -164,36 +234,27 @@ def _describe_run(run: CreatedRun) -> dict[str, str | int]:
         "data_manifest": run.data_manifest.hex(),
         "run_file": str(run.run_file),
         "update_bytes": estimate_update_bytes(config),
+        "total_tokens": config.run.total_tokens,
+        "duration_s": round(run.summary.duration_s, 1),
+        "memory_bytes": run.summary.memory_bytes,
+        "initial_loss": run.summary.measured.loss,
     }
 
 
-def _print_next_steps(run_file: Path, config: RunConfig, data_dir: Path | None) -> None:
-    flags = "" if data_dir is None else f" --data-dir {data_dir}"
-    if flags and config.data.serve_to_peers:
-        flags += " --share-data"
-    if config.model.lora.rank and not (config.model.pretrained.name or config.data.serve_to_peers):
-        click.echo("every other trainer needs the same base model: pass its path as --base")
-    click.echo(f"begin it with: psyche-peer start --run-file {run_file}{flags}")
+def _describe_sharing(config: RunConfig) -> Iterator[str]:
+    has_base = bool(config.model.lora.rank)
+    if config.data.serve_to_peers:
+        shared = "the data and the model" if has_base else "the data"
+        yield f"sharing: every machine that may join can read {shared} (--private-data)"
+    elif config.data.files:
+        yield "sharing: none; each trainer needs a copy of the token files, as --data-dir"
+    if has_base and not (config.model.pretrained.name or config.data.serve_to_peers):
+        yield "every other trainer needs the same base model: pass its path as --base"
+
+
+def _print_next_steps(out: Path, config: RunConfig, data_dir: Path | None) -> None:
+    words = ["psyche-peer", "start", str(out)]
+    if data_dir is not None:
+        words += ["--data-dir", str(data_dir), *["--share-data"] * config.data.serve_to_peers]
+    click.echo(f"begin it with: {shlex.join(words)}")
     click.echo("others on this LAN: psyche-peer join; elsewhere with the invite code it prints")
-
-
-def _describe_traffic(config: RunConfig) -> str:
-    """Describe the traffic per member and round, and its duration on a 10 Mbit/s link."""
-    members = max(4, config.members.init_min_members)
-    update_mb = estimate_update_bytes(config) / 1e6
-    traffic_mb = (members - 1) * update_mb
-    return (
-        f"an update takes about {round_off(update_mb)} MB; with {members} members each sends and "
-        f"receives {round_off(traffic_mb)} MB a round: "
-        f"{round_off(8 * traffic_mb / _LINK_MBIT)} s at {_LINK_MBIT} Mbit/s"
-    )
-
-
-def _describe_disk(config: RunConfig) -> str:
-    """Describe the disk space that each member needs."""
-    store_gb, kept = choose_store_bytes(config.model) / 1e9, config.checkpoint.keep
-    checkpoints_gb = 4 * kept * count_parameters(config.model) / 1e9
-    return (
-        f"a member's disk holds up to {round_off(store_gb)} GB of updates and weights (see "
-        f"--store-gb), and {round_off(checkpoints_gb)} GB of checkpoints"
-    )

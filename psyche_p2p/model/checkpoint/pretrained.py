@@ -14,11 +14,13 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import quote
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.families import keep_first_layers
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import Checkpoint
@@ -36,6 +38,8 @@ from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES
 _LOSS_TOLERANCE = 1e-3
 """Tolerance in nats per token: above float32 reordering noise, below a real difference."""
 _FIRST_LAYERS = 2
+_NOT_FOUND = frozenset({401, 403, 404})
+_SEARCH = "https://huggingface.co/models?search="
 
 
 def find_model(source: str) -> Path:
@@ -43,12 +47,14 @@ def find_model(source: str) -> Path:
     folder = Path(source).expanduser()
     if folder.is_dir():
         return folder
+    if ":" in source:
+        name = source.partition(":")[0].rpartition("/")[2]
+        raise ModelError(
+            f"{source!r} looks like a name in Ollama, whose quantized models cannot be trained",
+            f"give the original as OWNER/NAME; find it at {_SEARCH}{quote(name)}",
+        )
     from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import (
-        GatedRepoError,
-        LocalEntryNotFoundError,
-        RepositoryNotFoundError,
-    )
+    from huggingface_hub.errors import GatedRepoError, LocalEntryNotFoundError
 
     files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
     try:
@@ -61,32 +67,47 @@ def find_model(source: str) -> Path:
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
         with suppress(LocalEntryNotFoundError, ValueError):  # fall back to the local cache
             return Path(snapshot_download(source, allow_patterns=files, local_files_only=True))
-        if isinstance(error, RepositoryNotFoundError):
-            raise ModelError(
-                f"{source!r} is neither a local directory nor a public Hugging Face model",
-                "check the name; for a private model run `hf auth login`",
-            ) from error
-        reason = str(error).strip().partition("\n")[0]
-        raise ModelError(
-            f"{source!r} is not a local directory, and the hub download failed: {reason}",
-            "check the name and the network, and retry (the download resumes); for a private "
-            "model run `hf auth login`",
-        ) from error
+        raise _explain_missing(source, error) from error
 
 
-def take_first_layers(checkpoint: Checkpoint) -> Checkpoint:
-    """Truncate a checkpoint to two decoder layers, for a model too large to load.
+def _explain_missing(source: str, error: Exception) -> ModelError:
+    """Word a failed download: the hub's client reports an unknown name in several ways."""
+    from huggingface_hub.errors import HFValidationError
 
-    That suffices for `require_same_loss`: all layers compute alike, and the LM head is kept.
+    causes = (error, error.__cause__)
+    statuses = {getattr(getattr(cause, "response", None), "status_code", 0) for cause in causes}
+    if isinstance(error, HFValidationError) or statuses & _NOT_FOUND:
+        return ModelError(
+            f"{source!r} is neither a local directory nor a public Hugging Face model",
+            f"check the name at {_SEARCH}{quote(source.rpartition('/')[2])}; for a private model "
+            "run `hf auth login`",
+        )
+    return ModelError(
+        f"{source!r} is not a local directory, and the hub download failed "
+        f"({type(error.__cause__ or error).__name__})",
+        "check the name, the network and the free disk, and retry: the download resumes",
+    )
+
+
+def take_first_layers(checkpoint: Checkpoint, layers: int = _FIRST_LAYERS) -> Checkpoint:
+    """Truncate a checkpoint to its first decoder layers, for a model too large to load.
+
+    Two suffice for `require_same_loss`: all layers compute alike, and the LM head is kept.
     """
-    config, layers = checkpoint.config, min(_FIRST_LAYERS, checkpoint.config.num_layers)
+    config = with_first_layers(checkpoint.config, layers)
+    tensors = {name: checkpoint.tensors[name] for name in parameter_shapes(config)}
+    return replace(checkpoint, config=config, tensors=tensors)
+
+
+def with_first_layers(config: ModelConfig, layers: int) -> ModelConfig:
+    """Return the config of a model that is cut off after at most so many decoder layers."""
+    if layers >= config.num_layers:
+        return config
     pretrained = config.pretrained
     if pretrained.config:
         text = keep_first_layers(pretrained.config, layers)
         pretrained = pretrained.model_copy(update={"config": text})
-    config = config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
-    tensors = {name: checkpoint.tensors[name] for name in parameter_shapes(config)}
-    return replace(checkpoint, config=config, tensors=tensors)
+    return config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
 
 
 @torch.no_grad()

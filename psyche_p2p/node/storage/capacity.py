@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.schema import count_parameters
@@ -17,8 +17,19 @@ SNAPSHOT_ROUNDS = 16
 KEPT_SNAPSHOTS = 2
 _USUAL_BYTES = 16 << 30
 _FLOAT_BYTES = 4
-_PEERS, _UPDATE_BITS = 16, 0.35
-"""The store is sized for this many peers, and this many bits per parameter per update."""
+_PEERS = 16
+"""The store is sized for this many peers, at the most local steps that slow links bring about."""
+_ONE_STEP_BITS, _MANY_STEPS_BITS, _MEASURED_SCALE = 0.35, 0.76, 2.0
+"""Bits per parameter of a sign update at this `sign_step_scale`; 0.71 with 8 local steps."""
+_DENSE_BITS = 1.6  # three equally likely values
+
+
+def estimate_update_bytes(config: RunConfig) -> int:
+    """Estimate the size of one tier 0 trainer's sign update per round."""
+    optimizer = config.optimizer
+    bits = _MANY_STEPS_BITS - (_MANY_STEPS_BITS - _ONE_STEP_BITS) / optimizer.local_steps
+    bits = min(_DENSE_BITS, bits * _MEASURED_SCALE / optimizer.sign_step_scale)
+    return round(count_parameters(config.model) * bits / 8)
 
 
 def choose_store_bytes(model: ModelConfig) -> int:
@@ -26,7 +37,7 @@ def choose_store_bytes(model: ModelConfig) -> int:
 
     With more peers, or snapshots further apart, the store evicts the earliest rounds.
     """
-    updates = (KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1) * _PEERS * _UPDATE_BITS / 8
+    updates = (KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1) * _PEERS * _MANY_STEPS_BITS / 8
     each = (KEPT_SNAPSHOTS + 2) * _FLOAT_BYTES + updates
     return max(_USUAL_BYTES, int(count_parameters(model) * each))
 

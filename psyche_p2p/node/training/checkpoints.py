@@ -44,6 +44,19 @@ class Decision:
     agreed: AgreedRoots | None
 
 
+def count_eval_samples(config: RunConfig) -> int:
+    """Return the number of held-out samples that a peer evaluates at each checkpoint.
+
+    Sized to about 5% of the training time of one of two trainers, counting a gradient as three
+    forward passes. Tiers are evaluated one by one, which adds to that.
+    """
+    every, trainers = config.checkpoint.every_rounds, max(2, config.members.init_min_members)
+    if not every:
+        return _MAX_EVAL_SAMPLES  # evaluated between epochs, when no peer trains
+    trained = every * config.rounds.global_batch_size_end // trainers
+    return min(max(_MIN_EVAL_SAMPLES, 3 * trained // 20), _MAX_EVAL_SAMPLES)
+
+
 class Checkpoints:
     """Manager of one run's checkpoint directory."""
 
@@ -82,16 +95,8 @@ class Checkpoints:
 
     @property
     def measured_samples(self) -> int:
-        """The number of held-out samples to evaluate at each checkpoint.
-
-        Sized to about 5% of training time, counting a gradient as three forward passes. Tiers are
-        evaluated one by one, which adds to that.
-        """
-        every, rounds = self._config.checkpoint.every_rounds, self._config.rounds
-        if not every:
-            return _MAX_EVAL_SAMPLES  # evaluated between epochs, when no peer trains
-        trained = every * rounds.global_batch_size_end // self._config.members.init_min_members
-        return min(max(_MIN_EVAL_SAMPLES, 3 * trained // 20), _MAX_EVAL_SAMPLES)
+        """The number of held-out samples to evaluate at each checkpoint."""
+        return count_eval_samples(self._config)
 
     def is_missing(self, applied: RoundIndex) -> bool:
         """Return whether this round has no checkpoint, verified or not."""

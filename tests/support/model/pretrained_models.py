@@ -105,6 +105,6 @@ def make_pretrained_run(folder: Path, family: str, *, lora: int = 0) -> RunConfi
     arguments += ["--lora-rank", lora] if lora else []
     result = CliRunner().invoke(run, ["create", str(folder / "run.toml"), *map(str, arguments)])
     assert result.exit_code == 0, result.output + repr(result.exception)
-    assert f"run.toml --data-dir {folder / 'tokens'}\n" in result.output
+    assert f"start {folder / 'run'} --data-dir {folder / 'tokens'}\n" in result.output
     assert not lora or (folder / "run" / "base").samefile(folder / "known")
     return load_run_config(folder / "run" / "run.toml")

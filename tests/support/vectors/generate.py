@@ -10,11 +10,13 @@ from __future__ import annotations
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin
+
+from pydantic import BaseModel
 
 from psyche_p2p import wire
 from psyche_p2p.certificate import FINGERPRINT_CONTEXT, make_certificate
-from psyche_p2p.config import canonical_bytes, load_run_config, run_id
+from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.coordinator.state.invitations import sign_invitation
 from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.identity import Identity, encode_key
@@ -56,6 +58,7 @@ def vectors() -> dict[str, Any]:
         "descriptions": _descriptions(identities[0]),
         "invitation": _invite_code(identities[0], identities[1]),
         "message_layouts": _message_layouts(),
+        "config_defaults": _defaults(RunConfig),
         "run_ids": {path.stem: _run(path) for path in sorted(CONFIGS.glob("*.toml"))},
     }
 
@@ -197,6 +200,18 @@ def _message_layouts() -> list[str]:
                 " ".join(f"{number}:{kind}{'*' * many}" for number, kind, many in fields)
             )
     return sorted(layouts)
+
+
+def _defaults(section: type[BaseModel]) -> dict[str, Any]:
+    """List every default of the schema: a run file omits them, yet must have one run id."""
+    defaults: dict[str, Any] = {}
+    for name, field in section.model_fields.items():
+        kind = (get_args(field.annotation) or (field.annotation,))[0]
+        if get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, BaseModel):
+            defaults[name] = _defaults(kind)
+        elif not field.is_required() and field.default_factory is None:
+            defaults[name] = repr(field.default)
+    return defaults
 
 
 def _run(path: Path) -> dict[str, str]:

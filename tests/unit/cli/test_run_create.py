@@ -49,9 +49,7 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
 def test_create_reports_the_traffic_per_round(tmp_path: Path) -> None:
     """1.1 million parameters at 0.35 bits."""
     output = create("--out", str(tmp_path / "a"), "--no-checkpoint").stdout
-    assert (
-        "about 0.049 MB; with 4 members each sends and receives 0.15 MB a round: 0.12 s" in output
-    )
+    assert "with 4 members, each sends and receives 0.15 MB a round: 0.12 s" in output
     values = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
     assert values["update_bytes"] == 48_793
 
@@ -97,3 +95,21 @@ def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.members.open, config.members.init_min_members) == (is_open, trainers)
     assert load_key(tmp_path / "run" / "owner.key").peer_id == config.run.owner
+
+
+def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
+    options = ["--tokens", "5000", "--learning-rate", "0.003", "--set", "run.seed=7"]
+    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *options).exit_code == 0
+    config = load_run_config(tmp_path / "run" / "run.toml")
+    assert config.run.total_tokens == 3 * config.round_tokens
+    assert (config.schedule.learning_rate, config.run.seed) == (0.003, 7)
+    assert 0 < config.schedule.warmup_tokens < config.round_tokens
+
+
+def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
+    assert create("--out", str(tmp_path / "run"), "--no-checkpoint").exit_code == 0
+    text = (tmp_path / "run" / "run.toml").read_text()
+    assert "# The number of tokens per training sample.\nsequence_length = 128\n" in text
+    assert "\nprotocol_version = " in text
+    assert "momentum" not in text
+    assert "[network]" not in text

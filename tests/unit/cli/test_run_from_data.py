@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -17,13 +18,14 @@ from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import _add_files_beside
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import DataError, ModelError, ResourceError, StorageError
+from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError, StorageError
 from psyche_p2p.identity import load_key
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.runs import create as run_create
+from psyche_p2p.runs import measure
 from tests.support.data.tokenizers_here import TEXT
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.node.living import options_of
@@ -56,7 +58,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
     assert config.data.serve_to_peers
-    assert "every machine that may join can read it" in result.stdout
+    assert "every machine that may join can read the data" in result.stdout
     assert load_key(out / "owner.key").peer_id == config.run.owner
     assert open_checkpoint(out / "checkpoint").compute_roots(config.model)[-1].hex() == (
         config.resume.param_root
@@ -70,6 +72,43 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert load_samples(config, beside.data_dir).manifest.digest.hex() == config.data.manifest
     again = create(model, tmp_path / "books", out)
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
+
+
+def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: Path) -> None:
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    options = "--lora-rank 4 --passes 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
+    changes = ("--set", "optimizer.momentum=0.5", "--set", "checkpoint.every_rounds=3")
+    result = create(model, chats, tmp_path / "run", *options.split(), *changes)
+    assert result.exit_code == 0, result.output + repr(result.exception)
+    config = load_run_config(tmp_path / "run" / "run.toml")
+    assert (config.schedule.learning_rate, config.round_tokens) == (0.02, 2 * 96)
+    assert (config.optimizer.momentum, config.checkpoint.every_rounds) == (0.5, 3)
+    assert config.members.init_min_members == 1
+    assert "rounds of 2 samples (2 passes)" in result.stdout
+    assert "before:  loss " in result.stdout
+    assert f"psyche-peer start {tmp_path / 'run'}\n" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--tokens 10", r"too small for one round of 4 samples of \d+ tokens; give --tokens \d+"),
+        ("--minutes 0.01", r"too small for one round .* with start-up; give --minutes \d+"),
+        ("--minutes 5 --passes 1", "a run has one budget"),
+        ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
+        ("--set data.sequence_length=long", "must be a whole number"),
+        ("--sequence-length 9999", "max_seq_len"),
+    ],
+)
+def test_impossible_choice_is_one_line_and_leaves_no_directory(
+    tmp_path: Path, model: Path, options: str, message: str
+) -> None:
+    (tmp_path / "a.txt").write_text(TEXT * 400)
+    result = create(model, tmp_path / "a.txt", tmp_path / "run", *options.split())
+    assert isinstance(result.exception, ConfigError)
+    assert re.search(message, str(result.exception))
+    assert "\n" not in str(result.exception)
+    assert not (tmp_path / "run").exists()
 
 
 def test_token_width_follows_the_tokenizer_not_the_embedding(tmp_path: Path) -> None:
@@ -199,6 +238,7 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
 
     monkeypatch.setattr(checkpoint, "read_tensor", read_noted)
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
+    monkeypatch.setattr(measure, "_MAX_PARAMETERS", 0)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole")
     assert "use LoRA: --lora-rank 8 takes 0.0001" in str(whole.exception)
     assert not read
@@ -206,10 +246,11 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert {name.split(".")[2] for name in read if ".layers." in name} == {"0", "1"}
     assert load_run_config(tmp_path / "run" / "run.toml").model.num_layers == 12
+    assert "before:" not in result.stdout, "the loss of two layers says nothing"
 
 
 def test_missing_model_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     (tmp_path / "a.txt").write_text(TEXT)
     result = create("unknown/model", tmp_path, tmp_path / "run")
     assert isinstance(result.exception, ModelError)
@@ -222,6 +263,8 @@ def test_missing_model_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.M
     [
         ("some/model", "'some/model' is a gated model on the Hugging Face hub; accept its licence"),
         ("unknown/model", "nor a public Hugging Face model; check the name"),
+        ("some model", "nor a public Hugging Face model; check the name"),
+        ("smollm2:135m", "name in Ollama, whose quantized models cannot be trained; give the"),
     ],
 )
 def test_gated_or_unknown_hub_model_error_has_a_hint(
@@ -240,6 +283,7 @@ def test_gated_or_unknown_hub_model_error_has_a_hint(
         result = create(name, tmp_path, tmp_path / "run")
     assert isinstance(result.exception, ModelError)
     assert message in str(result.exception)
+    assert not (tmp_path / "run").exists()
 
 
 def test_bad_path_is_reported_before_the_model_is_downloaded(

@@ -184,6 +184,8 @@ def test_data_mixture_round_trips_through_canonical_bytes_and_toml() -> None:
     config = parse_run_config(text.encode(), "test.toml")
     assert [part.weight for part in config.data.parts] == [7, 3]
     assert decode_run_config(canonical_bytes(config), "peer") == config
+    brief = "\n".join(toml_lines(config, is_brief=True)).encode()
+    assert parse_run_config(brief, "brief") == config
     again = "\n".join(toml_lines(config)).encode()
     assert parse_run_config(again, "again.toml") == config
     assert nano_id(text.replace("weight = 7", "weight = 8")) != nano_id(text)

@@ -218,11 +218,11 @@ def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
 
 
 def test_store_has_room_for_sixteen_peers_updates_between_snapshots() -> None:
-    """For Llama 3.2 3B, at 0.35 bits per parameter."""
+    """For Llama 3.2 3B, at the 0.71 bits per parameter of 8 local steps."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
-    update, snapshot = 0.14e9, 12.9e9
+    update, snapshot = 0.285e9, 12.9e9
     needed = 3 * snapshot + 2 * SNAPSHOT_ROUNDS * 16 * update
     assert needed < choose_store_bytes(large) < 1.25 * needed
 

@@ -20,8 +20,8 @@ import torch.nn.functional as F
 
 from lab.bench.network import bench_folder
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import changes_option, stop_on_signals
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.localnet_options import stop_on_signals
+from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.cli.run.create import create
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate
@@ -37,8 +37,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
-from psyche_p2p.node.options import TOKENS_FOLDER
-from psyche_p2p.runs.folder import RUN_FILE
+from psyche_p2p.node.options import RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 
 _PRECISIONS = ("float32", "int8", "nf4")

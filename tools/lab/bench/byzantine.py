@@ -25,7 +25,8 @@ from lab.attacks.catalogue import BYZANTINE_PEER, ON_REAL_PEERS, Attack, set_att
 from lab.bench.network import ENDLESS, follow, last_round, training
 from lab.bench.report import report
 from lab.trainer.options import TrainerOptions
-from psyche_p2p.cli.localnet_options import changes_option, config_option, stop_on_signals
+from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
+from psyche_p2p.cli.options import changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, Event, MemberChanged, PeerFaulted

@@ -22,8 +22,8 @@ import click
 from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
 from lab.processes import Sample
-from psyche_p2p.cli.localnet_options import changes_option, config_option
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.localnet_options import config_option
+from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Applied, Attested, Event, Recorded, RoundClosed, Trained
 from psyche_p2p.localnet.plan import PSYCHE_PEER

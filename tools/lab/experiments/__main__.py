@@ -17,8 +17,8 @@ from lab.experiments.record import Cell, Record, find_record, make_record, save_
 from lab.experiments.report import BAR_PERCENT, Row, curves_of, make_rows, table_lines
 from lab.plot import plot_lines
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import changes_option, config_option, stop_on_signals
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
+from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.files import storage_error, write_atomically
 

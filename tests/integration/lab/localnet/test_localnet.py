@@ -290,7 +290,7 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
         (["--tiers", "0,9"], 3, "tier 9 is not allowed; this run's model.max_tier is 2\n"),
         (["--tiers", "a"], 2, "is not a list like 0,1,1"),
         (["--set", "rounds.pipeline_depth"], 3, "this is not SECTION.KEY=VALUE"),
-        (["--set", "round.pipeline_depth=1"], 3, "there is no section round"),
+        (["--set", "round.pipeline_depth=1"], 3, "did you mean rounds.pipeline_depth?"),
         (["--set", "rounds.pipline_depth=1"], 3, "did you mean rounds.pipeline_depth?"),
         (["--set", "rounds.pipeline_depth=2"], 3, "must be at most 1"),
         (["--synergy-ramp-rounds", "5"], 3, "set both synergy keys or neither"),

@@ -26,8 +26,8 @@ import click
 from lab.bench.report import report
 from lab.bench.transfer.join_network import Child, Joined, JoinNetwork
 from lab.bench.transfer.join_peers import PreparedRun
-from psyche_p2p.cli.localnet_options import changes_option, config_option
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.localnet_options import config_option
+from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.localnet.plan import Plan, make_run_config, write_run_file

@@ -1,0 +1,179 @@
+"""Plan a new run: fit its rounds to a budget, and estimate its duration from a measurement."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import require_known_keys, with_changes
+from psyche_p2p.data.samples import SampleSource, SlotSamples
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.node.training.checkpoints import count_eval_samples
+from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.text import show_duration
+
+_TOKENS_KEY, LENGTH_KEY = "run.total_tokens", "data.sequence_length"
+BATCH_KEYS = ("rounds.global_batch_size_start", "rounds.global_batch_size_end")
+BASE_BATCH, CHECKPOINTS = 16, 10
+_MIN_BATCH, _MAX_BATCH = 4, 256
+_MIN_ROUNDS, _TARGET_ROUNDS, _MAX_ROUNDS = 30, 1000, 1 << 32
+_PASSES = 3
+_LONGEST_DEFAULT_S = 7 * 86400.0
+"""The default budget ends within a week, so that its learning rate schedule completes."""
+_EPOCH_S, _ROUND_S = 600.0, 300.0
+_LAUNCH_S = 10.0
+"""Starting and stopping a peer's processes and its network."""
+_CONSENSUS_S = 0.05
+"""Validating a lone trainer's update and deciding the round's block."""
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The budget and the overrides of a new run; everything else is planned."""
+
+    minutes: float | None = None
+    """A budget in time, on as many machines like this one as the run begins with."""
+    passes: float | None = None
+    """A budget in passes over the training data."""
+    tokens: int | None = None
+    """A budget in tokens, rounded down to whole rounds."""
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    """Values by dotted key, such as `schedule.learning_rate`."""
+
+    def __post_init__(self) -> None:
+        if self.budget_count > 1:
+            raise ConfigError("a run has one budget", "give --minutes, --passes or --tokens")
+        if _TOKENS_KEY in self.changes:
+            raise ConfigError(f"--set {_TOKENS_KEY}: the plan sets this key", "use --tokens")
+        require_known_keys(self.changes)
+
+    @property
+    def budget_count(self) -> int:
+        return sum(map(bool, (self.minutes, self.passes, self.tokens)))
+
+
+NO_CHOICES = Choices()
+
+
+@dataclass(frozen=True, slots=True)
+class Planner:
+    """The planner of one run. It never overrides a key of `choices.changes`."""
+
+    config: RunConfig
+    samples: SampleSource
+    measured: Measurement
+    choices: Choices
+
+    def plan_fine_tuning(self) -> RunConfig:
+        """Choose batch size, rounds, warm-up, checkpoints and timeouts for the budget.
+
+        Raises:
+            ConfigError: The budget is too small for one round.
+        """
+
+        def count_rounds(batch: int) -> int:
+            return self._count_rounds(batch, is_tuned=True)
+
+        batch, least = BASE_BATCH, max(_MIN_BATCH, self.config.members.init_min_members)
+        if chosen := [value for key, value in self.choices.changes.items() if key in BATCH_KEYS]:
+            batch = max(chosen)
+        else:
+            while batch < _MAX_BATCH and count_rounds(batch) > _TARGET_ROUNDS:
+                batch *= 2
+            while batch >= 2 * least and count_rounds(batch) < _MIN_ROUNDS:
+                batch //= 2
+        rounds = count_rounds(batch)
+        if not self.choices.budget_count:
+            rounds = max(_MIN_ROUNDS, rounds)
+        return self._finish(batch, rounds, is_tuned=True)
+
+    def plan_budget(self) -> RunConfig:
+        """Apply the budget, if there is one, to a run file whose other settings stay."""
+        if not self.choices.budget_count:
+            return self.config
+        batch = self.config.rounds.global_batch_size_end
+        return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
+
+    def estimate_duration_s(self, config: RunConfig) -> float:
+        """Estimate the time from `psyche-peer start` to its exit, for the run's first trainers.
+
+        They are taken to be as fast as this machine, with links that keep up.
+        """
+        measured, members, every = self.measured, config.members, config.checkpoint.every_rounds
+        batch = config.rounds.global_batch_size_end
+        rounds = math.ceil(config.run.total_tokens / (batch * config.data.sequence_length))
+        training_s = rounds * self._estimate_round_s(config, batch)
+        benchmark_s = 2 * measured.sample_s + measured.step_s
+        start_s = _LAUNCH_S + measured.load_s + benchmark_s + members.waiting_for_members_extra_s
+        epochs = math.ceil(training_s / config.rounds.epoch_s)
+        pauses_s = epochs * (config.rounds.cooldown_s + members.waiting_for_members_extra_s)
+        checkpoints = epochs + (rounds // every if every else 0)
+        evaluate_s = measured.evaluate_s * min(
+            count_eval_samples(config), self.samples.heldout_count
+        )
+        saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)  # and before training
+        return start_s + training_s + pauses_s + saving_s
+
+    def _estimate_round_s(self, config: RunConfig, batch: int) -> float:
+        measured, own = self.measured, math.ceil(batch / config.members.init_min_members)
+        steps_s = min(own, config.optimizer.local_steps) * measured.step_s
+        return own * measured.sample_s + steps_s + measured.apply_s + _CONSENSUS_S
+
+    def _count_rounds(self, batch: int, *, is_tuned: bool) -> int:
+        """Return the rounds of this batch size that the budget has room for."""
+
+        def count_within(seconds: float, most: int) -> int:
+            def estimate_s(rounds: int) -> float:
+                return self.estimate_duration_s(self._build(batch, rounds, is_tuned=is_tuned))
+
+            return bisect_right(range(1, most + 1), seconds, key=estimate_s)
+
+        choices = self.choices
+        if choices.minutes:
+            return count_within(60 * choices.minutes, _MAX_ROUNDS)
+        if choices.tokens:
+            return choices.tokens // (batch * self.config.data.sequence_length)
+        if not isinstance(self.samples, SlotSamples):
+            raise ConfigError("a data mixture has no passes", "give --minutes or --tokens")
+        rounds = int((choices.passes or _PASSES) * self.samples.train_count / batch)
+        return rounds if choices.passes else count_within(_LONGEST_DEFAULT_S, rounds)
+
+    def _build(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
+        """Return the run of so many rounds, unvalidated: the search tries impossible ones."""
+        config, round_tokens = self.config, batch * self.config.data.sequence_length
+        tokens = rounds * round_tokens
+        planned: dict[str, Any] = {
+            _TOKENS_KEY: tokens,
+            "schedule.warmup_tokens": min(config.schedule.warmup_tokens, tokens // 4),
+            "schedule.decay_tokens": min(config.schedule.decay_tokens, tokens // 2),
+        }
+        if is_tuned:
+            timeout_s = float(round(max(_ROUND_S, 3 * self._estimate_round_s(config, batch))))
+            planned |= dict.fromkeys(BATCH_KEYS, batch) | {
+                "rounds.max_round_train_s": timeout_s,
+                "rounds.epoch_s": max(_EPOCH_S, 4 * timeout_s),
+                "schedule.warmup_tokens": min(10, rounds // 10) * round_tokens,
+                # evaluating takes a few samples, however few a round has
+                "checkpoint.every_rounds": max(rounds // CHECKPOINTS, -(-BASE_BATCH // batch)),
+            }
+        for key in planned.keys() - self.choices.changes.keys():
+            section, name = key.split(".")
+            changed = getattr(config, section).model_copy(update={name: planned[key]})
+            config = config.model_copy(update={section: changed})
+        return config
+
+    def _finish(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
+        if rounds:
+            return with_changes(self._build(batch, rounds, is_tuned=is_tuned), {})
+        length = self.config.data.sequence_length
+        least = f"--tokens {batch * length}"
+        cause = f"the budget is too small for one round of {batch} samples of {length} tokens"
+        if self.choices.minutes:
+            seconds = self.estimate_duration_s(self._build(batch, 1, is_tuned=is_tuned))
+            cause += f", which takes {show_duration(seconds)} with start-up"
+            least = f"--minutes {math.ceil(1.1 * seconds / 60)}"  # the next measurement differs
+        raise ConfigError(cause, f"give {least} or more, or a shorter --sequence-length")

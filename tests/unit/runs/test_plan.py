@@ -1,0 +1,96 @@
+"""The plan of a fine-tuning run and its summary, for a machine of known speed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.manifest import Manifest
+from psyche_p2p.data.samples import TokenSamples
+from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.plan import Choices, Planner
+from psyche_p2p.runs.summary import summarize
+from tests.unit.config.test_families import make_run
+
+SMOLLM2_135M = {
+    "model.vocab_size": 49152,
+    "model.hidden_size": 576,
+    "model.intermediate_size": 1536,
+    "model.num_layers": 30,
+    "model.num_attention_heads": 9,
+    "model.num_key_value_heads": 3,
+    "model.tie_word_embeddings": True,
+    "model.max_tier": 1,
+    "model.max_seq_len": 1024,
+    "data.sequence_length": 1024,
+}
+MEASURED = Measurement(
+    "1 CPU thread", load_s=2, sample_s=10, step_s=12, apply_s=2, evaluate_s=5, save_s=2
+)
+
+
+def make_planner(slots: int = 400, **choices: Any) -> Planner:
+    changes = SMOLLM2_135M | choices.get("changes", {})
+    config = with_changes(load_run_config(Path("small")), changes)
+    tokens = np.broadcast_to(np.uint16(1), slots * 1024 + 1)
+    samples = TokenSamples(Manifest("tokens", ()), tokens, config.data)
+    return Planner(config, samples, MEASURED, Choices(**choices))
+
+
+def count_rounds(config: RunConfig) -> tuple[int, int]:
+    return config.run.total_tokens // config.round_tokens, config.rounds.global_batch_size_end
+
+
+@pytest.mark.parametrize(
+    ("slots", "choices", "rounds", "batch"),
+    [
+        (400, {}, 74, 16),
+        (400, {"passes": 0.5}, 49, 4),
+        (400, {"tokens": 10_000}, 2, 4),
+        (400, {"tokens": 10**8}, 762, 128),
+        (400, {"passes": 1, "changes": {"rounds.global_batch_size_start": 3}}, 132, 3),
+        (20, {}, 30, 4),
+    ],
+)
+def test_batch_size_suits_the_budget(
+    slots: int, choices: dict[str, Any], rounds: int, batch: int
+) -> None:
+    assert count_rounds(make_planner(slots, **choices).plan_fine_tuning()) == (rounds, batch)
+
+
+@pytest.mark.parametrize("minutes", [10, 60, 6000])
+def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> None:
+    planner = make_planner(minutes=minutes)
+    config = planner.plan_fine_tuning()
+    assert 0.85 < planner.estimate_duration_s(config) / (60 * minutes) <= 1
+    rounds, batch = count_rounds(config)
+    evaluations = rounds // config.checkpoint.every_rounds + 1
+    assert rounds * (10 * batch + 12 + 2) + evaluations * 4 * 5 + 32 < 60 * minutes
+
+
+def test_default_budget_ends_within_a_week() -> None:
+    planner = make_planner(slots=10**6)
+    assert 6 < planner.estimate_duration_s(planner.plan_fine_tuning()) / 86400 <= 7
+
+
+def describe(**model: Any) -> str:
+    planner = make_planner()
+    config = planner.plan_fine_tuning()
+    duration_s = planner.estimate_duration_s(config)
+    config = config.model_copy(update={"model": config.model.model_copy(update=model)})
+    return "\n".join(summarize(config, planner.samples, MEASURED, duration_s).lines)
+
+
+def test_summary_states_the_time_and_how_to_lower_it() -> None:
+    assert "about 4 h on this machine (1 CPU thread); less with --minutes 60" in describe()
+
+
+def test_summary_suggests_lora_only_where_it_is_supported() -> None:
+    smol, gpt2 = (make_run(name).model.pretrained for name in ("SmolLM2-135M", "distilgpt2"))
+    assert "--lora-rank 8" in describe(pretrained=smol)
+    assert "--lora-rank" not in describe(pretrained=gpt2)
