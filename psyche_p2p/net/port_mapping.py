@@ -1,4 +1,4 @@
-"""Forwarding this peer's port on a home router by UPnP, which makes the peer a hub.
+"""Forwarding this peer's port on a home router by UPnP or NAT-PMP, which makes the peer a hub.
 
 The outer port is the inner one or soon after it, so an invite code survives a restart. What the
 router says is only a hint: `OwnAddress` withdraws a mapping that no peer can dial.
@@ -7,10 +7,14 @@ router says is only a hint: `OwnAddress` withdraws a mapping that no peer can di
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from ipaddress import IPv4Address
-from itertools import product
+from pathlib import Path
+from typing import ClassVar
 from urllib.parse import urlsplit
 
 from async_upnp_client.aiohttp import AiohttpRequester
@@ -19,6 +23,7 @@ from async_upnp_client.client_factory import UpnpFactory
 from async_upnp_client.exceptions import UpnpActionError, UpnpError
 from async_upnp_client.search import async_search
 from async_upnp_client.utils import CaseInsensitiveDict, get_local_ip
+from typing_extensions import Self
 
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.log import get_logger
@@ -30,42 +35,144 @@ _GATEWAY = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # later versio
 _SEARCH_S = 2
 _ATTEMPT_S, _REMOVE_S = 15.0, 2.0
 _RENEW_S, _RETRY_S = 60.0, 300.0
-_LEASES_S = (3600, 0)  # some routers take only permanent leases
+_LEASE_S = 3600
 _PORTS_TRIED = 4
-_PROTOCOLS = ("TCP", "UDP")
 _ANY_HOST = ""  # the library's IGD profile can only say 0.0.0.0, which routers take literally
 _ACTIONS = {"GetExternalIPAddress", "AddPortMapping", "DeletePortMapping"}
+_ROUTES, _UNSET = Path("/proc/net/route"), "00000000"
+_PMP_PORT, _PMP_TIMEOUTS_S = 5351, (0.25, 0.5)
+_PMP_OPCODES = {"UDP": 1, "TCP": 2}
+_PMP_MAPPING = struct.Struct("!HHI")  # inner port, outer port, lease in seconds
 _FAILURES = (UpnpError, Unavailable, OSError, ValueError, asyncio.TimeoutError)
 _log = get_logger(__name__)
 
 
-async def find_gateway() -> tuple[UpnpService, IPv4Address]:
-    """Return the LAN's UPnP router and its public address; raise Unavailable with the reason."""
-    locations: list[str] = []
+@dataclass(frozen=True, slots=True)
+class UpnpGateway:
+    """A router's UPnP service for port forwarding."""
 
-    async def on_response(headers: CaseInsensitiveDict) -> None:
-        location, sender = headers.get("location", ""), headers["_host"]
-        if urlsplit(location).hostname == sender:  # a device may not send us to another host
-            locations.append(location)
+    name: ClassVar[str] = "UPnP"
+    service: UpnpService
+    outside: IPv4Address
 
-    try:
+    @classmethod
+    async def find(cls) -> Self:
+        """Search the LAN by SSDP, and ask the router for its public address."""
+        locations: list[str] = []
+
+        async def on_response(headers: CaseInsensitiveDict) -> None:
+            location, sender = headers.get("location", ""), headers["_host"]
+            if urlsplit(location).hostname == sender:  # a device may not send us to another host
+                locations.append(location)
+
         await async_search(on_response, _SEARCH_S, _GATEWAY)
         if not locations:
-            raise Unavailable("no router answers UPnP")
+            raise Unavailable("no router answers")
         factory = UpnpFactory(AiohttpRequester(), non_strict=True)
-        services = (await factory.async_create_device(locations[0])).all_services
-        gateway = next(
-            (service for service in services if service.actions.keys() >= _ACTIONS), None
+        for service in (await factory.async_create_device(locations[0])).all_services:
+            if service.actions.keys() >= _ACTIONS:
+                answer = await service.async_call_action("GetExternalIPAddress")
+                return cls(service, IPv4Address(answer.get("NewExternalIPAddress", "")))
+        raise Unavailable("the router does not forward ports")
+
+    async def forward(self, protocol: str, inner: int, outer: int) -> bool:
+        """Request a mapping, and return whether it was granted."""
+        for lease_s in (_LEASE_S, 0):  # some routers take only permanent leases
+            with suppress(UpnpActionError):
+                await self.service.async_call_action(
+                    "AddPortMapping",
+                    NewRemoteHost=_ANY_HOST,
+                    NewExternalPort=outer,
+                    NewProtocol=protocol,
+                    NewInternalClient=get_local_ip(self.service.device.device_url),
+                    NewInternalPort=inner,
+                    NewEnabled=True,
+                    NewPortMappingDescription="psyche-p2p",
+                    NewLeaseDuration=lease_s,
+                )
+                return True
+        return False
+
+    async def remove(self, protocol: str, _inner: int, outer: int) -> None:
+        """Delete a mapping."""
+        await self.service.async_call_action(
+            "DeletePortMapping",
+            NewRemoteHost=_ANY_HOST,
+            NewExternalPort=outer,
+            NewProtocol=protocol,
         )
-        if gateway is None:
-            raise Unavailable("the router's UPnP does not forward ports")
-        answer = await gateway.async_call_action("GetExternalIPAddress")
-        outside = IPv4Address(answer.get("NewExternalIPAddress", ""))
-    except (UpnpError, OSError, ValueError) as error:
-        raise Unavailable(f"UPnP failed: {error}"[:200]) from error
-    if not outside.is_global:
-        raise Unavailable(f"the router's own address {outside} is behind another NAT")
-    return gateway, outside
+
+
+@dataclass(frozen=True, slots=True)
+class NatPmpGateway:
+    """A router that speaks NAT-PMP (RFC 6886)."""
+
+    name: ClassVar[str] = "NAT-PMP"
+    inside: IPv4Address
+    outside: IPv4Address
+
+    @classmethod
+    async def find(cls) -> Self:
+        """Ask the default route's router for its public address."""
+        inside = _read_default_router()
+        return cls(inside, IPv4Address(await _ask_nat_pmp(inside, 0, b"")))
+
+    async def forward(self, protocol: str, inner: int, outer: int) -> bool:
+        """Request a mapping, and return whether it was granted with that outer port."""
+        request = _PMP_MAPPING.pack(inner, outer, _LEASE_S)
+        reply = await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], bytes(2) + request)
+        is_granted = reply[:4] == request[:4]
+        if not is_granted:  # the router chose another port, but TCP and QUIC need the same
+            await self.remove(protocol, inner, outer)
+        return is_granted
+
+    async def remove(self, protocol: str, inner: int, _outer: int) -> None:
+        """Delete a mapping."""
+        request = _PMP_MAPPING.pack(inner, 0, 0)
+        await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], bytes(2) + request)
+
+
+Gateway = UpnpGateway | NatPmpGateway
+
+
+def _read_default_router() -> IPv4Address:
+    """Return the next hop of the default route; raise OSError on a system other than Linux."""
+    for _, destination, router, *_ in map(str.split, _ROUTES.read_text().splitlines()):
+        if destination == _UNSET and router != _UNSET:
+            return IPv4Address(struct.pack("=I", int(router, 16)))
+    raise Unavailable("there is no default route")
+
+
+async def _ask_nat_pmp(router: IPv4Address, opcode: int, body: bytes) -> bytes:
+    """Send a request until it is answered, and return the reply after its header."""
+    loop = asyncio.get_running_loop()
+    with socket.socket(type=socket.SOCK_DGRAM) as channel:
+        channel.setblocking(False)
+        channel.connect((str(router), _PMP_PORT))  # which also drops other senders' datagrams
+        for timeout_s in _PMP_TIMEOUTS_S:
+            channel.send(bytes((0, opcode)) + body)
+            with suppress(asyncio.TimeoutError, ConnectionRefusedError):
+                reply = await asyncio.wait_for(loop.sock_recv(channel, 16), timeout_s)
+                if reply[:4] != bytes((0, 128 + opcode, 0, 0)):
+                    raise Unavailable("the router refuses")
+                return reply[8:]
+    raise Unavailable("no router answers")
+
+
+async def find_gateway() -> Gateway:
+    """Return the LAN's router if it forwards ports; raise Unavailable with the reasons."""
+    causes = []
+    for kind in (UpnpGateway, NatPmpGateway):
+        try:
+            gateway = await kind.find()
+        except _FAILURES as error:
+            cause = error.cause if isinstance(error, Unavailable) else str(error)[:100]
+            causes.append(f"{kind.name}: {cause}")
+            continue
+        if not gateway.outside.is_global:
+            raise Unavailable(f"the router's own address {gateway.outside} is behind another NAT")
+        return gateway
+    raise Unavailable("; ".join(causes))
 
 
 @asynccontextmanager
@@ -97,37 +204,23 @@ async def _maintain(own: OwnAddress, has_tried: asyncio.Event) -> None:
     finally:
         if gateway is not None:
             with suppress(*_FAILURES):
-                await asyncio.wait_for(_unmap(gateway, own.port), _REMOVE_S)
+                await asyncio.wait_for(_unmap(gateway, inner, own.port), _REMOVE_S)
 
 
-async def _map(own: OwnAddress, inner: int) -> UpnpService:
-    gateway, outside = await find_gateway()
-    inside = get_local_ip(gateway.device.device_url)
-    for outer, lease_s in product(range(inner, inner + _PORTS_TRIED), _LEASES_S):
-        with suppress(UpnpActionError):  # another machine has that port
-            for protocol in _PROTOCOLS:
-                await gateway.async_call_action(
-                    "AddPortMapping",
-                    **_name_mapping(outer, protocol),
-                    NewInternalClient=inside,
-                    NewInternalPort=inner,
-                    NewEnabled=True,
-                    NewPortMappingDescription="psyche-p2p",
-                    NewLeaseDuration=lease_s,
-                )
-            mapped = parse_multiaddr(f"/ip4/{outside}/tcp/{outer}")
+async def _map(own: OwnAddress, inner: int) -> Gateway:
+    gateway = await find_gateway()
+    for outer in range(inner, inner + _PORTS_TRIED):  # another machine may have a port
+        has_tcp = await gateway.forward("TCP", inner, outer)
+        if has_tcp and await gateway.forward("UDP", inner, outer):
+            mapped = parse_multiaddr(f"/ip4/{gateway.outside}/tcp/{outer}")
             if mapped != own.mapped:
-                _log.info("the router forwards this peer's port (UPnP)")
+                _log.info(f"the router forwards this peer's port ({gateway.name})")
                 _log.debug("the router's address", address=str(mapped))
             own.mapped = mapped
             return gateway
     raise Unavailable("the router refuses to forward a port")
 
 
-async def _unmap(gateway: UpnpService, outer: int) -> None:
-    for protocol in _PROTOCOLS:
-        await gateway.async_call_action("DeletePortMapping", **_name_mapping(outer, protocol))
-
-
-def _name_mapping(outer: int, protocol: str) -> dict[str, str | int]:
-    return {"NewRemoteHost": _ANY_HOST, "NewExternalPort": outer, "NewProtocol": protocol}
+async def _unmap(gateway: Gateway, inner: int, outer: int) -> None:
+    for protocol in ("TCP", "UDP"):
+        await gateway.remove(protocol, inner, outer)

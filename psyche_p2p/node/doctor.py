@@ -56,10 +56,10 @@ def examine_machine(home: Path) -> Iterator[Finding]:
 async def examine_upnp() -> Finding:
     """Check whether the router would forward a port. A peer works without that."""
     try:
-        _, outside = await find_gateway()
+        gateway = await find_gateway()
     except PsycheError as error:
-        return Finding("UPnP", f"{error.cause}: without a forwarded port this peer is no hub")
-    return Finding("UPnP", f"the router answers; its address is {outside}")
+        return Finding("router", f"{error.cause}. Without a forwarded port this peer is no hub")
+    return Finding("router", f"it offers {gateway.name}; its address is {gateway.outside}")
 
 
 async def examine_network(code: str) -> AsyncIterator[Finding]:

@@ -15,7 +15,7 @@ from psyche_p2p.cli.network import home_option, upnp_option
 @click.command(epilog="Example: psyche-peer doctor psyche:2:...")
 @click.argument("code", required=False)
 @home_option("The directory whose disk is checked.")
-@upnp_option("Look for a router that offers UPnP.")
+@upnp_option("Look for a router that offers UPnP or NAT-PMP.")
 @click.option("--json", "as_json", is_flag=True, help="Print each finding as a line of JSON.")
 def doctor(code: str | None, home: Path, upnp: bool, as_json: bool) -> None:
     """Check this machine's device, memory, disk and router, and name a remedy for each problem.
