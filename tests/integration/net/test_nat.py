@@ -1,4 +1,4 @@
-"""The transport across real NAT routers: punched, mapped by UPnP, or spliced by a hub."""
+"""The transport across real NAT routers: punched, mapped, over IPv6, or spliced by a hub."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
     [
         ((Nat.PRESERVING, Nat.CGNAT), True),
         ((Nat.SYMMETRIC, Nat.UPNP), True),
+        ((Nat.NO_UDP, Nat.NAT_PMP), True),
+        ((Nat.DUAL_STACK, Nat.DUAL_STACK), True),
         ((Nat.PRESERVING, Nat.SYMMETRIC), False),
     ],
 )

@@ -23,6 +23,9 @@ PAIRS = {
     (Nat.SYMMETRIC, Nat.UPNP): True,
     (Nat.PRESERVING, Nat.NO_UDP): False,
     (Nat.NO_UDP, Nat.UPNP): True,
+    (Nat.SYMMETRIC, Nat.NAT_PMP): True,
+    (Nat.NO_UDP, Nat.NAT_PMP): True,
+    (Nat.DUAL_STACK, Nat.DUAL_STACK): True,
 }
 """Every pair must deliver, and those with True must connect directly."""
 SCENES = {

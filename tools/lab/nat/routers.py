@@ -26,7 +26,7 @@ from psyche_p2p.localnet.wan.switch import DEVICE_NAME, kill_everyone_in
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 _PROGRAMS = ("ip", "nft", "conntrack", "miniupnpd")
-_PREFIX = "44.77"
+_PREFIX, _IPV6_PREFIX = "44.77", "2a0e:4477:"
 HOME_LINK = PathProfile(delay_ms=20, up_mbit=20, down_mbit=100)
 
 
@@ -43,6 +43,9 @@ class Nat(Enum):
     SYMMETRIC_CGNAT = "symmetric-cgnat"
     NO_UDP = "udp-blocked"
     UPNP = "upnp"
+    NAT_PMP = "nat-pmp"
+    DUAL_STACK = "dual-stack"
+    """Symmetric for IPv4, with a global IPv6 address on a link that all such sites share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,8 @@ _ROUTERS = {
     Nat.SYMMETRIC_CGNAT: (_Router(randomizes_ports=True), _Router()),
     Nat.NO_UDP: (_Router(forwards_udp=False),),
     Nat.UPNP: (_Router(),),
+    Nat.NAT_PMP: (_Router(),),
+    Nat.DUAL_STACK: (_Router(randomizes_ports=True),),
 }
 
 
@@ -113,6 +118,8 @@ class Internet:
             undo.push(self._stack)
             self._stack.enter_context(self._wan)
             self._homes = [self._build(site, kind) for site, kind in enumerate(self._kinds)]
+            if Nat.DUAL_STACK in self._kinds:
+                self._add_ipv6()
             undo.pop_all()
         return self
 
@@ -168,10 +175,24 @@ class Internet:
                 f"ip link set {DEVICE_NAME} up",
                 f"ip route add default via {subnet}.1",
             )
-            if kind is Nat.UPNP:
-                self._start_upnp(outer)
+            if kind in (Nat.UPNP, Nat.NAT_PMP):
+                self._start_miniupnpd(outer, kind)
             outer = inner
         return outer
+
+    def _add_ipv6(self) -> None:
+        """Join the dual-stack sites by a bridge in a namespace of its own."""
+        pid = self._hold_namespace()
+        switch = ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
+        _run(switch, "ip link add switch up type bridge")
+        for site, kind in enumerate(self._kinds):
+            if kind is Nat.DUAL_STACK:
+                _run(
+                    self._homes[site],
+                    f"ip link add six up type veth peer name site{site} netns {pid}",
+                    f"ip address add {_IPV6_PREFIX}:{site + 1}/64 dev six nodad",
+                )
+                _run(switch, f"ip link set site{site} up master switch")
 
     def _hold_namespace(self) -> int:
         """Create an empty namespace, and return the pid of the process that holds it."""
@@ -185,12 +206,13 @@ class Internet:
         self._stack.callback(kill_everyone_in, frozenset({inode}))
         return holder.pid
 
-    def _start_upnp(self, router: Sequence[str]) -> None:
+    def _start_miniupnpd(self, router: Sequence[str], kind: Nat) -> None:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="upnp-")))
         settings = {
             "ext_ifname": DEVICE_NAME,
             "listening_ip": "lan",
-            "enable_upnp": "yes",
+            "enable_upnp": "yes" if kind is Nat.UPNP else "no",
+            "enable_natpmp": "yes" if kind is Nat.NAT_PMP else "no",
             "secure_mode": "yes",
             "upnp_table_name": "home",
             "upnp_nat_table_name": "home",
