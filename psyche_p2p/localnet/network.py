@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Protocol
 
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import LocalError
@@ -16,12 +17,22 @@ from psyche_p2p.localnet.display import Display, Lines, laggards
 from psyche_p2p.localnet.outcome import Outcome, evaluate_run
 from psyche_p2p.localnet.peer import Peer, Tally, end_all
 from psyche_p2p.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
-from psyche_p2p.localnet.wan.network import Wan
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 
 KEY_FILE = "peer.key"
 RUN_FILE = "run.toml"
 _LOOPBACK = "127.0.0.1"
 _TICK_S = 0.1
+
+
+class Namespaces(Protocol):
+    """An emulated network with a network namespace for each peer."""
+
+    def get_host(self, peer: int, /) -> str:
+        """Return the address of a peer's own interface."""
+
+    def command(self, peer: int, arguments: Sequence[str], /) -> list[str]:
+        """Return the command that runs `arguments` in a peer's namespace."""
 
 
 class LocalNetwork:
@@ -36,7 +47,7 @@ class LocalNetwork:
         plan: Plan,
         config: RunConfig,
         folder: Path,
-        wan: Wan | None,
+        wan: Namespaces | None,
         programs: Mapping[int, Sequence[str]] | None = None,
         arguments: Mapping[int, Sequence[str]] | None = None,
     ) -> None:
@@ -87,7 +98,7 @@ class LocalNetwork:
         return home, identity.peer_id
 
     def _command(self, peer: Peer) -> list[str]:
-        host = self._wan.addresses[peer.number] if self._wan is not None else _LOOPBACK
+        host = _LOOPBACK if self._wan is None else self._wan.get_host(peer.number)
         argv = ["--home", str(peer.home), "--listen", f"{host}:0"]
         argv += ["--events", str(peer.events_path), "--dashboard-port", "off", "--yes"]
         others = [other for other in self.peers if other is not peer and other.is_up]
@@ -97,6 +108,7 @@ class LocalNetwork:
             argv += ["--run", run_id(self.config).hex()]
         else:
             argv += ["--run-file", str(self.folder / RUN_FILE)]
+        known.sort(key=lambda address: not parse_multiaddr(address).is_public)  # hubs first
         argv += ["--bootstrap", known[0]] if known else []
         program = self._programs.get(peer.number, self.plan.program)
         own = self._arguments.get(peer.number, ())

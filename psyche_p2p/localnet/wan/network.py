@@ -92,6 +92,10 @@ class Wan:
         assert self._switch is not None, "the network has not been started"
         return self._switch.pid
 
+    def get_host(self, peer: int) -> str:
+        """Return the address of a peer's interface."""
+        return self.addresses[peer]
+
     def command(self, peer: int, arguments: Sequence[str]) -> list[str]:
         """Return the command that runs `arguments` in this peer's namespace."""
         descriptor, _ = self._namespaces[peer]

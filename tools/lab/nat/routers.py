@@ -26,7 +26,7 @@ from psyche_p2p.localnet.wan.switch import DEVICE_NAME, kill_everyone_in
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 _PROGRAMS = ("ip", "nft", "conntrack", "miniupnpd")
-_PREFIX, _IPV6_PREFIX = "44.77", "2a0e:4477:"
+_PREFIX, _LAN_PREFIX, _IPV6_PREFIX = "44.77", "192.168", "2a0e:4477:"
 HOME_LINK = PathProfile(delay_ms=20, up_mbit=20, down_mbit=100)
 
 
@@ -126,6 +126,10 @@ class Internet:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
+    def get_host(self, site: int) -> str:
+        """Return the address of the site's machine, which is private behind a router."""
+        return f"{_LAN_PREFIX}.{site}.2" if _ROUTERS[self._kinds[site]] else self.addresses[site]
+
     def command(self, site: int, arguments: Sequence[str]) -> list[str]:
         """Return the command that runs `arguments` on the site's machine."""
         return [*self._homes[site], *arguments]
@@ -157,7 +161,7 @@ class Internet:
         outer, routers = self._wan.command(site, ()), _ROUTERS[kind]
         _run(outer, f"ip route add default dev {DEVICE_NAME}")
         for depth, router in enumerate(routers, 1):
-            subnet = f"192.168.{site}" if depth == len(routers) else f"100.64.{site}"
+            subnet = f"{_LAN_PREFIX}.{site}" if depth == len(routers) else f"100.64.{site}"
             pid = self._hold_namespace()
             inner = ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
             _run(

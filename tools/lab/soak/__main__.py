@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from itertools import cycle, islice
 from pathlib import Path
 
 import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER
+from lab.nat.routers import Internet, Nat
 from lab.soak.attacks import AttackRotation
 from lab.soak.faults import FaultInjector, most_away
 from lab.soak.report import Gauge, Report, make_report, report_lines
@@ -33,6 +35,7 @@ from psyche_p2p.localnet.plan import Plan, make_run_config, require_tiers
 _TICK_S = 0.1
 _INTERRUPTED = 130
 _ENDLESS = 10**12
+_SITES = (Nat.PUBLIC, Nat.PRESERVING, Nat.PUBLIC, Nat.SYMMETRIC, Nat.PUBLIC, Nat.CGNAT)
 # Epochs of seconds: a dropped peer rejoins soon, and faults also hit epoch boundaries.
 _CHANGES = (
     f"run.total_tokens={_ENDLESS}",
@@ -211,6 +214,7 @@ class Soak:
     is_flag=True,
     help="Make the last peer Byzantine; it cycles through attacks.",
 )
+@click.option("--nat", is_flag=True, help="Put every second peer behind a NAT router. Needs root.")
 def soak(
     minutes: float,
     every_s: float,
@@ -227,6 +231,7 @@ def soak(
     keep: Path | None,
     program: tuple[str, ...],
     has_byzantine: bool,
+    nat: bool,
 ) -> int:
     """Train with real peers on this machine while injecting faults.
 
@@ -240,11 +245,13 @@ def soak(
       2    wrong options
       3    the configuration is wrong
       5    storage error
-      10   --wan, and this machine cannot; or no psyche-peer
+      10   --wan or --nat, and this machine cannot; or no psyche-peer
       11   something failed: the lines FAILED say what
       130  interrupted
     """
     stop_on_signals()
+    if nat and wan:
+        raise click.UsageError("--nat has home links of its own; leave out --wan")
     tiers = tiers or tuple(int(number % 3 == 2) for number in range(peers))
     plan = Plan(tiers, latecomers=joins, seed=seed, program=program)
     base = load_run_config(path)
@@ -256,7 +263,9 @@ def soak(
     config = make_run_config(base, plan, None, (*_CHANGES, fewest, *unaudited, *changes))
     limits = Limits(60 * minutes, every_s, stall_s, plan.peers + joins)
     programs = {plan.peers - 1: BYZANTINE_PEER} if has_byzantine else {}
-    with emulated_links(wan, limits.most_peers, seed) as links, work_folder(keep) as work:
+    sites = list(islice(cycle(_SITES), limits.most_peers))
+    setup = Internet(sites, seed=seed) if nat else emulated_links(wan, limits.most_peers, seed)
+    with setup as links, work_folder(keep) as work:
         click.echo(f"{plan.peers} peers, seed {seed}; in {work.path}")
         network = LocalNetwork(plan, config, work.path, links, programs)
         rotation = AttackRotation(network, limits.seconds) if has_byzantine else None

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+from lab.nat.routers import why_unavailable
 from lab.soak.attacks import ROTATION
 
 from tests.integration.lab.soak.test_soak import PEER, require_unharmed, soak
+
+REASON = why_unavailable()
 
 
 def test_network_survives_half_an_hour_of_faults_and_attacks(tmp_path: Path) -> None:
@@ -22,5 +26,12 @@ def test_network_survives_half_an_hour_of_faults_and_attacks(tmp_path: Path) -> 
 
 def test_network_survives_three_minutes_of_faults(tmp_path: Path) -> None:
     report = soak(tmp_path, 3, "--peers", "5", "--kill-every", "10", "--program", PEER)
+    require_unharmed(report)
+    assert any(fault["count"] for fault in report["faults"].values())
+
+
+@pytest.mark.skipif(bool(REASON), reason=REASON)
+def test_network_survives_faults_with_half_of_its_peers_behind_nat(tmp_path: Path) -> None:
+    report = soak(tmp_path, 3, "--peers", "6", "--nat", "--program", PEER)
     require_unharmed(report)
     assert any(fault["count"] for fault in report["faults"].values())
