@@ -41,7 +41,7 @@ from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.reputation import GradientSignSample, Reputation, RoundObservation
 
 _EXPERT = ".experts."
-_OUTER_MOMENTUM = 0.4
+OUTER_MOMENTUM = 0.4
 """Its limit for many local steps. After a single one, Muon's own momentum does as well."""
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 """Gains of the last steps before a reset, last step first: momentum is about to be lost."""
@@ -338,7 +338,7 @@ class SignMuon:
 
     def _compute_share(self, stretch: int) -> float:
         """Return 1 - mu: the fraction of the residual that a round publishes."""
-        return 1 - _OUTER_MOMENTUM * (1 - 1 / (self._config.local_steps * stretch))
+        return 1 - OUTER_MOMENTUM * (1 - 1 / (self._config.local_steps * stretch))
 
     def _compute_step_size(self, learning_rate: float, stretch: int) -> float:
         """Return what a sign stands for. H noisy steps go about sqrt(H) times as far as one."""

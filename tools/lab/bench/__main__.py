@@ -20,9 +20,10 @@ BENCHMARKS = {
     "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
+    "outer-step": "Held-out loss with other constants of the outer step.",
     "round": "Protocol overhead of a round.",
 }
-_MODULES = {"bulk": "transfer.bulk", "join": "transfer.join"}
+_MODULES = {"bulk": "transfer.bulk", "join": "transfer.join", "outer-step": "training.outer_step"}
 
 
 @click.group(
