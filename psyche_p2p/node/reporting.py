@@ -293,11 +293,11 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
         case events.RoundClosed():
             _progress_log.info("round closed", **_describe_round(event, history))
         case events.Evaluated() if event.tier == min(history.heldout):
-            fields = {"loss": round(event.loss, 3), "rounds": event.param_round}
+            fields = {"heldout_loss": round(event.loss, 3), "rounds": event.param_round}
             first = history.heldout[event.tier].first
             if first is not None and event.tokens and not first.tokens:
                 fields["before_training"] = round(first.loss, 3)
-            _log.info("held-out loss", **fields)
+            _log.info("evaluated", **fields)
         case events.DistillStatsMeasured():
             _progress_log.info("distillation stats", **asdict(event))
         case events.RootAgreed():

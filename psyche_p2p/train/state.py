@@ -87,6 +87,7 @@ class TrainingState:
     """The teacher model, if this peer is one of the run's named teachers."""
     sums: GradientSums | None = None
     """The gradients in host memory, with offload."""
+    is_compiled: bool = False
 
     @property
     def device(self) -> torch.device:
@@ -162,6 +163,7 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         base=base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, base),
         sums=enable_offload(model) if is_offloaded else None,
+        is_compiled=setup.compile,
     )
 
 

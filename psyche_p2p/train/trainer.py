@@ -69,6 +69,7 @@ from psyche_p2p.train.ipc.messages import (
     Trained,
 )
 from psyche_p2p.train.lora_base import save_adapters
+from psyche_p2p.train.sampling import generate_sample
 from psyche_p2p.train.speed import measure_speed, wait_for_devices
 from psyche_p2p.train.state import TrainingState, load_parameters, seal_parameters
 from psyche_p2p.train.targets_io import (
@@ -285,7 +286,9 @@ class Trainer:
         self._state.model.suffix_gate = self._gate_of(self._param_round)
         results = evaluate(self._state.model, batches, self._precision)
         return Evaluated(
-            tuple(result.tier for result in results), tuple(result.loss for result in results)
+            tuple(result.tier for result in results),
+            tuple(result.loss for result in results),
+            sample=generate_sample(self._state, command.generate_s) if command.generate_s else None,
         )
 
     def save(self, command: Save) -> Saved:

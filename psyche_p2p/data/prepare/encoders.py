@@ -236,17 +236,22 @@ def find_answer_end(path: Path) -> int | None:
 
 def load_tokenizer(path: Path) -> Any:
     """Load a `tokenizers.Tokenizer` with truncation and padding disabled."""
-    import tokenizers  # only commands that deal with text need it
-
     try:
         source = path.read_bytes()
     except (OSError, ValueError) as error:
         raise storage_error("cannot read the tokenizer", path, error) from error
+    return parse_tokenizer(source, str(path))
+
+
+def parse_tokenizer(source: bytes, name: str) -> Any:
+    """Parse the content of the tokenizer.json that errors call `name`."""
+    import tokenizers  # only commands that deal with text need it
+
     try:
         json.loads(source)
         tokenizer = tokenizers.Tokenizer.from_str(source.decode())
     except Exception as error:  # tokenizers raises plain Exception
-        cause = f"{str(path)!r} is not a tokenizer: {str(error)[:120]}"
+        cause = f"{name!r} is not a tokenizer: {str(error)[:120]}"
         raise DataError(cause, "give a model's tokenizer.json") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()

@@ -76,6 +76,8 @@ MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a s
 DEMAND_ROUNDS = 4
 _SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
 _DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
+_GENERATE_S, _GENERATE_EVERY_S = 3.0, 150.0  # text samples take at most 2% of the time
+_LAST_GENERATE_S = 15.0  # no round waits for the last one
 _KEPT_ROOTS = 64
 _RETRY_S = 1.0
 _ROLLOUT_CHECKS = 3
@@ -142,7 +144,7 @@ class TrainerScheduler:
         self._tier = snapshots.tier
         self._jobs: asyncio.Queue[Job] = asyncio.Queue()
         self._roots: dict[RoundIndex, Roots] = {}
-        self._next_snapshot_at = self._next_demand_at = 0.0
+        self._next_snapshot_at = self._next_demand_at = self._next_sample_at = 0.0
         self._is_fresh = True  # the trainer has the run's initial parameters
         self._diverged = False  # the local snapshots are suspect too
         self._applied = self._history.start_round
@@ -335,7 +337,7 @@ class TrainerScheduler:
         """
         is_behind = self._history.closed_count - self._applied > MAX_LAG_ROUNDS
         if is_last or (self._in_sync and not is_behind):
-            self._jobs.put_nowait(self._evaluate)
+            self._jobs.put_nowait(partial(self._evaluate, is_last=is_last))
 
     def evaluate_initial_weights(self) -> None:
         """Queue the evaluation that later ones are compared with, unless training has begun."""
@@ -345,16 +347,21 @@ class TrainerScheduler:
         if self._history.closed_count == self._history.start_round:
             await self._measure_heldout()
 
-    async def _evaluate(self) -> None:
-        await self._measure_heldout()
+    async def _evaluate(self, *, is_last: bool = False) -> None:
+        await self._measure_heldout(is_last=is_last)
         await self._save_checkpoint()
 
-    async def _measure_heldout(self) -> None:
+    async def _measure_heldout(self, *, is_last: bool = False) -> None:
+        generate_s, now = _LAST_GENERATE_S if is_last else 0.0, asyncio.get_running_loop().time()
+        if not is_last and now >= self._next_sample_at:
+            generate_s, self._next_sample_at = _GENERATE_S, now + _GENERATE_EVERY_S
         tokens = self._history.tokens_after(self._applied)
-        command = messages.Evaluate(self._checkpoints.measured_samples)
+        command = messages.Evaluate(self._checkpoints.measured_samples, generate_s)
         evaluated = await self._ask(command, messages.Evaluated)
         for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
             self._dispatch(events.Evaluated(self._applied, tier, loss, tokens))
+        if (sample := evaluated.sample) is not None:
+            self._dispatch(events.Sampled(self._applied, tokens, sample.prompt, sample.text))
 
     async def drain(self) -> None:
         """Wait until all queued jobs are done."""

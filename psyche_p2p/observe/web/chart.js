@@ -56,7 +56,7 @@ export function drawChart(holder, series, { formatX, units, formatY, isLog }) {
   }
   for (const { kind, points } of shown) {
     const group = svg("g", { class: kind });
-    group.append(svg("polyline", { points: points.map(([x, y]) => `${toX(x).toFixed(1)},${toY(y).toFixed(1)}`).join(" ") }));
+    group.append(svg("polyline", { class: points.length < 4 ? "sparse" : "", points: points.map(([x, y]) => `${toX(x).toFixed(1)},${toY(y).toFixed(1)}`).join(" ") }));
     if (points.length < 30) group.append(...points.map(([x, y]) => svg("circle", { cx: toX(x), cy: toY(y), r: 3 })));
     picture.append(group);
   }

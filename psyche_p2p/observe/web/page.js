@@ -134,7 +134,7 @@ function showMembers({ members, former, peers }) {
   const points = sum([...members, ...former], "points");
   const percent = (share) => `${Math.round(share * 100)}%`;
   byId("tiers").hidden = !hasTiers;
-  const rows = members.slice(0, MOST_ROWS).map((row) => [
+  const rows = members.toSorted((a, b) => b.points - a.points).slice(0, MOST_ROWS).map((row) => [
     peerName(row.peer),
     row.tier < 0 ? "witness" : hasTiers ? `tier ${row.tier}` : "trainer",
     row.device,

@@ -190,6 +190,8 @@ class Evaluate:
     """Compute the held-out loss at every tier that this trainer holds."""
 
     samples: int
+    generate_s: float = 0.0
+    """The time limit for also generating a text sample; 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,11 +338,20 @@ class Reexecuted:
 
 
 @dataclass(frozen=True, slots=True)
+class Sample:
+    """A prompt, and the model's continuation of it."""
+
+    prompt: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluated:
     """The response to `Evaluate`: the held-out loss in nats per token, by tier."""
 
     tiers: tuple[int, ...]
     losses: tuple[float, ...]
+    sample: Sample | None = None
 
 
 @dataclass(frozen=True, slots=True)

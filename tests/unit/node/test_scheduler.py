@@ -558,6 +558,23 @@ def test_final_weights_are_always_evaluated(tmp_path: Path) -> None:
     assert asked == [messages.Evaluate, messages.Save]
 
 
+def test_initial_weights_are_evaluated_only_before_the_first_round(tmp_path: Path) -> None:
+    for closed, expected in ((0, [messages.Evaluate]), (1, [messages.Apply])):
+        harness = Harness(tmp_path, closed=closed)
+        harness.scheduler.evaluate_initial_weights()
+        harness.work()
+        assert harness.command_types() == expected
+
+
+def test_evaluations_have_the_logs_tokens_and_rarely_a_sample(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, closed=3)
+    harness.work(Evaluate(is_last=False), Evaluate(is_last=False), Evaluate(is_last=True))
+    asked = [command for command in harness.commands if isinstance(command, messages.Evaluate)]
+    assert [command.generate_s for command in asked] == [3, 0, 15]
+    tokens = {event.tokens for event in harness.dispatched if isinstance(event, events.Evaluated)}
+    assert tokens == {harness.world.state.trained_tokens} != {0}
+
+
 def test_requested_snapshots_are_limited_to_a_share_of_the_time(
     tmp_path: Path,
 ) -> None:

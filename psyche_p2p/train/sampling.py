@@ -1,0 +1,115 @@
+"""Sample generations of the model in training, for the dashboard."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import numpy as np
+import torch
+
+from psyche_p2p.data.prepare.encoders import parse_tokenizer
+from psyche_p2p.data.samples import Samples, without_prediction
+from psyche_p2p.errors import PsycheError
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.nn.generation import Sampling, generate_tokens
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tokenizer_files import (
+    TOKENIZER_FILE,
+    read_eos_tokens,
+    read_tokenizer_files,
+)
+from psyche_p2p.train.ipc.messages import Sample
+from psyche_p2p.train.state import TrainingState
+
+BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
+_PROMPT_TOKENS, _MAX_PROMPT_TOKENS, _MIN_QUESTION_TOKENS = 16, 256, 4
+_NEW_TOKENS, _NEW_BYTES, _MAX_CHARACTERS = 64, 96, 2000
+_SAMPLING = Sampling(temperature=0.7)
+_UNCACHED_PARAMETERS = 20_000_000
+"""Below this size, importing transformers (5 s) takes longer than its KV cache saves."""
+_log = get_logger(__name__)
+
+
+class _OutOfTime(Exception):
+    """Stops a generation between two tokens."""
+
+
+def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
+    """Continue a prompt from the run's data with the working weights, for about `limit_s` at most.
+
+    Returns None for a model that has no text, that is compiled or split across devices, or that
+    cannot generate here: a sample is never worth a failed command.
+    """
+    if state.config.model.architecture == "custom" or state.is_compiled or state.sums is not None:
+        return None
+    try:
+        return _generate_sample(state, limit_s)
+    except (PsycheError, RuntimeError) as error:  # an invalid tokenizer, or too little memory
+        _log.warning("no text sample for the dashboard", cause=str(error))
+        return None
+
+
+def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
+    base = state.base
+    files = state.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
+    decode: Callable[[list[int]], str]
+    if state.config.data.provider == "builtin":
+        prompt, count, decode = list(BUILTIN_PROMPT.encode()), _NEW_BYTES, _decode_bytes
+    elif TOKENIZER_FILE in files:
+        prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_TOKENS
+        decode = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).decode
+    else:
+        return None
+    tokens: list[int] = []
+    times_s: list[float] = []
+
+    def on_token(token: int) -> None:
+        tokens.append(token)
+        times_s.append(time.monotonic())
+        if times_s[-1] - times_s[0] >= limit_s:
+            raise _OutOfTime
+
+    is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
+    generate = _generate_uncached if is_small else generate_tokens
+    with suppress(_OutOfTime), torch.no_grad(), state.precision.autocast(state.device):
+        generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
+    start = decode(prompt)  # decoded together, because a token's text depends on the one before
+    text = decode(prompt + tokens)[len(start) :]
+    return Sample(start[-_MAX_CHARACTERS:], text[:_MAX_CHARACTERS])
+
+
+def choose_prompt(sample_t: Samples) -> list[int]:
+    """Return a chat's tokens up to its first reply, or else the first few tokens of a sample."""
+    is_masked_t = sample_t < 0
+    replies = np.flatnonzero(is_masked_t[:-1] & ~is_masked_t[1:]) + 1
+    end = next((int(start) for start in replies if start >= _MIN_QUESTION_TOKENS), _PROMPT_TOKENS)
+    tokens_t = np.where(is_masked_t, without_prediction(sample_t), sample_t)
+    return [int(token) for token in tokens_t[:end][-_MAX_PROMPT_TOKENS:]]
+
+
+def _generate_uncached(
+    model: Transformer,
+    prompt: list[int],
+    sampling: Sampling,
+    count: int,
+    eos_ids: frozenset[int],
+    on_token: Callable[[int], None],
+) -> None:
+    generator, weight_vd = torch.Generator().manual_seed(sampling.seed), model.output_weight
+    tokens = list(prompt)
+    for _ in range(count):
+        context_1t = torch.tensor([tokens[-model.config.max_seq_len :]], device=weight_vd.device)
+        logits_v = (model.hidden(context_1t)[0, -1] @ weight_vd.T).float().cpu()
+        chances_v = (logits_v / sampling.temperature).softmax(dim=0)
+        tokens.append(int(torch.multinomial(chances_v, 1, generator=generator)))
+        if tokens[-1] in eos_ids:
+            return
+        on_token(tokens[-1])
+
+
+def _decode_bytes(tokens: list[int]) -> str:
+    return bytes(token for token in tokens if token < 256).decode(errors="replace")

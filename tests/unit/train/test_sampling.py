@@ -1,0 +1,72 @@
+"""Sample generations: their prompt, their time limit, and that they leave training unchanged."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.train import sampling
+from psyche_p2p.train.ipc.messages import Evaluate, Progress, Train
+from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
+from psyche_p2p.train.state import open_training_state
+from psyche_p2p.train.trainer import Trainer
+from tests.support.data.tokenizers_here import write_tokenizer
+from tests.support.model.pretrained_models import make_pretrained_run
+from tests.support.train.teams import make_setup
+
+UNLIMITED_S = 1e6
+TRAIN = Train(0, 0, 0, 5, learning_rate_to_bits(0.01))
+
+
+@pytest.fixture(scope="module")
+def nano() -> RunConfig:
+    return load_run_config(Path("nano"))
+
+
+def test_prompt_is_a_chats_question_or_the_start_of_a_text() -> None:
+    tokens = np.arange(1, 41)
+    chat = np.where((tokens < 21) | (tokens > 30), ~tokens, tokens)
+    assert choose_prompt(chat) == [*range(1, 21)]
+    assert choose_prompt(tokens) == [*range(1, 17)]
+
+
+def test_generation_stops_at_its_time_limit(tmp_path: Path, nano: RunConfig) -> None:
+    state = open_training_state(make_setup(tmp_path, nano, 1))
+    sample = generate_sample(state, 0.0)
+    assert sample is not None
+    assert (sample.prompt, len(sample.text)) == (BUILTIN_PROMPT, 1)
+    assert generate_sample(replace(state, is_compiled=True), UNLIMITED_S) is None
+
+
+def test_progress_is_reported_after_every_micro_batch(tmp_path: Path, nano: RunConfig) -> None:
+    reports: list[object] = []
+    state = open_training_state(make_setup(tmp_path, nano, 2, micro_batch=2))
+    Trainer(state, reports.append).train(TRAIN)
+    assert reports == [Progress(0, done, 5) for done in (2, 4, 5)]
+
+
+@pytest.mark.parametrize(("family", "lora"), [("llama", 0), ("qwen3", 4)])
+def test_cached_generation_leaves_the_next_update_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, lora: int
+) -> None:
+    """An auditor re-executes the round without generating."""
+    monkeypatch.setattr(sampling, "_UNCACHED_PARAMETERS", 0)
+    config = make_pretrained_run(tmp_path, family, lora=lora)
+    start = {"base": tmp_path / "known"} if lora else {"checkpoint": tmp_path / "run/checkpoint"}
+    places = {key: str(path) for key, path in start.items()}
+    setup = make_setup(tmp_path, config, 0, data_dir=str(tmp_path / "tokens"), **places)
+    states = [open_training_state(setup) for _ in range(2)]
+    writer, auditor = (Trainer(state, lambda _: None) for state in states)
+    assert writer.evaluate(Evaluate(1, UNLIMITED_S)).sample is None, "the tokenizer is invalid"
+    tokenizer = write_tokenizer(tmp_path / "known" / "tokenizer.json")
+    states[0].tokenizer_files[tokenizer.name] = tokenizer.read_bytes()
+    sample = writer.evaluate(Evaluate(1, UNLIMITED_S)).sample
+    assert sample is not None
+    assert sample.prompt
+    assert sample.text
+    assert writer.train(TRAIN).blob == auditor.train(TRAIN).blob
