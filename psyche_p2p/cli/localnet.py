@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -21,20 +22,25 @@ from psyche_p2p.cli.localnet_options import (
     work_folder,
 )
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.files import storage_error
 from psyche_p2p.localnet.display import make_display
 from psyche_p2p.localnet.network import LocalNetwork, Supervisor
-from psyche_p2p.localnet.outcome import summary_lines
+from psyche_p2p.localnet.outcome import describe_learning, summary_lines
 from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, require_tiers
 from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
+_TRIAL_PROMPT = "def __init__(self, "
+_DEMO_EVERY_ROUNDS = 50
+"""The interval of held-out evaluations in the default run, so that it has a curve to watch."""
 
 
-@click.command(epilog="Example: psyche-peer localnet --tiers 0,1,1 --config nano --headless")
+@click.command(
+    epilog="Example: psyche-peer localnet --tiers 0,1,1 --config small --exit-after-steps 50"
+)
 @click.option(
     "--tiers",
     default="0,1,1",
@@ -42,7 +48,7 @@ _MODEL = "localnet-model"
     callback=parse_tiers,
     help="The trainers to start, as a comma-separated list of their tiers.",
 )
-@config_option("small")
+@config_option("nano")
 @click.option(
     "--witnesses",
     type=click.IntRange(0, 64),
@@ -140,9 +146,11 @@ def localnet(
     require_tiers(plan.tiers, base)
     if exit_after_steps is None and plan.exit_after_s is None:
         exit_after_steps = DEFAULT_ROUNDS
+        every = base.checkpoint.every_rounds or _DEMO_EVERY_ROUNDS
+        changes = (f"checkpoint.every_rounds={every}", *changes)
     config = make_run_config(base, plan, exit_after_steps, changes)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
-        click.echo(f"run {config.run.name}, id {run_id(config).hex()}, seed {plan.seed}")
+        click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
         tiers = ", ".join(map(str, plan.tiers))
         click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")
         display = make_display(headless, config.run.total_tokens)
@@ -155,8 +163,9 @@ def localnet(
         model = None if outcome.problems else _find_model(network.peers)
         if model is not None and keep is None:
             model = _keep_model(model, work.path / "former-model")
-    trial = [] if model is None else _describe_trial(model)
-    return conclude(outcome, [*summary_lines(outcome), *trial], json_path)
+    learned = [] if outcome.problems else describe_learning(network.peers, config.model)
+    trial = [] if model is None else _describe_trial(model, config)
+    return conclude(outcome, [*summary_lines(outcome), *learned, *trial], json_path)
 
 
 def _find_model(peers: Sequence[Peer]) -> Path | None:
@@ -184,11 +193,14 @@ def _keep_model(checkpoint: Path, former: Path) -> Path | None:
         return None
 
 
-def _describe_trial(model: Path) -> Iterator[str]:
+def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
     from psyche_p2p.node.reporting import format_generate_command  # slow to import
 
     yield f"model           {model}"
-    yield f"try it          {format_generate_command(model)}"
+    command = format_generate_command(model)
+    if config.data.provider == "builtin":
+        command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", _TRIAL_PROMPT])
+    yield f"try it          {command}"
 
 
 def _synergy(**rounds: int | None) -> tuple[str, ...]:

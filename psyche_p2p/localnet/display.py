@@ -12,7 +12,6 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from psyche_p2p.ids import short_id
 from psyche_p2p.localnet.peer import Peer
 
 _LINE_EVERY_S = 3.0
@@ -59,7 +58,9 @@ class LiveTable:
 
     def __init__(self, stream: TextIO, total_tokens: int) -> None:
         self._total_tokens = total_tokens
-        self._live = Live(console=Console(file=stream), auto_refresh=False)
+        self._live = Live(
+            console=Console(file=stream), auto_refresh=False, transient=stream.isatty()
+        )
         self._next_s = 0.0
 
     def show(self, peers: Sequence[Peer], seconds: float) -> None:
@@ -125,7 +126,7 @@ def _row(peer: Peer) -> tuple[str, ...]:
     tally = peer.tally
     roots = tally.roots.get(tally.param_round) if tally.param_round is not None else None
     return (
-        short_id(tally.peer),
+        peer.name,
         str(tally.tier) if tally.role == "trainer" else "witness",
         _state(peer),
         _known(tally.last_round),
@@ -140,7 +141,7 @@ def _row(peer: Peer) -> tuple[str, ...]:
 
 def _state(peer: Peer) -> str:
     if not peer.is_up:
-        return "-" if peer.exit_code is None else f"exit code {peer.exit_code}"
+        return "-" if peer.exit_code is None else f"exit {peer.exit_code}"
     return peer.tally.phase or ("joining" if peer.tally.addresses else "starting")
 
 

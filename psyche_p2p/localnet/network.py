@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Protocol
 
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import LocalError
+from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.identity import save_key
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.ids import PeerId
 from psyche_p2p.localnet.display import Display, Lines, laggards
 from psyche_p2p.localnet.outcome import Outcome, evaluate_run
 from psyche_p2p.localnet.peer import Peer, Tally, end_all
@@ -23,6 +23,8 @@ KEY_FILE = "peer.key"
 RUN_FILE = "run.toml"
 _LOOPBACK = "127.0.0.1"
 _TICK_S = 0.1
+_STRANDED_S = 5.0
+"""The time that a restarted peer gets to finish alone, after all others have."""
 
 
 class Namespaces(Protocol):
@@ -101,6 +103,7 @@ class LocalNetwork:
         host = _LOOPBACK if self._wan is None else self._wan.get_host(peer.number)
         argv = ["--home", str(peer.home), "--listen", f"{host}:0"]
         argv += ["--events", str(peer.events_path), "--dashboard-port", "off", "--yes"]
+        argv += ["--name", peer.name]
         others = [other for other in self.peers if other is not peer and other.is_up]
         known = [address for other in others for address in other.tally.addresses]
         if peer.number > 0:
@@ -139,6 +142,9 @@ class Supervisor:
         self._problems: list[str] = []
         self._began_s = self._progressed_s = self._next_kill_s = 0.0
         self._progress: tuple[int, ...] = ()
+        self._victim: Peer | None = None
+        """The peer that was killed last."""
+        self._killed_s = self._others_ended_s = 0.0
 
     def run(self, tokens_wanted: int) -> Outcome:
         """Run the network until it finishes or is interrupted, and evaluate it."""
@@ -166,28 +172,49 @@ class Supervisor:
         limit_s = self._plan.exit_after_s
         if limit_s is not None and time.monotonic() - self._began_s >= limit_s:
             return True
-        return all(peer.exit_code == 0 for peer in self._network.peers)
+        return all(peer.exit_code == 0 or peer.is_stranded for peer in self._network.peers)
 
     def _poll(self) -> None:
-        for peer in self._network.peers:
-            if peer.update():
-                self._on_end(peer)
+        ended = [peer for peer in self._network.peers if peer.update()]
+        for peer in ended:  # once the others' events are read too
+            self._on_end(peer)
         if self._network.peers[0].tally.addresses:
             for peer in self._network.peers:
                 if not peer.is_up and peer.exit_code is None:
                     self._network.start(peer)
         self._check_progress()
         self._kill_one_if_due()
+        self._release_victim()
         self._display.show(self._network.peers, time.monotonic() - self._began_s)
 
     def _on_end(self, peer: Peer) -> None:
-        if peer.exit_code != 0:
+        if peer.exit_code == ExitCode.NETWORK and self._has_missed_the_end(peer):
+            peer.is_stranded = True
+        elif peer.exit_code != 0:
             last_line = peer.last_log_line()
             self._problems.append(
                 f"peer {peer.number} ended with exit code {peer.exit_code}: {last_line}"
             )
         elif peer.tally.finished_at is None:
             self._problems.append(f"peer {peer.number} ended before the run was finished")
+
+    def _has_missed_the_end(self, peer: Peer) -> bool:
+        """Return whether all others have finished, within the time that a killed peer may need."""
+        others = (other for other in self._network.peers if other is not peer)
+        ends = {other.tally.finished_at for other in others}
+        is_recent = time.monotonic() - self._killed_s < self._plan.give_up_after_s
+        is_late = peer is self._victim and peer.tally.finished_at is None
+        return is_late and is_recent and bool(ends) and None not in ends
+
+    def _release_victim(self) -> None:
+        """End a restarted peer that has no other peer left to catch up from."""
+        victim, now_s = self._victim, time.monotonic()
+        if [peer for peer in self._network.peers if peer.is_up] != [victim]:
+            self._others_ended_s = now_s
+        elif victim and now_s - self._others_ended_s >= _STRANDED_S:
+            victim.is_stranded = self._has_missed_the_end(victim)
+            if victim.is_stranded:
+                victim.kill()
 
     def _check_progress(self) -> None:
         """Record a problem if the run has stalled for `give_up_after_s`."""
@@ -220,7 +247,8 @@ class Supervisor:
             return
         self._next_kill_s = now_s + every_s
         peer = self._random.choice(self._network.peers)
-        self._display.print_line(f"killing peer {peer.number} ({short_id(peer.tally.peer)})")
+        self._display.print_line(f"killing {peer.name}")
+        self._victim, self._killed_s = peer, now_s
         peer.kill()
         peer.kills += 1
         self._network.start(peer)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import islice
 from math import isfinite
 from statistics import fmean
 from typing import Any
 
+from psyche_p2p.config import ModelConfig
 from psyche_p2p.events import (
     Audited,
     Diverged,
@@ -18,14 +21,18 @@ from psyche_p2p.events import (
     PeerFaulted,
     Restarted,
     Resynced,
+    Sampled,
     UpdateExcluded,
 )
-from psyche_p2p.ids import short_id
+from psyche_p2p.ids import Tier, short_id
 from psyche_p2p.localnet.peer import Peer, Tally
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.text import make_printable
 
 _MOST_SHOWN = 3
 _ROOT_DIGITS = 12
 _LOSS_WINDOW = 8
+_SAMPLE_LINES, _SAMPLE_WIDTH, _PROMPT_WIDTH = 8, 76, 56
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +184,8 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "tier": tally.tier,
         "role": tally.role,
         "rounds_trained": len(tally.losses),
+        "accepted_tokens": tally.accepted_tokens,
+        "stranded": peer.is_stranded,
         "exit_code": peer.exit_code,
         "sent_bytes": tally.sent_bytes,
         "received_bytes": tally.received_bytes,
@@ -238,12 +247,46 @@ def summary_lines(outcome: Outcome) -> Iterator[str]:
         yield f"sent            {outcome.bytes_per_peer_round / 1e3:.1f} kB a peer and round"
     if outcome.training_share is not None:
         yield f"training share  {outcome.training_share:.1%} of the time in TRAIN"
-    for peer in outcome.peers:
+    for number, peer in enumerate(outcome.peers):
         where = f"tier {peer['tier']}" if peer["role"] == "trainer" else "witness"
-        did = f"{peer['rounds_trained']} batches trained, exit code {peer['exit_code']}"
-        yield f"peer {short_id(peer['id'])}   {where}, {did}"
+        end = f"exit code {peer['exit_code']}"
+        end = "still restarting when the others finished" if peer["stranded"] else end
+        yield f"peer {number:<11}{where}, {peer['rounds_trained']} batches trained, {end}"
     for name, events in outcome.events.items():
         if events:
             yield f"{name:15} {sum(event.get('count', 1) for event in events)}"
     for problem in outcome.problems:
         yield f"FAILED          {problem}"
+
+
+def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
+    """Describe what the sub-models contributed, and the largest model before and after training."""
+    tallies = [peer.tally for peer in peers if peer.tally.role == "trainer"]
+    largest = min(tallies, key=lambda tally: tally.tier)
+    total, lines = sum(tally.accepted_tokens for tally in tallies), []
+    for tier in sorted({tally.tier for tally in tallies} - {largest.tier}) if total else ():
+        share = sum(tally.accepted_tokens for tally in tallies if tally.tier == tier) / total
+        size = count_parameters(model, Tier(tier)) / count_parameters(model)
+        lines.append(
+            f"small peers     tier {tier} has {size:.0%} of the weights, "
+            f"and trained {share:.0%} of the tokens"
+        )
+    evaluations = (event for event in largest.noted if isinstance(event, Evaluated))
+    losses = {event.param_round: event.loss for event in evaluations if event.tier == largest.tier}
+    samples = [event for event in largest.noted if isinstance(event, Sampled)]
+    if samples:
+        lines.append(f"prompt          {make_printable(repr(samples[0].prompt[-_PROMPT_WIDTH:]))}")
+    for sample in samples[:1] + samples[1:][-1:]:
+        when = f"after {sample.param_round} rounds" if sample.tokens else "before training"
+        loss = losses[sample.param_round]
+        lines += ["", f"{when} (held-out loss {loss:.2f}):"]
+        lines += [
+            f"  | {part}" for part in islice(_wrap(sample.prompt + sample.text), _SAMPLE_LINES)
+        ]
+    return [*lines, ""]
+
+
+def _wrap(text: str) -> Iterator[str]:
+    """Yield the non-empty lines of generated text, which may hold any character, wrapped."""
+    for line in text.expandtabs(4).split("\n"):
+        yield from textwrap.wrap(make_printable(line), _SAMPLE_WIDTH)

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.errors import ExitCode, ResourceError
 from psyche_p2p.events import (
     Applied,
     Event,
@@ -68,6 +68,8 @@ class Tally:
     """The tokens that the run has trained on."""
     param_round: int | None = None
     losses: dict[int, float] = field(default_factory=dict)
+    batch_tokens: dict[int, int] = field(default_factory=dict)
+    """The size of its batch in each round that it trained."""
     tokens_per_s: float = 0.0
     training_s: float = 0.0
     train_phase_ms: int = 0
@@ -90,6 +92,12 @@ class Tally:
     @property
     def received_bytes(self) -> int:
         return self._earlier_bytes[1] + self._current_bytes[1]
+
+    @property
+    def accepted_tokens(self) -> int:
+        """The tokens of its updates that the run accepted."""
+        batches = self.batch_tokens.items()
+        return sum(size for number, size in batches if self.peer in self.accepted.get(number, ()))
 
     @property
     def training_share(self) -> float | None:
@@ -147,7 +155,7 @@ class Tally:
         self.roots[number], self.param_round = roots, number
 
     def _on_trained(self, event: Trained) -> None:
-        self.losses[event.round] = event.loss
+        self.losses[event.round], self.batch_tokens[event.round] = event.loss, event.tokens
         self.training_s += event.seconds
         self.tokens_per_s = event.tokens / event.seconds if event.seconds > 0 else 0.0
 
@@ -170,8 +178,14 @@ class Peer:
         """The exit code of the last process that was not killed by the supervisor."""
         self.is_up = False
         self.kills = 0
+        self.is_stranded = False
+        """True if it was killed so late that the others had left before it caught up."""
         self._tail = EventTail(self.events_path)
         self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def name(self) -> str:
+        return f"peer {self.number}"
 
     @property
     def pid(self) -> int:
@@ -221,8 +235,9 @@ class Peer:
         self._tail.close()
 
     def error_lines(self) -> list[str]:
-        """Return the error lines of its log."""
-        return find_error_lines(self.log_path)
+        """Return the error lines of its log, without a stranded peer's failure to connect."""
+        lines = find_error_lines(self.log_path)
+        return lines[:-1] if self.is_stranded and self.exit_code == ExitCode.NETWORK else lines
 
     def last_log_line(self) -> str:
         """Return the last non-empty line of its log."""

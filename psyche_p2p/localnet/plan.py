@@ -18,7 +18,7 @@ from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
 
-DEFAULT_ROUNDS = 100
+DEFAULT_ROUNDS = 300
 PSYCHE_PEER = (sys.executable, "-m", "psyche_p2p.cli")
 _SOURCE = "this network's configuration"
 _MAX_NAME = 64

@@ -88,6 +88,7 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
         (0, "trainer", 20, 0), (1, "trainer", 20, 0), (1, "trainer", 20, 0), (0, "witness", 0, 0),
     ]  # fmt: skip
     assert not any(outcome["events"].values())
+    assert "tier 1 has 65% of the weights, and trained 67% of the tokens" in result.stdout
     assert sorted(path.name for path in tmp_path.iterdir()) == ["localnet-model", "out.json"]
 
 
@@ -189,6 +190,17 @@ def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int)
     assert (outcome["rounds"], outcome["roots_equal"]) == (20, True)
     address = options(launches(tmp_path / "w" / f"peer{victim}")[1]["argv"])["--bootstrap"]
     assert not address.endswith(identity_of(seed, victim).peer_id)  # of another one, that lives
+
+
+@pytest.mark.parametrize("fate", ["restart_hangs", "restart_finds_no_peer"])
+def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fate: str) -> None:
+    held = {str(number): {"hold_at": 8, "until_launches": 4, fate: True} for number in range(3)}
+    arguments = ["--exit-after-steps", "10", "--kill-every", "0.2"]
+    result, outcome = localnet(tmp_path, *arguments, misfortunes=held)
+    assert result.returncode == 0, result.stdout + result.stderr
+    (kill,) = outcome["events"]["kills"]
+    assert [peer["id"] for peer in outcome["peers"] if peer["stranded"]] == [kill["by"]]
+    assert "still restarting when the others finished" in result.stdout
 
 
 def test_time_limit_is_not_a_failure(tmp_path: Path) -> None:

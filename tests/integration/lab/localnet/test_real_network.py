@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -26,6 +27,7 @@ def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
         command, env=here, capture_output=True, text=True, timeout=600, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    (folder / "output").write_text(done.stdout)
     summary: dict[str, Any] = json.loads(result.read_text())
     return summary
 
@@ -44,6 +46,9 @@ def require_good(summary: dict[str, Any]) -> None:
 def test_two_tiers_a_teacher_and_a_witness(tmp_path: Path) -> None:
     shape = ["--tiers", "0,1", "--witnesses", "1", "--set", "distillation.enabled=true"]
     summary = run_localnet(tmp_path, *shape, rounds=16)
+    story = r"before training \(held-out loss 5\..*\| def parse.*after 16 rounds .*\| def parse"
+    assert re.search(story, (tmp_path / "output").read_text(), re.DOTALL)
+    assert sum(peer["accepted_tokens"] for peer in summary["peers"]) == summary["tokens"]
     require_good(summary)
     assert summary["tokens"] == 16 * 12 * 128
     kept = open_checkpoint(tmp_path / "localnet-model").manifest

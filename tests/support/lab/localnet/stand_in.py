@@ -54,8 +54,15 @@ def main() -> int:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     with (home / "launches").open("a") as file:
         file.write(json.dumps({"argv": sys.argv[1:], "pid": os.getpid()}) + "\n")
-    if "never_start" in misfortunes:
+    is_restart = Path(options["--events"]).exists()
+    if "never_start" in misfortunes or (is_restart and "restart_hangs" in misfortunes):
         signal.pause()
+    if is_restart and "restart_finds_no_peer" in misfortunes:
+        others = [path for path in home.parent.glob("peer*/events.jsonl") if path.parent != home]
+        while not all(b'"stopped"' in path.read_bytes() for path in others):
+            threading.Event().wait(_ROUND_S)
+        sys.stderr.write("error: no bootstrap peer answers; check the address\n")
+        return 6
     with EventLog.open(Path(options["--events"])) as log:
         peer = StandIn(home, log, int(options.get("--tier", "0")), misfortunes)
         try:
