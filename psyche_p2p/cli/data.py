@@ -158,11 +158,11 @@ def prepare_data(
     again: bool,
     as_json: bool,
 ) -> None:
-    """Tokenize IN...: text, .jsonl or .parquet files, or directories of these.
+    """Tokenize IN...: text, JSON, CSV, parquet, PDF or docx files, or directories of these.
 
-    IN can also be a URL such as hf://datasets/OWNER/NAME, and files can be compressed. Chats (lists
-    of messages with role and content) are rendered with the chat template beside the tokenizer, and
-    get a completion-only loss mask.
+    IN can also be an hf://datasets/, s3:// or gs:// URL, and files can be compressed. Chats (lists
+    of messages, ShareGPT, or questions and answers) are rendered with the chat template beside the
+    tokenizer, and get a completion-only loss mask. Every skipped file is named.
 
     After an interruption or a crash, the same command resumes and gives identical output. Use OUT
     as a peer's --data-dir, or put it on a web server for data.provider = http.

@@ -17,7 +17,12 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.documents import find_sources
-from psyche_p2p.data.prepare.encoders import find_answer_end, find_bos_token, load_encoder
+from psyche_p2p.data.prepare.encoders import (
+    find_answer_end,
+    find_bos_token,
+    load_encoder,
+    render_sample,
+)
 from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Plan, plan_preparation, prepare
 from psyche_p2p.data.samples import SampleSource, without_prediction
 from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
@@ -293,6 +298,7 @@ def _draft_from_data(
             bos_token_id=0 if plan.has_chats else find_bos_token(path),  # templates add their own
         )
         config, samples = _pin_data(defaults, out / TOKENS_FOLDER, progress)
+        progress.on_message(render_sample(path, samples.train_samples(BatchInterval(0, 1))[0]))
         if rank is not None:
             config = _make_lora_config(config, base, samples, rank, progress)
             config = with_changes(with_lora_learning_rate(config), changes)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 Tracker = AbstractContextManager[Callable[[int], None]]
 """A context that spans one task and yields the function that receives its progress."""
-_MAX_LISTED_FILES = 5
 
 
 def _ignore(_value: object) -> None:
@@ -34,12 +33,13 @@ class Progress:
     on_step: Callable[[str], None] = _ignore
     """Receives the name of each step as it begins."""
 
-    def report_skipped(self, names: Sequence[str]) -> None:
-        """Report the input files that were skipped because they hold no training text."""
-        if names:
-            more = ", ..." if len(names) > _MAX_LISTED_FILES else ""
-            listed = ", ".join(names[:_MAX_LISTED_FILES]) + more
-            self.on_message(f"skipped {len(names)} files that are not training text: {listed}")
+    def report_skipped(self, reasons: Mapping[str, str]) -> None:
+        """Name every skipped input file, in one line for each reason."""
+        names: dict[str, list[str]] = {}
+        for name, reason in reasons.items():
+            names.setdefault(reason, []).append(name)
+        for reason, alike in names.items():
+            self.on_message(f"skipped {', '.join(alike)}: {reason}")
 
 
 SILENT = Progress()

@@ -1,4 +1,4 @@
-"""Resumable reading of text, JSON lines and parquet files in pieces.
+"""Resumable reading of text, JSON, CSV, parquet, PDF and Word files in pieces.
 
 A piece ends at a line break where possible. Its boundaries depend only on the input, not on when
 reading was interrupted, so the same files always give the same pieces and tokens. A chat is one
@@ -6,38 +6,59 @@ piece, rendered later by the model's chat template. Question-and-answer records 
 keys are chats too.
 
 Files may be compressed, and may be local or at any `fsspec` URL: `hf://datasets/OWNER/NAME` is a
-dataset on the Hugging Face hub.
+dataset on the Hugging Face hub. Only a command's arguments lead here, never a run's configuration.
 """
 
 from __future__ import annotations
 
+import io
 import json
+import lzma
 import re
+import zlib
+from codecs import BOM_UTF8
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import cache
+from gzip import BadGzipFile
 from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, NamedTuple
+from zipfile import BadZipFile
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import infer_compression
 
 from psyche_p2p.data.parquet import parquet_errors
+from psyche_p2p.data.prepare.formats import (
+    MAX_RECORD_BYTES,
+    UTF8,
+    InputError,
+    detect_encoding,
+    extract_docx,
+    extract_pdf,
+    read_json_values,
+    read_table,
+)
 from psyche_p2p.errors import DataError, PsycheError, require_library
 from psyche_p2p.files import storage_error
+from psyche_p2p.log import get_logger
+from psyche_p2p.text import make_printable
 
 PIECE_BYTES = 64 << 10
 _MAX_PIECE_BYTES = 1 << 20
-_MAX_LINE_BYTES = 1 << 30
+_SNIFFED_BYTES = 4 << 20
 _ROWS_AT_ONCE = 256
-_JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
-_TEXT_SUFFIXES = (".txt", ".text", ".md")
-_PARQUET_SUFFIX = ".parquet"
-_NO_TEXT = (".csv", ".tsv", ".pdf", ".epub", ".docx", ".zip", ".tar", ".arrow")
-_ENDINGS = (*_TEXT_SUFFIXES, ".jsonl", ".ndjson", _PARQUET_SUFFIX)
-"""Suffixes read from a directory. A .json file there is more often settings than JSON lines."""
+_JSON_LINES, _PARQUET = (".jsonl", ".ndjson"), ".parquet"
+_RECORD_READERS = {".json": read_json_values, ".csv": read_table, ".tsv": read_table}
+_EXTRACTORS = {".pdf": extract_pdf, ".docx": extract_docx}
+_NO_TEXT = (".doc", ".odt", ".rtf", ".xls", ".xlsx", ".epub", ".zip", ".tar", ".arrow")
+_ENDINGS = (".txt", ".text", ".md", *_JSON_LINES, *_RECORD_READERS, _PARQUET, *_EXTRACTORS)
+"""Suffixes read from a directory. A file that is named by itself is text unless it is one of these
+or of `_NO_TEXT`.
+"""
 TEXT_FIELD, _CHAT_FIELD = "text", "messages"
 _SHAREGPT_FIELD = "conversations"
 _PAIRS = (
@@ -46,23 +67,31 @@ _PAIRS = (
     ("prompt", "completion"),
     ("prompt", "response"),
     ("question", "answer"),
+    ("question", "response"),
+    ("input", "output"),
 )
 """Keys of a question and its answer."""
 _CONTEXT_KEYS = ("input", "context")
 """Keys of the optional context of an `instruction`."""
-_SPEAKERS = {"human": "user", "gpt": "assistant"}
+_SYSTEM_KEYS = ("system", "system_prompt")
+_SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
 _NO_FIELD = (
-    "say which key holds the text (data prepare --field), or write lines like "
-    '{"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}'
+    "name it `text`, or `question` and `answer` for chats, or choose it with data prepare --field"
 )
+_STORES = {
+    "s3": ("s3", "set AWS_PROFILE or the AWS keys, or FSSPEC_S3_ANON=1 for a public bucket"),
+    "gs": ("gcs", "run `gcloud auth application-default login` with an account that may read it"),
+}
+"""For each kind of object store: the extra that reads it, and how to get access."""
 _DESCRIPTION = "readme.md"
 _TRAINING = re.compile(r"\btrain\b", re.IGNORECASE)
 _OTHER_SPLIT = re.compile(r"\b(test|val|valid|validation|dev|eval)\b", re.IGNORECASE)
 """Names of evaluation splits, which are skipped if there is a `train` split."""
+_log = get_logger(__name__)
 
 
 class Cursor(NamedTuple):
-    """A resume position: an input file, and a byte offset in it (for parquet, a row)."""
+    """A resume position: an input file, and an offset in its text (for parquet, a row)."""
 
     input: int
     position: int
@@ -92,11 +121,15 @@ class Source:
 
     @property
     def name(self) -> str:
-        return PurePosixPath(self.path).name
+        return make_printable(PurePosixPath(self.path).name)
 
     @property
     def suffix(self) -> str:
         return _suffix_of(self.path)
+
+    @property
+    def is_local(self) -> bool:
+        return isinstance(self.files, LocalFileSystem)
 
     def open(self) -> BinaryIO:
         """Open the file, decompressing it if needed."""
@@ -105,50 +138,56 @@ class Source:
 
 
 class SourceListing(NamedTuple):
-    """The input files to read, and the names of the skipped files."""
+    """The input files to read, and the reason why each other file is skipped."""
 
     sources: list[Source]
-    left_out: list[str]
+    left_out: dict[str, str]
 
 
-def find_sources(places: Sequence[str | Path], endings: Sequence[str] = _ENDINGS) -> SourceListing:
-    """List the given files, and those below the given directories in byte order of name.
+def find_sources(
+    places: Sequence[str | Path], field: str = TEXT_FIELD, endings: Sequence[str] = _ENDINGS
+) -> SourceListing:
+    """List the given files, and the usable ones below the given directories in byte order of name.
 
-    A dataset's README is skipped, and so are its evaluation splits if it has a training split.
+    In a directory, a file is skipped if its beginning has no `field` (unless that is empty) or
+    cannot be read. So are a dataset's README, and its evaluation splits if it has a training split.
     """
-    sources: list[Source] = []
-    left_out: list[str] = []
-    for place in places:
-        is_folder, files = (_find_remote if "://" in str(place) else _find_local)(str(place))
-        if not is_folder and files[0].suffix in _NO_TEXT:
-            cure = "convert it to text, JSON lines or parquet"
+    listing = SourceListing([], {})
+    for place in map(str, places):
+        folder, files = (_find_remote if "://" in place else _find_local)(place)
+        if not folder and files[0].suffix in _NO_TEXT:
+            cure = f"convert it to one of {' '.join(_ENDINGS)}"
             raise DataError(f"{files[0].name} cannot be read as text", cure)
-        chosen = _choose(files, endings) if is_folder else files
-        if not chosen:
+        reasons = _find_unwanted(files, endings) if folder else {}
+        wanted = [source for source in files if source not in reasons]
+        if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}"
-            raise DataError(f"{str(place)!r} holds no text", cure)
-        sources += chosen
-        left_out += [source.name for source in files if source not in chosen]
-    return SourceListing(sources, left_out)
+            raise DataError(f"{place!r} holds no text", cure)
+        reasons |= _find_unusable(wanted, field) if folder and field else {}
+        listing.sources.extend(source for source in wanted if source not in reasons)
+        for source in filter(reasons.__contains__, files):
+            name = make_printable(source.path.removeprefix(folder))
+            listing.left_out[name] = reasons[source]
+    return listing
 
 
 def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterator[Piece]:
-    """Yield all pieces from a cursor on; `field` is the JSON key or parquet column of the text.
+    """Yield all pieces from a cursor on; `field` is the key or column of the text.
 
     A record without the default field may be a chat, with `messages`.
     """
     for number in range(start.input, len(sources)):
-        position = start.position if number == start.input else 0
         source = sources[number]
+        cursor = Cursor(number, start.position if number == start.input else 0)
         with _reading(source), source.open() as file:
-            if source.suffix == _PARQUET_SUFFIX:
-                yield from _parquet_pieces(file, source.name, Cursor(number, position), field)
-                continue
-            file.seek(position)
-            if source.suffix in _JSON_SUFFIXES:
-                yield from _json_pieces(file, source.name, number, field)
+            if source.suffix == _PARQUET:
+                yield from _parquet_pieces(file, source.name, cursor, field)
+            elif source.suffix in _RECORD_READERS:
+                yield from _record_pieces(_as_utf8(source, file), source, cursor, field)
+            elif source.suffix in _JSON_LINES:
+                yield from _json_pieces(_as_utf8(source, file), source.name, cursor, field)
             else:
-                yield from _text_pieces(file, number)
+                yield from _text_pieces(_as_utf8(source, file), cursor)
 
 
 def holds_chats(sources: Sequence[Source], field: str) -> bool:
@@ -166,8 +205,8 @@ def split_text(data: bytes) -> Iterator[bytes]:
     yield data[start:]
 
 
-def _find_local(place: str) -> tuple[bool, list[Source]]:
-    """Return whether a local path is a directory, and the files at or below it."""
+def _find_local(place: str) -> tuple[str, list[Source]]:
+    """Return a local path with a slash if it is a directory, else '', and the files there."""
     path = Path(place)
     try:
         is_folder = path.is_dir()
@@ -176,7 +215,7 @@ def _find_local(place: str) -> tuple[bool, list[Source]]:
     except (OSError, ValueError) as error:
         raise storage_error("cannot read", path, error) from error
     here = LocalFileSystem()
-    return is_folder, [
+    return f"{path}/" * is_folder, [
         Source(str(file), stat.st_size, str(stat.st_mtime_ns), here) for file, stat in stats
     ]
 
@@ -192,26 +231,119 @@ def _is_hidden(parts: Sequence[str]) -> bool:
     return any(part.startswith(".") for part in parts)
 
 
-def _find_remote(place: str) -> tuple[bool, list[Source]]:
-    """Return whether an fsspec URL is a directory, and the files at or below it."""
+def _find_remote(place: str) -> tuple[str, list[Source]]:
+    """Return an fsspec URL's path with a slash if it is a directory, else '', and its files."""
+    protocol = place.partition("://")[0]
+    if protocol in _STORES:
+        extra = _STORES[protocol][0]
+        require_library(f"{extra}fs", extra, f"reading {protocol}://")
     with _reading_from(place):
         files, path = fsspec.url_to_fs(place)
         listing = files.find(path, detail=True)
-        return path not in listing, [
+        if not listing and protocol in _STORES:
+            files.ls(path)  # `find` may hide a refusal
+        return f"{path.rstrip('/')}/" * (path not in listing), [
             Source(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
             for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
+            and not name.endswith("/")  # an object that stands for a directory
         ]
 
 
-def _choose(files: Sequence[Source], endings: Sequence[str]) -> list[Source]:
-    """Select the training text among a directory's files."""
-    text = [source for source in files if source.suffix in endings]
-    text = [source for source in text if source.name.lower() != _DESCRIPTION] or text
-    parts = [_split_of(source.path) for source in text]
-    if "train" not in parts:
-        return text
-    return [source for source, part in zip(text, parts, strict=True) if part != "other"]
+def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Source, str]:
+    """Return the files of a directory whose names say that they are not training data, and why."""
+    other_format = f"not one of {' '.join(endings)}"
+    reasons = {source: other_format for source in files if source.suffix not in endings}
+    known = [source for source in files if source not in reasons]
+    data = [source for source in known if source.name.lower() != _DESCRIPTION] or known
+    reasons |= dict.fromkeys(set(known).difference(data), "a description of the dataset")
+    splits = {source: _split_of(source.path) for source in data}
+    if "train" in splits.values():
+        reasons |= {source: "an evaluation split" for source in data if splits[source] == "other"}
+    return reasons
+
+
+def _find_unusable(files: Sequence[Source], field: str) -> dict[Source, str]:
+    """Return the files that begin unreadably, and the smaller part of a mix of text and chats.
+
+    Raises:
+        InputError: No file is usable.
+    """
+    errors: dict[Source, DataError] = {}
+    kinds: dict[bool, list[Source]] = {False: [], True: []}
+    shards_hold_chats = None  # one parquet file stands for all: a row group is a large download
+    for source in files:
+        try:
+            if source.suffix != _PARQUET:
+                kinds[_begins_with_chat(source, field)].append(source)
+                continue
+            if shards_hold_chats is None:
+                shards_hold_chats = _begins_with_chat(source, field)
+            kinds[shards_hold_chats].append(source)
+        except DataError as error:
+            if not isinstance(error, InputError) and not source.is_local:
+                raise  # the network may be at fault
+            errors[source] = error
+    if len(errors) == len(files):
+        first, *others = errors.values()
+        also = f" (no other of the {len(files)} files is usable either)" * bool(others)
+        raise InputError(first.cause + also, first.cure)
+    is_chat = min(kinds, key=lambda kind: sum(source.size_bytes for source in kinds[kind]))
+    mixed = "chats among text" if is_chat else "text among chats"
+    reasons = dict.fromkeys(kinds[is_chat], f"{mixed}; prepare each kind apart, and mix datasets")
+    return reasons | {
+        source: str(error).removeprefix(source.name).lstrip(": ")
+        for source, error in errors.items()
+    }
+
+
+def _begins_with_chat(source: Source, field: str) -> bool:
+    """Return whether a file's first piece is a chat. Raises InputError if it is unusable."""
+    first = next(read_pieces([source], Cursor(0, 0), field), None)
+    if first is None:
+        raise InputError(f"{source.name} is empty", "remove it")
+    try:
+        first.data.decode()
+    except UnicodeDecodeError as error:
+        raise _not_utf8(source, error) from error
+    return first.is_chat
+
+
+def _not_utf8(source: Source, error: UnicodeDecodeError) -> InputError:
+    near = error.object[max(0, error.start - 20) : error.end]
+    return InputError(f"{source.name} has invalid bytes at {near!r}", "convert it to UTF-8")
+
+
+def _as_utf8(source: Source, file: BinaryIO) -> BinaryIO:
+    """Return a file's text as seekable UTF-8: the file itself, or a conversion in memory."""
+    if source.suffix in _EXTRACTORS:
+        return io.BytesIO(_extract(source))
+    encoding = detect_encoding(file.read(_SNIFFED_BYTES), source.name)
+    file.seek(0)
+    if encoding == UTF8:
+        return file
+    _report_guess(source, encoding)
+    return io.BytesIO(_read_whole(source, file).decode(encoding).encode())
+
+
+@cache  # once a file, though it is read several times
+def _report_guess(source: Source, encoding: str) -> None:
+    _log.warning("not UTF-8, so its encoding is guessed", file=source.name, encoding=encoding)
+
+
+@cache  # extraction is slow, and the text a small part of the file
+def _extract(source: Source) -> bytes:
+    _log.info("extracting text", file=source.name)
+    with source.open() as file:
+        text = _EXTRACTORS[source.suffix](_read_whole(source, file), source.name)
+    return text.encode(errors="replace")
+
+
+def _read_whole(source: Source, file: BinaryIO) -> bytes:
+    data = file.read(MAX_RECORD_BYTES)
+    if file.read(1):
+        raise InputError(f"{source.name} is too large to convert", "save it as UTF-8 text")
+    return data
 
 
 def _split_of(path: str) -> str:
@@ -225,21 +357,25 @@ def _split_of(path: str) -> str:
 def _suffix_of(name: str) -> str:
     """Return a file's suffix, ignoring a compression suffix."""
     path = PurePosixPath(name)
-    return path.with_suffix("").suffix if infer_compression(name) else path.suffix
+    is_compressed = infer_compression(name) is not None
+    return (path.with_suffix("") if is_compressed else path).suffix.lower()
 
 
 @contextmanager
 def _reading(source: Source) -> Iterator[None]:
-    if not isinstance(source.files, LocalFileSystem):
-        with _reading_from(source.path):
+    """Translate the errors of a file's content, and those of its file system."""
+    url = source.files.unstrip_protocol(source.path)
+    with nullcontext() if source.is_local else _reading_from(url):
+        try:
             yield
-        return
-    try:
-        yield
-    except EOFError as error:
-        raise DataError(f"{source.name} is cut short", "copy it again") from error
-    except (OSError, ValueError) as error:
-        raise storage_error("cannot read", Path(source.path), error) from error
+        except UnicodeDecodeError as error:
+            raise _not_utf8(source, error) from error
+        except (EOFError, zlib.error, lzma.LZMAError, BadGzipFile, BadZipFile) as error:
+            raise InputError(f"{source.name} is cut short or damaged", "copy it again") from error
+        except (OSError, ValueError) as error:
+            if not source.is_local:
+                raise
+            raise storage_error("cannot read", Path(source.path), error) from error
 
 
 @contextmanager
@@ -251,13 +387,24 @@ def _reading_from(place: str) -> Iterator[None]:
         raise
     except Exception as error:
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        cure = "check the address and the network; a gated dataset needs `hf auth login`"
+        _, access = _STORES.get(
+            place.partition("://")[0], ("", "a gated dataset needs `hf auth login`")
+        )
+        cure = f"check the address and the network; {access}"
         raise DataError(f"cannot read {place!r}: {reason[:200]}", cure) from error
 
 
-def _text_pieces(file: BinaryIO, number: int) -> Iterator[Piece]:
+def _seek(file: BinaryIO, position: int) -> int:
+    """Go to a position, which is never before the end of a byte order mark, and return it."""
+    if not position and file.read(len(BOM_UTF8)) == BOM_UTF8:
+        position = len(BOM_UTF8)
+    file.seek(position)
+    return position
+
+
+def _text_pieces(file: BinaryIO, cursor: Cursor) -> Iterator[Piece]:
     """Yield the pieces of a text file, which is one document."""
-    position, data, start = file.tell(), b"", 0
+    number, position, data, start = cursor.input, _seek(file, cursor.position), b"", 0
     while more := file.read(_MAX_PIECE_BYTES):
         data, start = data[start:] + more, 0
         while len(data) - start > _MAX_PIECE_BYTES:
@@ -268,26 +415,40 @@ def _text_pieces(file: BinaryIO, number: int) -> Iterator[Piece]:
     yield from _document_pieces(data[start:], Cursor(number + 1, 0))
 
 
-def _json_pieces(file: BinaryIO, name: str, number: int, field: str) -> Iterator[Piece]:
-    while line := file.readline(_MAX_LINE_BYTES):
+def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
+    _seek(file, start.position)
+    while line := file.readline(MAX_RECORD_BYTES):
         place = f"{name} before byte {file.tell()}"
         if line.strip():
-            value = _read_record(line, place, field)
-            yield from _value_pieces(value, field, place, Cursor(number, file.tell()))
+            try:
+                record = json.loads(line)
+            except (ValueError, RecursionError) as error:
+                cure = "fix or remove the line; a file with one JSON array must end in .json"
+                raise InputError(f"{place}: not a line of JSON", cure) from error
+            value = _read_record(record, place, field)
+            yield from _value_pieces(value, field, place, Cursor(start.input, file.tell()))
 
 
-def _read_record(line: bytes, place: str, field: str) -> Any:
-    """Parse a JSON line and return its text or chat."""
-    try:
-        record = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        raise DataError(f"{place}: not a line of JSON", "fix or remove the line") from error
+def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) -> Iterator[Piece]:
+    """Yield the pieces of a JSON array or a table, parsing but skipping those before `start`."""
+    key = field if source.suffix == ".json" else field.lower()
+    with io.TextIOWrapper(file, "utf-8-sig", newline="") as text:
+        records = _RECORD_READERS[source.suffix](text, source.name)
+        for number, (end, record) in enumerate(records, 1):
+            if end > start.position:
+                place = f"{source.name} record {number}"
+                value = _read_record(record, place, key)
+                yield from _value_pieces(value, field, place, Cursor(start.input, end))
+
+
+def _read_record(record: Any, place: str, field: str) -> Any:
+    """Return a record's text or chat."""
     if not isinstance(record, dict):
-        return None
+        return record if isinstance(record, str) else None
     keys = _choose_keys(record, field)
     if not keys:
         cause = f"{place}: the record has no {field!r}, but {', '.join(map(repr, record))}"
-        raise DataError(cause[:300], _NO_FIELD)
+        raise InputError(cause[:300], _NO_FIELD)
     return _read_value(record, keys)
 
 
@@ -303,8 +464,8 @@ def _choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
 
 def _read_value(record: Mapping[str, Any], keys: Sequence[str]) -> Any:
     """Return a record's text, or its chat as a list of messages."""
-    if keys == (_SHAREGPT_FIELD,) and isinstance(record[_SHAREGPT_FIELD], list):
-        return [_read_turn(turn) for turn in record[_SHAREGPT_FIELD]]
+    if keys in ((_CHAT_FIELD,), (_SHAREGPT_FIELD,)):
+        return _with_system(record, _read_turns(record[keys[0]]))
     if len(keys) == 1:
         return record[keys[0]]
     question, answer, *more = (record[key] for key in keys)
@@ -313,7 +474,24 @@ def _read_value(record: Mapping[str, Any], keys: Sequence[str]) -> Any:
     if isinstance(question, list) and isinstance(answer, list):  # both are messages
         return [*question, *answer]
     prompt = "\n\n".join(str(text) for text in (question, *more) if text)
-    return [{"role": "user", "content": prompt}, {"role": "assistant", "content": str(answer)}]
+    turns = [{"role": "user", "content": prompt}, {"role": "assistant", "content": str(answer)}]
+    return _with_system(record, turns)
+
+
+def _with_system(record: Mapping[str, Any], turns: list[Any] | None) -> list[Any] | None:
+    """Put a record's system prompt, if it has one, before its turns."""
+    prompt = next((record[key] for key in _SYSTEM_KEYS if record.get(key)), None)
+    if not turns or prompt is None:
+        return turns
+    first = {"role": "system", "content": str(prompt)}
+    return turns if turns[0] == first else [first, *turns]
+
+
+def _read_turns(turns: Any) -> list[Any] | None:
+    if isinstance(turns, str):  # a table's cell holds them as JSON
+        with suppress(ValueError, RecursionError):
+            turns = json.loads(turns)
+    return [_read_turn(turn) for turn in turns] if isinstance(turns, list) else None
 
 
 def _read_turn(turn: Any) -> Any:
@@ -331,7 +509,7 @@ def _value_pieces(value: Any, field: str, place: str, after: Cursor) -> Iterator
     ):
         yield Piece(json.dumps(value).encode(), ends_document=True, after=after, is_chat=True)
     else:
-        raise DataError(f"{place}: {field!r} is not text", _NO_FIELD)
+        raise InputError(f"{place}: {field!r} is not text", _NO_FIELD)
 
 
 def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
@@ -340,7 +518,7 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Ite
         for value in values:
             row += 1
             if value is None:
-                raise DataError(f"{name} row {row - 1}: no text", "remove the row")
+                raise InputError(f"{name} row {row - 1}: no text", "remove the row")
             yield from _value_pieces(
                 value, field, f"{name} row {row - 1}", Cursor(start.input, row)
             )
@@ -352,11 +530,12 @@ def _parquet_values(file: BinaryIO, name: str, first_row: int, field: str) -> It
         parquet = require_library("pyarrow.parquet", "data", "parquet")
         with parquet.ParquetFile(file) as table:
             keys = _require_text_columns(table.schema_arrow, name, field)
+            columns = [*keys, *set(_SYSTEM_KEYS).intersection(table.schema_arrow.names)]
             begin = 0
             for group in range(table.num_row_groups):
                 end = begin + table.metadata.row_group(group).num_rows
                 if end > first_row:
-                    rows = table.read_row_group(group, columns=list(keys))
+                    rows = table.read_row_group(group, columns=columns)
                     rows = rows.slice(max(0, first_row - begin))
                     for at in range(0, len(rows), _ROWS_AT_ONCE):
                         records = rows.slice(at, _ROWS_AT_ONCE).to_pylist()
@@ -372,7 +551,7 @@ def _require_text_columns(schema: Any, name: str, field: str) -> tuple[str, ...]
     if not keys or not all(any(is_kind(columns[key]) for is_kind in kinds) for key in keys):
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
         cause = f"{name} has no column {field!r} of text, but {listed}"
-        raise DataError(cause[:300], _NO_FIELD)
+        raise InputError(cause[:300], _NO_FIELD)
     return keys
 
 

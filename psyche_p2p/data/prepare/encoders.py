@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from psyche_p2p.data.prepare.documents import Piece
+from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.errors import DataError
@@ -28,12 +29,13 @@ from psyche_p2p.model.spec.tokenizer_settings import (
     TOKENIZER_SETTINGS,
     read_settings,
 )
-from psyche_p2p.text import is_printable
+from psyche_p2p.text import is_printable, make_printable
 
 _BYTE_VALUES = 256
 _KNOWN_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>")
 _TEMPLATE_FILES = (TEMPLATE_FILE, TOKENIZER_SETTINGS)
 _SHOWN = 120
+_SAMPLE_SPANS, _SPAN_CHARACTERS = 4, 240
 Ids = npt.NDArray[np.int64]
 
 
@@ -67,7 +69,7 @@ class ByteEncoder:
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
         if any(piece.is_chat for piece in pieces):
-            raise DataError("a chat needs a model's template", "give --tokenizer, not --bytes")
+            raise InputError("a chat needs a model's template", "give --tokenizer, not --bytes")
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
 
@@ -232,6 +234,23 @@ def find_answer_end(path: Path) -> int | None:
     )
     after = tokenizer.encode(rest, add_special_tokens=False).ids
     return next(iter(set(after[:1]).intersection(special)), None)
+
+
+def render_sample(path: Path, sample: Ids) -> str:
+    """Render the beginning of a training sample with a tokenizer, marking its loss mask."""
+    tokenizer, lines = (
+        load_tokenizer(path),
+        ["a sample; only the `trained` parts count in the loss:"],
+    )
+    spans = groupby(sample.tolist(), key=lambda token: token >= 0)
+    for is_trained, span in islice(spans, _SAMPLE_SPANS):
+        ids = [token if is_trained else ~token for token in span]
+        if any(ids):  # not padding
+            text = tokenizer.decode(ids, skip_special_tokens=False).replace("\n", "\\n")
+            if len(text) > _SPAN_CHARACTERS:
+                text = f"{text[: _SPAN_CHARACTERS // 2]} ... {text[-_SPAN_CHARACTERS // 2 :]}"
+            lines.append(f"  {'trained' if is_trained else ' masked'} | {make_printable(text)}")
+    return "\n".join(lines)
 
 
 def load_tokenizer(path: Path) -> Any:

@@ -8,13 +8,14 @@ resuming, it is truncated to the checkpointed length.
 
 from __future__ import annotations
 
+import dataclasses
 import fcntl
 import json
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import BinaryIO
@@ -40,6 +41,7 @@ from psyche_p2p.data.prepare.documents import (
     read_pieces,
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
+from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
     BIN_TYPES,
@@ -67,6 +69,7 @@ MEGATRON = "megatron"
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _READ_BYTES = 4 << 20
+_SHARDS = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = "choose another --out, or start over with --again"
 OnDone = Callable[[int], None]
 """A progress callback; it receives the input bytes done so far, out of `Plan.size_bytes`."""
@@ -95,8 +98,8 @@ class Plan:
     shard_bytes: int = DEFAULT_SHARD_BYTES
     has_chats: bool = False
     read: Reader = read_pieces
-    left_out: Sequence[str] = ()
-    """Names of the skipped files in the input directories."""
+    left_out: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """The skipped files of the input directories, each with the reason."""
     make_batches: Callable[[Plan, Cursor], Iterator[Batch]] | None = None
     """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
@@ -130,7 +133,7 @@ def plan_preparation(
     shard_bytes: int = DEFAULT_SHARD_BYTES,
 ) -> Plan:
     """Plan the tokenization of the text or chats at these paths or URLs."""
-    listing = find_sources(places)
+    listing = find_sources(places, field)
     has_chats = holds_chats(listing.sources, field)
     return Plan(listing.sources, field, encoder, shard_bytes, has_chats, left_out=listing.left_out)
 
@@ -160,11 +163,12 @@ def prepare(
 ) -> Manifest:
     """Tokenize a plan's inputs into `folder`, resuming earlier work, and return the manifest.
 
-    With `again`, the output of an earlier preparation is removed first.
+    With `again`, the output of an earlier preparation is removed first. Unusable input leaves
+    nothing behind, since a preparation cannot resume once an input has been corrected.
     """
     with _locked(folder):
         if again:
-            _start_over(folder)
+            _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_SHARDS))
         if (folder / MANIFEST).exists():
             return _finished(plan, folder)
         progress = _read_checkpoint(folder, plan.fingerprint)
@@ -175,9 +179,14 @@ def prepare(
             writer.resume(progress.part_bytes)
             _write_all(plan, folder, progress, writer, on_done, clock or SystemClock())
             writer.finish_shard()
+            return _finish(plan, folder, progress, entries)
+        except InputError:
+            _remove(folder, (PREPARE_CHECKPOINT, *_SHARDS))
+            with suppress(OSError):  # it holds other files
+                folder.rmdir()
+            raise
         finally:
             writer.close()
-        return _finish(plan, folder, progress, entries)
 
 
 class ShardWriter:
@@ -271,14 +280,12 @@ class ShardWriter:
         return self._folder / f"{self._whole_path().name}.part"
 
 
-def _start_over(folder: Path) -> None:
-    """Remove the files that preparation writes, the manifest first, and nothing else."""
-    shards = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
-    patterns = (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *shards)
+def _remove(folder: Path, patterns: Sequence[str]) -> None:
+    """Remove the files that match these patterns, in order; with the manifest also its export."""
     try:
         for path in [path for pattern in patterns for path in folder.glob(pattern)]:
             path.unlink()
-        if (folder / MEGATRON).exists():
+        if MANIFEST in patterns and (folder / MEGATRON).exists():
             shutil.rmtree(folder / MEGATRON)
     except OSError as error:
         raise storage_error("cannot empty", folder, error) from error
@@ -333,7 +340,7 @@ def _pack(ids: Ids, is_read_only: npt.NDArray[np.bool_], token_bytes: int) -> by
     """Serialize token ids and their loss mask."""
     if is_read_only.any():
         if token_bytes < 4:
-            raise DataError("there are chats among the text", "prepare chats and text apart")
+            raise InputError("there are chats among the text", "prepare chats and text apart")
         ids = ids + is_read_only * READ_ONLY
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
@@ -381,11 +388,11 @@ def _encode(plan: Plan, pieces: list[Piece], start: Cursor) -> list[Ids]:
     try:
         if plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
             if not all(piece.is_chat for piece in pieces):
-                raise DataError("there is text among the chats", "prepare chats and text apart")
+                raise InputError("there is text among the chats", "prepare chats and text apart")
             return plan.encoder.encode_apart(pieces)
         return [plan.encoder.encode(pieces)]
     except UnicodeDecodeError as error:
-        raise DataError(_name_bad_text(plan, pieces, start), "convert it to UTF-8") from error
+        raise InputError(_name_bad_text(plan, pieces, start), "convert it to UTF-8") from error
 
 
 def _name_bad_text(plan: Plan, pieces: list[Piece], cursor: Cursor) -> str:
@@ -404,7 +411,7 @@ def _finish(
 ) -> Manifest:
     if not entries:
         cause = "; ".join(["the input holds no text", *describe_skipped(progress.skipped)])
-        raise DataError(cause, "check the files, and --field")
+        raise InputError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
     info = DatasetInfo(
         tokens=progress.tokens,

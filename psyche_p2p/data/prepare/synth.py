@@ -32,7 +32,7 @@ _LONG = "that are longer than a sample"
 
 def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
     """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
-    listing = find_sources(places, (".parquet",))
+    listing = find_sources(places, field="", endings=(".parquet",))
     return Plan(
         listing.sources,
         "",

@@ -178,11 +178,16 @@ def test_chat_data_gets_a_completion_only_loss_mask(tmp_path: Path, model: Path)
     rows = load_samples(config, tmp_path / "run" / "tokens").heldout_samples(0, 1)
     assert (rows < 0).any()
     assert (rows >= 0).any()
+    masked, trained = (
+        re.findall(rf" {kind} \| (.*)", result.stderr) for kind in ("masked", "trained")
+    )
+    assert CHAT[0]["content"] in masked[0]
+    assert trained[0].startswith(CHAT[1]["content"])
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"caf\xe9", "a.txt is not UTF-8"), (b"a few", "too few")],
+    [("äöüß".encode() + b"\xff", "a.txt is not UTF-8"), (b"a few", "too few")],
 )
 def test_invalid_text_leaves_no_directory(
     tmp_path: Path, model: Path, content: bytes, message: str

@@ -56,12 +56,16 @@ def test_reading_resumes_after_any_piece(tmp_path: Path) -> None:
     (tmp_path / "c.jsonl").write_text(
         "".join(json.dumps({"text": text}) + "\n\n" for text in texts)
     )
+    (tmp_path / "c2.json").write_text(json.dumps([{"text": text} for text in texts], indent=1))
+    (tmp_path / "c3.csv").write_text("n,text\n" + "".join(f'1,"{text}"\n' for text in texts))
+    (tmp_path / "c4.txt").write_text(texts[0], encoding="utf-16")
+    (tmp_path / "c5.txt").write_text(texts[0], encoding="utf-8-sig")
     parquet = pytest.importorskip("pyarrow.parquet")
     pyarrow = pytest.importorskip("pyarrow")
     table = pyarrow.table({"text": texts * 3})
     parquet.write_table(table, tmp_path / "d.parquet", row_group_size=5)
     whole = pieces_of(tmp_path)
-    assert texts_of(whole) == [texts[0], texts[1], *texts, *texts * 3]
+    assert texts_of(whole) == [texts[0], texts[1], *texts * 3, texts[0], texts[0], *texts * 3]
     places = 0
     for number, piece in enumerate(whole):
         if piece.after is not None:
@@ -76,11 +80,11 @@ def test_dataset_readme_and_evaluation_splits_are_skipped(
     names = ["README.md", "data/train-0.jsonl", "data/test-0.jsonl", "data/extra.txt", "cover.png"]
     for name in [*names, ".DS_Store", ".git/description.txt"]:
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("{}")
+        (tmp_path / name).write_text('{"text": "a"}')
     for place in (tmp_path, f"file://{tmp_path}"):
         listing = find_sources([place])
         assert [source.name for source in listing.sources] == ["extra.txt", "train-0.jsonl"]
-        assert sorted(listing.left_out) == ["README.md", "cover.png", "test-0.jsonl"]
+        assert sorted(listing.left_out) == ["README.md", "cover.png", "data/test-0.jsonl"]
     (tmp_path / "data" / "train-0.jsonl").unlink()
     assert "test-0.jsonl" in [source.name for source in find_sources([tmp_path]).sources]
     only = tmp_path / "notes"
@@ -92,9 +96,9 @@ def test_dataset_readme_and_evaluation_splits_are_skipped(
 def test_file_suffix_selects_the_format(tmp_path: Path) -> None:
     (tmp_path / "c4.json").write_text('{"text": "a web page"}\n')
     assert texts_of(pieces_of(tmp_path / "c4.json")) == ["a web page"]
-    (tmp_path / "table.csv").write_text("a,b\n")
-    with pytest.raises(DataError, match=r"table.csv cannot be read as text; convert it"):
-        find_sources([tmp_path / "table.csv"])
+    (tmp_path / "table.xlsx").write_text("a,b\n")
+    with pytest.raises(DataError, match=r"table.xlsx cannot be read as text; convert it"):
+        find_sources([tmp_path / "table.xlsx"])
 
 
 def test_files_are_read_in_argument_order_then_by_name(tmp_path: Path) -> None:
@@ -110,7 +114,7 @@ def test_files_are_read_in_argument_order_then_by_name(tmp_path: Path) -> None:
     ("line", "message"),
     [
         ('{"text": "a"', "a.jsonl before byte 24: not a line of JSON"),
-        ('{"body": "ab"}', "the record has no 'text', but 'body'; say which key"),
+        ('{"body": "ab"}', "the record has no 'text', but 'body'; name it `text`"),
         ('{"text": 7}', "'text' is not text"),
         ('["text"]', "'text' is not text"),
         ("[" * 100_000, "not a line of JSON"),

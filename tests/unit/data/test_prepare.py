@@ -245,9 +245,9 @@ def test_concurrent_preparation_is_refused(tmp_path: Path) -> None:
 def test_text_that_is_not_utf8_is_named(tmp_path: Path) -> None:
     encoder = load_encoder(write_tokenizer(tmp_path / "tokenizer.json"), None)
     (tmp_path / "a.txt").write_text("good")
-    (tmp_path / "b.txt").write_bytes(b"abc\xff")
+    (tmp_path / "b.txt").write_bytes("äöüß".encode() + b"\xff")
     sources = find_sources([tmp_path / "a.txt", tmp_path / "b.txt"]).sources
-    with pytest.raises(DataError, match=r"b\.txt is not UTF-8: byte 3 after byte 0; convert it"):
+    with pytest.raises(DataError, match=r"b\.txt is not UTF-8: byte 8 after byte 0; convert it"):
         prepare(Plan(sources, "text", encoder), tmp_path / "out")
 
 
