@@ -2,30 +2,48 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
-_TERMINAL_INTERVAL_S, _PIPE_INTERVAL_S = 0.5, 3.0
+_TICK_S, _PIPE_INTERVAL_S = 0.5, 3.0
 CLEAR_LINE = "\r\x1b[K"
+
+
+@dataclass(slots=True)
+class _Silence:
+    """When the current silence began, and when a step last ended within it."""
+
+    began_s: float = -math.inf
+    paused_s: float = -math.inf
+
+
+_silence = _Silence()
 
 
 @contextmanager
 def show_activity(label: str) -> Iterator[Callable[[str], None]]:
     """Show what is being done and for how long; the yielded function changes the label.
 
-    A terminal gets one transient line. A pipe gets a line every few seconds, so a quick step none.
+    A terminal gets one transient line. A pipe gets a line every few seconds, counted across
+    consecutive steps, so a quick command writes none.
     """
     stream, began_s, done, labels = sys.stderr, time.monotonic(), threading.Event(), [label]
     is_terminal = stream.isatty()
+    if began_s - _silence.paused_s > _PIPE_INTERVAL_S:
+        _silence.began_s = began_s
 
     def repeat() -> None:
-        while not done.wait(_TERMINAL_INTERVAL_S if is_terminal else _PIPE_INTERVAL_S):
-            line = f"{labels[-1]} ... {time.monotonic() - began_s:.0f} s"
-            stream.write(CLEAR_LINE + line if is_terminal else line + "\n")
-            stream.flush()
+        while not done.wait(_TICK_S):
+            now_s = time.monotonic()
+            if is_terminal or now_s - _silence.began_s >= _PIPE_INTERVAL_S:
+                line, _silence.began_s = f"{labels[-1]} ... {now_s - began_s:.0f} s", now_s
+                stream.write(CLEAR_LINE + line if is_terminal else line + "\n")
+                stream.flush()
 
     thread = threading.Thread(target=repeat, name="activity", daemon=True)
     thread.start()
@@ -34,6 +52,7 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
     finally:
         done.set()
         thread.join()
+        _silence.paused_s = time.monotonic()
         if is_terminal:
             stream.write(CLEAR_LINE)
             stream.flush()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import select
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +13,7 @@ from psyche_p2p.cli import activity
 
 def test_pipe_gets_the_current_label_until_the_step_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(activity, "_PIPE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(activity, "_TICK_S", 0.01)
     reading, writing = os.pipe()
     with os.fdopen(reading) as lines, os.fdopen(writing, "w") as stream:
         monkeypatch.setattr("sys.stderr", stream)
@@ -18,3 +21,20 @@ def test_pipe_gets_the_current_label_until_the_step_ends(monkeypatch: pytest.Mon
             assert lines.readline().startswith("loading ... ")
             relabel("merging")
             assert any(line.startswith("merging ... ") for line in lines)
+
+
+def test_silence_is_counted_across_consecutive_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr(activity, "time", clock)
+    monkeypatch.setattr(activity, "_silence", activity._Silence())
+    monkeypatch.setattr(activity, "_TICK_S", 0.01)
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as lines, os.fdopen(writing, "w") as stream:
+        monkeypatch.setattr("sys.stderr", stream)
+        now_s = 0
+        with activity.show_activity("loading"):
+            now_s = 2
+        with activity.show_activity("merging"):
+            now_s = 4
+            assert select.select([lines], [], [], 60)[0]
+            assert lines.readline() == "merging ... 2 s\n"

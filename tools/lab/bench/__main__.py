@@ -23,7 +23,12 @@ BENCHMARKS = {
     "outer-step": "Held-out loss with other constants of the outer step.",
     "round": "Protocol overhead of a round.",
 }
-_MODULES = {"bulk": "transfer.bulk", "join": "transfer.join", "outer-step": "training.outer_step"}
+_MODULES = {
+    "generate": "training.generate",
+    "bulk": "transfer.bulk",
+    "join": "transfer.join",
+    "outer-step": "training.outer_step",
+}
 
 
 @click.group(
