@@ -273,6 +273,8 @@ class Evaluated(Event):
     loss: float
     tokens: int = 0
     """The tokens that these weights were trained on, according to the block log."""
+    general_loss: float = 0.0
+    """A pretrained model's loss on a built-in general text, at this peer's own tier; else 0."""
 
 
 @dataclass(frozen=True, slots=True)

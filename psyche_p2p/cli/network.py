@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -21,6 +21,7 @@ from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
 
 _log = get_logger(__name__)
+T = TypeVar("T")
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _INVITED = f'"{Invited.NAME}"'.encode()
 """A byte pattern that preselects `Invited` events: the log has too many lines to decode all."""
@@ -120,8 +121,8 @@ async def run_until_signal(work: Coroutine[Any, Any, None]) -> None:
 
 
 async def run_with_graceful_stop(
-    start: Callable[[asyncio.Event], Coroutine[Any, Any, None]],
-) -> None:
+    start: Callable[[asyncio.Event], Coroutine[Any, Any, T]],
+) -> T:
     """Run a coroutine with a stop event. The first SIGINT or SIGTERM sets the event.
 
     The second signal cancels the coroutine.
@@ -135,9 +136,10 @@ async def run_with_graceful_stop(
         stop.set()
 
     await _await_with_signals(task, on_signal)
+    return task.result()
 
 
-async def _await_with_signals(task: asyncio.Future[None], handler: Callable[[], None]) -> None:
+async def _await_with_signals(task: asyncio.Future[Any], handler: Callable[[], None]) -> None:
     """Await the task, calling `handler` on every SIGINT and SIGTERM."""
     loop = asyncio.get_running_loop()
     for number in _SIGNALS:

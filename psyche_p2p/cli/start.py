@@ -51,6 +51,7 @@ from psyche_p2p.node.options import (
     parse_trusted_block,
 )
 from psyche_p2p.node.storage.home import EVENTS, Home
+from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.tracking import Tracking, find_tracker
@@ -473,7 +474,9 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         if is_restart:
             log.write(Restarted("node", "started again in its home"))
         try:
-            asyncio.run(run_with_graceful_stop(lambda stop: _live(options, stop, emit, view)))
+            trained = asyncio.run(
+                run_with_graceful_stop(lambda stop: _live(options, stop, emit, view))
+            )
         except PsycheError as error:
             log.write(Stopped(str(error), error.exit_code))
             raise
@@ -481,6 +484,11 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
             log.write(Stopped("interrupted", ExitCode.INTERRUPTED))
             raise click.Abort from None
         log.write(Stopped("in order", ExitCode.OK))
+        stack.close()
+        if trained is not None:
+            from psyche_p2p.cli.run.result import conclude  # imports the network, as `Peer` does
+
+            conclude(trained, options.events, options.result_dir)
     return ExitCode.OK
 
 
@@ -494,11 +502,13 @@ def _fan_out(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
 
 async def _live(
     options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event], None], view: PeerView
-) -> None:
+) -> TrainedModel | None:
     # gRPC's C core logs every failed handshake, which includes each rejected non-member; our own
     # failures are raised. It reads this variable once, on import.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     with activity("starting"):
         from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
-    await Peer(options, SystemClock(), emit, view.confirm if has_terminal() else None).run(stop)
+    return await Peer(options, SystemClock(), emit, view.confirm if has_terminal() else None).run(
+        stop
+    )

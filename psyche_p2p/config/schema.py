@@ -516,7 +516,9 @@ class CheckpointConfig(Section):
     epoch. 0 disables periodic checkpoints.
     """
     keep: Annotated[int, Field(ge=1, le=1000)] = 3
-    """The number of checkpoints to keep. The newest stays; periodic ones are deleted last."""
+    """The number of checkpoints to keep. The newest stays, and then the one with the lowest
+    held-out loss; periodic ones are deleted after the others.
+    """
 
 
 class NetworkConfig(Section):

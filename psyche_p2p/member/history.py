@@ -8,6 +8,7 @@ from typing import Any
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.committee import get_present
+from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
@@ -30,6 +31,8 @@ class AgreedRoots:
     """The tokens of the budget that these parameters have been trained on."""
     certified: int
     """The number of roots, smallest model first, that more than f voters signed."""
+    accounts: Ledger
+    """The points that peers had earned by that block."""
 
 
 class RoundHistory:
@@ -47,6 +50,8 @@ class RoundHistory:
         """The number of closed rounds."""
         self.start_round = RoundIndex(0)
         """The number of rounds already applied to the run's initial weights."""
+        self.names: dict[PeerId, str] = {}
+        """The name under which each peer first earned points."""
 
     @property
     def agreed_roots(self) -> Mapping[RoundIndex, Roots]:
@@ -73,7 +78,9 @@ class RoundHistory:
                 state.param_roots,
                 *self._progress[state.param_round],
                 _count_certified(self._previous or state),
+                state.accounts,
             )
+            self._note_names(state)
             _keep_last(self._agreed)
         self._previous = state
 
@@ -133,6 +140,12 @@ class RoundHistory:
     def forget_before(self, first: RoundIndex) -> None:
         """Prune the rounds before `first`, which will not be applied again."""
         self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
+
+    def _note_names(self, state: State) -> None:
+        for member in state.members:
+            account = None if member.peer in self.names else state.find_account(member.peer)
+            if account is not None and (account.points or account.epoch_points):
+                self.names[member.peer] = member.join.name
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""

@@ -44,6 +44,7 @@ from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.sync.catch_up import BlockPuller, compare_later
 from psyche_p2p.node.sync.orders import list_queued
 from psyche_p2p.node.tasks import TaskTree, forward
+from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.node.training.local_model import ModelWorker
 from psyche_p2p.wire import Envelope, Phase
 from psyche_p2p.wire.commands import OwnerCommand
@@ -231,21 +232,22 @@ class Driver:
         )
         await reconciler.run()
 
-    async def shut_down(self, stop: asyncio.Event) -> None:
+    async def shut_down(self, stop: asyncio.Event) -> TrainedModel | None:
         """Leave an unfinished run, or complete the last work and linger for slower peers."""
         if not self._member.is_finished:
             _log.info("leaving")
             await self.leave("told to stop")
-            return
+            return await self._model.save_result()
         clock = asyncio.get_running_loop().time
         until_s = clock() + LINGER_S
         await self._finish_work(stop)
         rounds = self._member.history.closed_count
         self._dispatcher.emit(events.Finished(rounds))
         _log.info("the run is finished", rounds=rounds)
-        await self._model.deliver(stop)
+        await self._model.finish_upload(stop)
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(stop.wait(), max(0.0, until_s - clock()))
+        return await self._model.save_result()
 
     async def _finish_work(self, stop: asyncio.Event) -> None:
         """Wait until the final weights are evaluated and saved, or until `stop` is set.

@@ -74,6 +74,8 @@ class PeerOptions:
     data_dir: Path | None
     checkpoint: Path | None = None
     """The checkpoint that a resumed run starts from; its founders need it."""
+    result_dir: Path | None = None
+    """The run's directory, which receives the trained model; None for the one in `home`."""
     base: str = ""
     """The LoRA base model: a directory, or a cached hub name."""
     share_data: bool = False

@@ -29,6 +29,7 @@ from psyche_p2p.node.reporting import report_traffic
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
+from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.event_log import follow_events
 
 
@@ -57,15 +58,18 @@ class Peer:
         self._driver: Driver | None = None
         """None until the block log is synced."""
 
-    async def run(self, stop: asyncio.Event) -> None:
-        """Take part until the run is finished or `stop` is set. Unrecoverable errors propagate."""
+    async def run(self, stop: asyncio.Event) -> TrainedModel | None:
+        """Take part until the run is finished or `stop` is set. Unrecoverable errors propagate.
+
+        Returns:
+            The newest weights, or None if this peer has none that were trained.
+        """
         keep_freed_memory()
         allow_open_files()
         await asyncio.to_thread(self._load_event_history)
         async with AsyncExitStack() as stack:
             services = await finish_unless(stop, self._start(stack))
-            if services is not None:
-                await self._serve(stack, services, stop)
+            return None if services is None else await self._serve(stack, services, stop)
 
     def _load_event_history(self) -> None:
         for recorded in follow_events(self._options.events):
@@ -82,7 +86,7 @@ class Peer:
 
     async def _serve(
         self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
-    ) -> None:
+    ) -> TrainedModel | None:
         tree = await stack.enter_async_context(TaskTree())
         await _start_network_tasks(stack, services, tree)
         ended = asyncio.Event()
@@ -94,8 +98,7 @@ class Peer:
             assert self._driver is not None, "only a member can diverge"
             await self._driver.leave("diverged")  # so that no round waits for this peer
             raise
-        if self._driver is not None:
-            await self._driver.shut_down(stop)
+        return None if self._driver is None else await self._driver.shut_down(stop)
 
     async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
         with activity("catching up with the run"):

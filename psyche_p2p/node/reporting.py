@@ -20,6 +20,7 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
@@ -27,6 +28,7 @@ from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.traffic import TrafficMeter
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
+from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.text import round_off, show_duration
 from psyche_p2p.wire import Block, Phase, Role
@@ -298,6 +300,8 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             if first is not None and event.tokens and not first.tokens:
                 fields["before_training"] = round(first.loss, 3)
             _log.info("evaluated", **fields)
+            for warning in find_warnings(history, only_new=True):
+                _log.warning(warning)
         case events.DistillStatsMeasured():
             _progress_log.info("distillation stats", **asdict(event))
         case events.RootAgreed():
@@ -347,7 +351,7 @@ def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
 
 
 def write_model_card(
-    folder: Path, config: RunConfig, history: RunHistory, param_round: int
+    folder: Path, config: RunConfig, history: RoundHistory, param_round: RoundIndex
 ) -> None:
     """Write a checkpoint's model card. A failure is only logged."""
     text = describe_model(config, history, param_round)
@@ -357,8 +361,8 @@ def write_model_card(
         _log.warning("a checkpoint has no model card", cause=str(error))
 
 
-def format_generate_command(folder: Path) -> str:
-    """Return the shell command that generates text from a checkpoint."""
+def format_generate_command(folder: Path, run_folder: Path | None = None) -> str:
+    """Return the shell command that generates text from a checkpoint, or from its run."""
     is_for_chats = has_chat_template(read_tokenizer_files(folder))
     arguments = "--chat" if is_for_chats else '--prompt "Once upon a time"'
-    return f"psyche-peer generate {shlex.quote(str(folder))} {arguments}"
+    return f"psyche-peer generate {shlex.quote(str(run_folder or folder))} {arguments}"

@@ -213,6 +213,8 @@ class RunHistory:
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
         """By tier."""
+        self.general = Curve()
+        """The loss on general text, of a pretrained model."""
         self.expert_loads: tuple[float, ...] = ()
         """MoE expert loads, as in `ExpertLoadMeasured`."""
         self.distill_stats: DistillStatsMeasured | None = None
@@ -239,6 +241,7 @@ class RunHistory:
             tier: curve.until(param_round) for tier, curve in self.heldout.items()
         }
         run_history.samples = [made for made in self.samples if made.param_round <= param_round]
+        run_history.general = self.general.until(param_round)
         run_history.credits, run_history.names = dict(self.credits), dict(self.names)
         run_history._earned = {peer: credit.points for peer, credit in self.credits.items()}
         return run_history
@@ -262,11 +265,6 @@ class RunHistory:
         name = self.names.get(peer, "")
         is_unique = name and countOf(self.names.values(), name) == 1
         return name if is_unique else f"{name} {short_id(peer)}".lstrip()
-
-    def find_tokens(self, param_round: int) -> int:
-        """Return the tokens in the first `param_round` rounds; the newest count if not recent."""
-        counts = (closed.tokens for closed in self.rounds if closed.round == param_round - 1)
-        return next(counts, self.tokens)
 
     def on_event(self, time_ms: int, event: Event, peer: PeerId) -> None:
         """Add an event from the event log of `peer`."""
@@ -298,6 +296,10 @@ class RunHistory:
                 curve = self.heldout.setdefault(event.tier, Curve())
                 if curve.last is None or curve.last.round != event.param_round:
                     curve.add(Point(time_ms, event.tokens, event.param_round, event.loss))
+                    if event.general_loss > 0:
+                        self.general.add(
+                            Point(time_ms, event.tokens, event.param_round, event.general_loss)
+                        )
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]

@@ -20,7 +20,6 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
     read_eos_tokens,
-    read_tokenizer_files,
 )
 from psyche_p2p.train.ipc.messages import Sample
 from psyche_p2p.train.state import TrainingState
@@ -54,8 +53,7 @@ def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
 
 
 def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
-    base = state.base
-    files = state.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
+    base, files = state.base, state.read_tokenizer_files()
     decode: Callable[[list[int]], str]
     if state.config.data.provider == "builtin":
         prompt, count, decode = list(BUILTIN_PROMPT.encode()), _NEW_BYTES, _decode_bytes

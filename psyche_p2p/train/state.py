@@ -44,6 +44,7 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import tier_width, view_slice
 from psyche_p2p.model.spec.tokenizer_files import (
+    TokenizerFiles,
     bundled_files,
     pack_tokenizer_files,
     read_tokenizer_files,
@@ -97,6 +98,13 @@ class TrainingState:
     def precision(self) -> Precision:
         """The compute precision."""
         return best_precision(self.model) if self.sums is None else Precision.BFLOAT16
+
+    def read_tokenizer_files(self) -> TokenizerFiles:
+        """Return the model's tokenizer files, which a LoRA run has in its base model."""
+        base = self.base
+        return (
+            self.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
+        )
 
     @cached_property
     def run_id(self) -> RunId:

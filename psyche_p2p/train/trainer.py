@@ -46,6 +46,7 @@ from psyche_p2p.train.devices.memory import (
     estimate_worker_bytes,
 )
 from psyche_p2p.train.devices.select import describe_devices
+from psyche_p2p.train.forgetting import measure_general_loss
 from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Applied,
@@ -288,6 +289,7 @@ class Trainer:
         return Evaluated(
             tuple(result.tier for result in results),
             tuple(result.loss for result in results),
+            general_loss=measure_general_loss(self._state),
             sample=generate_sample(self._state, command.generate_s) if command.generate_s else None,
         )
 

@@ -2,16 +2,20 @@
 
     checkpoints/round-00000016/             Hugging Face format; its psyche.json names the block
     checkpoints/.unproven-round-00000032/   written, and the log has not agreed on its root yet
+    checkpoints/.stopped/                   the weights at Ctrl-C, for the peer's result only
 
 A published checkpoint always has the root that the log agreed on. One whose root the log
-contradicts or skips is deleted.
+contradicts or skips is deleted. The one with the lowest held-out loss is pruned last.
 """
 
 from __future__ import annotations
 
+import json
+import math
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -27,9 +31,13 @@ from psyche_p2p.model.checkpoint.manifest import (
     CheckpointOrigin,
     read_manifest,
 )
+from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.observe.run_history import RunHistory
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
-_UNPROVEN = ".unproven-"
+_UNPROVEN, _STOPPED = ".unproven-", ".stopped"
+_EVAL_FILE, _EVAL_KEY, _MAX_EVAL_BYTES = "eval_results.json", "eval_loss", 4096
+"""The held-out loss that this peer measured, under the names that transformers uses."""
 _MIN_EVAL_SAMPLES, _MAX_EVAL_SAMPLES = 4, 64
 MAX_LAG_ROUNDS = 2  # rounds; a peer that lags more catches up first
 _log = get_logger(__name__)
@@ -55,6 +63,24 @@ def count_eval_samples(config: RunConfig) -> int:
         return _MAX_EVAL_SAMPLES  # evaluated between epochs, when no peer trains
     trained = every * config.rounds.global_batch_size_end // trainers
     return min(max(_MIN_EVAL_SAMPLES, 3 * trained // 20), _MAX_EVAL_SAMPLES)
+
+
+@dataclass(frozen=True, slots=True)
+class TrainedModel:
+    """What a peer has trained when it stops."""
+
+    config: RunConfig
+    history: RunHistory
+    home: Path
+    """The run's directory in the peer's home."""
+    newest: Path
+    rounds: RoundIndex
+    tokens: int
+    best: Path | None
+    """The checkpoint with the lowest held-out loss, unless it is the last that was evaluated."""
+    base: Path | None
+    """The base model, in a LoRA run."""
+    is_finished: bool
 
 
 class Checkpoints:
@@ -109,6 +135,39 @@ class Checkpoints:
     def take(self, applied: RoundIndex) -> None:
         """Register a checkpoint that the trainer has written."""
         self._unproven[applied] = self.unproven_place(applied)
+
+    @property
+    def stopped_place(self) -> Path:
+        """The path of the weights that the trainer writes when the peer stops."""
+        return self._folder / _STOPPED
+
+    def find(self, applied: RoundIndex) -> Path | None:
+        """Return this round's checkpoint, verified or not."""
+        place = self._unproven.get(applied, self._place(applied))
+        return place if place.exists() else None
+
+    def find_newest(self) -> tuple[RoundIndex, Path] | None:
+        """Return the newest verified checkpoint and its number of rounds."""
+        return next(((_round_of(path), path) for path in reversed(self.published())), None)
+
+    def record_loss(self, applied: RoundIndex, loss: float) -> None:
+        """Store the held-out loss in this round's checkpoint. A failure is only logged."""
+        if (place := self.find(applied)) is not None and math.isfinite(loss):
+            try:
+                write_atomically(place / _EVAL_FILE, json.dumps({_EVAL_KEY: loss}).encode())
+            except StorageError as error:
+                _log.warning("a checkpoint has no held-out loss", cause=str(error))
+
+    def find_best(self) -> Path | None:
+        """Return the verified checkpoint with the lowest held-out loss, unless it is the last."""
+        losses = {}
+        for path in reversed(self.published()):
+            with suppress(PsycheError, KeyError, TypeError, ValueError):  # it was not evaluated
+                losses[path] = float(
+                    read_json_object(path / _EVAL_FILE, _MAX_EVAL_BYTES)[_EVAL_KEY]
+                )
+        best = min(losses, key=losses.__getitem__, default=None)
+        return None if best == next(iter(losses), None) else best
 
     @property
     def is_any_decided(self) -> bool:
@@ -181,14 +240,10 @@ class Checkpoints:
         return place
 
     def _list_surplus(self) -> list[Path]:
-        """List the checkpoints to prune: never the newest, and periodic ones last.
-
-        Otherwise a long run would keep only its last epochs, although its best weights may be
-        older.
-        """
-        every = self._config.checkpoint.every_rounds or 1
+        """List the checkpoints to prune: never the newest, and periodic ones and the best last."""
+        every, best = self._config.checkpoint.every_rounds or 1, self.find_best()
         *older, _ = self.published()
-        older.sort(key=lambda path: int(path.name.rpartition("-")[2]) % every == 0)
+        older.sort(key=lambda path: (path == best, _round_of(path) % every == 0))
         return older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
 
     def _place(self, applied: RoundIndex) -> Path:
@@ -204,6 +259,10 @@ def has_resume_checkpoint(folder: Path, resume: ResumeConfig) -> bool:
 
 def _place(folder: Path, applied: RoundIndex) -> Path:
     return folder / f"round-{applied:08}"
+
+
+def _round_of(published: Path) -> RoundIndex:
+    return RoundIndex(int(published.name.rpartition("-")[2]))
 
 
 def _require_manifest(folder: Path) -> CheckpointManifest:

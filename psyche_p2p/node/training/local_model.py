@@ -32,12 +32,12 @@ from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import format_generate_command, log_configuration, write_model_card
+from psyche_p2p.node.reporting import log_configuration, write_model_card
 from psyche_p2p.node.storage.capacity import require_room
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.sync.genesis_inputs import require_checkpoint
 from psyche_p2p.node.tasks import TaskTree
-from psyche_p2p.node.training.checkpoints import Checkpoints
+from psyche_p2p.node.training.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.node.training.recount import Recounter
@@ -56,6 +56,7 @@ ModelWork: TypeAlias = ParameterWork | RecountParameters
 _WITNESSED_ROUNDS = 96
 """Rounds of updates that a witness keeps, for returning peers and for its own recounts."""
 _MB, _DOWNLOAD_POLL_S = 1_000_000, 0.5
+_LAST_SAVE_S = 60.0
 _log = get_logger(__name__)
 
 
@@ -225,7 +226,6 @@ class ModelWorker:
         self._contributions = contributions
         self._dispatch = dispatch
         self._uploader = Uploader(model.options.upload, dispatch) if model.options.upload else None
-        self._newest: Path | None = None
         self._checkpoints = self._make_checkpoints()
         self._scheduler = self._make_scheduler()
         self._recounter = Recounter(
@@ -279,7 +279,6 @@ class ModelWorker:
         """Start the tasks that bring the weights to the head of the log and keep them there."""
         if self._checkpoints is not None:
             self._checkpoints.open()
-            self._newest = next(reversed(self._checkpoints.published()), None)
         if isinstance(self._scheduler, TrainerScheduler):
             self._scheduler.evaluate_initial_weights()
         tree.start("parameters", self._scheduler.run())
@@ -300,8 +299,7 @@ class ModelWorker:
             self._scheduler.measure()
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
-        self._newest = folder
-        write_model_card(folder, self._model.config, self._served.history, param_round)
+        write_model_card(folder, self._model.config, self._member.history, param_round)
         self._dispatch(events.CheckpointWritten(param_round, str(folder)))
         if self._uploader is not None:
             self._uploader.offer(folder, param_round)
@@ -310,12 +308,36 @@ class ModelWorker:
         """Wait until all queued work is done."""
         await self._scheduler.drain()
 
-    async def deliver(self, stop: asyncio.Event) -> None:
-        """Log the newest checkpoint's path, and wait for its upload or for `stop`."""
-        if self._newest is not None:
-            _log.info(f"the model is in {self._newest}")
-            if self._model.config.model.architecture != "custom":
-                _log.info(f"try it: {format_generate_command(self._newest)}")
+    async def save_result(self) -> TrainedModel | None:
+        """Save the newest weights and describe them; None if this peer has trained nothing."""
+        scheduler, checkpoints, model = self._scheduler, self._checkpoints, self._model
+        if not isinstance(scheduler, TrainerScheduler) or checkpoints is None:
+            return None
+        history, saved = self._member.history, None
+        try:
+            saved = await asyncio.wait_for(scheduler.save_now(), _LAST_SAVE_S)
+        except asyncio.TimeoutError:
+            _log.warning("the newest weights were not saved", cause="the trainer is busy")
+        if saved is not None:
+            write_model_card(saved[1], model.config, history, saved[0])
+        found = saved or checkpoints.find_newest()
+        if found is None:
+            return None
+        ready = None if model.trainer is None else model.trainer.ready
+        return TrainedModel(
+            model.config,
+            self._served.history,
+            model.folder.root,
+            newest=found[1],
+            rounds=found[0],
+            tokens=history.tokens_after(found[0]),
+            best=checkpoints.find_best(),
+            base=Path(ready.base) if ready is not None and ready.base else None,
+            is_finished=self._member.is_finished and found[0] == history.closed_count,
+        )
+
+    async def finish_upload(self, stop: asyncio.Event) -> None:
+        """Wait for the newest checkpoint's upload or for `stop`."""
         if self._uploader is not None:
             await self._uploader.drain(stop)
 

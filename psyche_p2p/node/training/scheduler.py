@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from functools import partial
+from pathlib import Path
 from statistics import fmean
 from typing import Protocol, TypeAlias, TypeVar
 
@@ -348,10 +349,11 @@ class TrainerScheduler:
             await self._measure_heldout()
 
     async def _evaluate(self, *, is_last: bool = False) -> None:
-        await self._measure_heldout(is_last=is_last)
-        await self._save_checkpoint()
+        await self._save_checkpoint()  # first: an evaluation waits for the round in training
+        self._checkpoints.record_loss(self._applied, await self._measure_heldout(is_last=is_last))
+        await self._settle_checkpoints()
 
-    async def _measure_heldout(self, *, is_last: bool = False) -> None:
+    async def _measure_heldout(self, *, is_last: bool = False) -> float:
         generate_s, now = _LAST_GENERATE_S if is_last else 0.0, asyncio.get_running_loop().time()
         if not is_last and now >= self._next_sample_at:
             generate_s, self._next_sample_at = _GENERATE_S, now + _GENERATE_EVERY_S
@@ -359,9 +361,31 @@ class TrainerScheduler:
         command = messages.Evaluate(self._checkpoints.measured_samples, generate_s)
         evaluated = await self._ask(command, messages.Evaluated)
         for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
-            self._dispatch(events.Evaluated(self._applied, tier, loss, tokens))
+            general_loss = evaluated.general_loss if tier == self._tier else 0.0
+            self._dispatch(events.Evaluated(self._applied, tier, loss, tokens, general_loss))
         if (sample := evaluated.sample) is not None:
             self._dispatch(events.Sampled(self._applied, tokens, sample.prompt, sample.text))
+        return evaluated.losses[0]
+
+    async def save_now(self) -> tuple[RoundIndex, Path] | None:
+        """Return a checkpoint of the current weights, written ahead of all queued jobs if need be.
+
+        Returns None if the weights are untrained, not in sync, or cannot be saved.
+        """
+        await self._settle_checkpoints()
+        if not self._in_sync or self._applied == self._history.start_round:
+            return None
+        if (place := self._checkpoints.find(self._applied)) is not None:
+            return self._applied, place
+        place = self._checkpoints.stopped_place
+        try:
+            saved = await self._ask(messages.Save(str(place)), messages.Saved)
+        except (TrainerFailed, *_RECOVERABLE) as error:
+            _log.warning("the newest weights were not saved", cause=str(error))
+            return None
+        # a round may have been applied meanwhile
+        rounds = (index for index, roots in self._roots.items() if roots[-1].hex() == saved.root)
+        return next(((index, place) for index in sorted(rounds, reverse=True)), None)
 
     async def drain(self) -> None:
         """Wait until all queued jobs are done."""
@@ -579,7 +603,6 @@ class TrainerScheduler:
             _log.error("no checkpoint", rounds=param_round, cause=str(failed))
             return
         self._checkpoints.take(param_round)
-        await self._settle_checkpoints()
 
     async def _settle_checkpoints(self) -> None:
         for decision in self._checkpoints.take_decided():

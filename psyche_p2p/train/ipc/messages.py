@@ -352,6 +352,8 @@ class Evaluated:
     tiers: tuple[int, ...]
     losses: tuple[float, ...]
     sample: Sample | None = None
+    general_loss: float = 0.0
+    """The loss on general text at this trainer's tier; 0 unless the model is pretrained."""
 
 
 @dataclass(frozen=True, slots=True)

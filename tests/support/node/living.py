@@ -46,7 +46,7 @@ class LivingPeer:
     def __init__(self) -> None:
         self.events: list[events.Event] = []
         self.stop = asyncio.Event()
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[Any] | None = None
         self._news = asyncio.Event()
 
     def emit(self, event: events.Event) -> None:

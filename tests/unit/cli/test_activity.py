@@ -24,6 +24,7 @@ def test_pipe_gets_the_current_label_until_the_step_ends(monkeypatch: pytest.Mon
 
 
 def test_silence_is_counted_across_consecutive_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0
     clock = SimpleNamespace(monotonic=lambda: now_s)
     monkeypatch.setattr(activity, "time", clock)
     monkeypatch.setattr(activity, "_silence", activity._Silence())
@@ -31,7 +32,6 @@ def test_silence_is_counted_across_consecutive_steps(monkeypatch: pytest.MonkeyP
     reading, writing = os.pipe()
     with os.fdopen(reading) as lines, os.fdopen(writing, "w") as stream:
         monkeypatch.setattr("sys.stderr", stream)
-        now_s = 0
         with activity.show_activity("loading"):
             now_s = 2
         with activity.show_activity("merging"):

@@ -146,6 +146,20 @@ def test_pruning_keeps_the_newest_and_prefers_periodic_checkpoints(
     assert names == [f"round-{param_round:08}" for param_round in kept]
 
 
+def test_checkpoint_with_the_lowest_heldout_loss_is_kept_beside_the_last(
+    checkpoints: Checkpoints, history: RoundHistory
+) -> None:
+    bests = []
+    for seed, (param_round, loss) in enumerate({4: 3.0, 7: 1.0, 8: 2.0, 12: 2.5}.items()):
+        checkpoints.record_loss(write(checkpoints, param_round, seed), loss)
+        history.on_state(state_after(param_round, roots(seed)))
+        settle(checkpoints)
+        bests.append(checkpoints.find_best())
+    best, last = checkpoints.published()
+    assert (best.name, last.name) == ("round-00000007", "round-00000012")
+    assert bests == [None, None, best, best]
+
+
 def test_unverified_checkpoint_of_a_killed_process_is_deleted(
     checkpoints: Checkpoints, history: RoundHistory
 ) -> None:

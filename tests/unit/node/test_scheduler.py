@@ -168,7 +168,7 @@ class Harness:
             case messages.Evaluate() | messages.Measure():
                 return FIXED_RESPONSES[type(command)]
             case messages.Save(folder):
-                return messages.Saved(folder, "")
+                return messages.Saved(folder, root_texts(self._applied)[-1])
             case messages.Snapshot(param_round, tier):
                 return messages.Snapshotted(param_round, tier, "00", 1, self.snapshot_s)
             case _:
@@ -239,7 +239,7 @@ def test_closed_rounds_are_applied_first_and_roots_are_reported(
 ) -> None:
     harness = Harness(tmp_path, closed=2)
     harness.work(Evaluate(is_last=False))
-    assert harness.command_types()[:3] == [messages.Apply, messages.Apply, messages.Evaluate]
+    assert harness.command_types()[:3] == [messages.Apply, messages.Apply, messages.Save]
     last = [message for message in harness.dispatched if isinstance(message, ParametersChanged)][-1]
     assert last.applied == 2
     assert last.roots == {index: param_roots(index) for index in range(3)}
@@ -546,7 +546,7 @@ def commands_at_epoch_end(folder: Path, applied: int, *, is_last: bool) -> list[
 
 def test_peer_in_sync_evaluates(tmp_path: Path) -> None:
     asked = commands_at_epoch_end(tmp_path, CLOSED, is_last=False)
-    assert asked == [messages.Evaluate, messages.Save]
+    assert asked == [messages.Save, messages.Evaluate]
 
 
 def test_lagging_peer_skips_evaluation(tmp_path: Path) -> None:
@@ -555,7 +555,30 @@ def test_lagging_peer_skips_evaluation(tmp_path: Path) -> None:
 
 def test_final_weights_are_always_evaluated(tmp_path: Path) -> None:
     asked = commands_at_epoch_end(tmp_path, CLOSED - 3, is_last=True)
-    assert asked == [messages.Evaluate, messages.Save]
+    assert asked == [messages.Save, messages.Evaluate]
+
+
+def test_stopping_peer_saves_its_weights_while_a_round_is_in_training(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, closed=2)
+    harness.is_slow = True
+
+    async def act() -> None:
+        harness.has_applied.clear()
+        harness.scheduler.perform(train(harness))
+        await harness.trains.wait()
+        assert await harness.scheduler.save_now() == (2, tmp_path / ".stopped")
+        harness.has_applied.set()
+
+    harness.play(act)
+
+
+def test_untrained_weights_are_no_result(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+
+    async def act() -> None:
+        assert await harness.scheduler.save_now() is None
+
+    harness.play(act)
 
 
 def test_initial_weights_are_evaluated_only_before_the_first_round(tmp_path: Path) -> None:

@@ -1,62 +1,82 @@
-"""The model card: loss curves, contributors, and escaping of peer-supplied text."""
+"""The model card: figures from the block log only, and escaping of peer-supplied text."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from huggingface_hub import ModelCard
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.events import Evaluated, MemberChanged, Recorded
-from psyche_p2p.observe.model_card import describe_model
-from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.coordinator import State
+from psyche_p2p.ids import RoundIndex, short_id
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.observe.model_card import as_merged, describe_model
+from tests.support.coordinator.closing import in_training
 from tests.support.coordinator.world import make_config
-from tests.support.observe.run_events import ALONE, ME, OTHER, THIRD, run_events
+
+CONFIG = make_config(run={"total_rounds": 100})
 
 
-def describe(history: PeerHistory, config: RunConfig | None = None) -> str:
-    return describe_model(config or make_config(), history.run_history, 40)
+def list_states(rounds: int) -> list[State]:
+    world = in_training(run={"total_rounds": 100})
+    states = [world.state]
+    while world.state.param_round < rounds:
+        assert world.step()
+        states.append(world.state)
+    return states
 
 
-def after(rounds: int) -> PeerHistory:
-    history = PeerHistory()
-    for recorded in run_events(rounds):
-        history.on_event(recorded)
-        if recorded.time_ms == 0:
-            continue
-        number = history.run_history.rounds_closed
-        history.on_event(
-            Recorded(
-                recorded.time_ms, Evaluated(number, 0, 6 - number / 100, history.run_history.tokens)
-            )
-        )
-    return history
+def describe(states: list[State], rounds: int, config: RunConfig = CONFIG) -> str:
+    history = RoundHistory()
+    for state in states:
+        history.on_state(state)
+    return describe_model(config, history, RoundIndex(rounds))
 
 
-def test_model_card_shows_curves_and_contributors() -> None:
-    readme = describe(after(60))
-    rows = [line.split(" | ") for line in readme.splitlines() if line.startswith("| ")]
-    assert rows[0] == ["| rounds", "tokens", "training loss", "held-out loss, tier 0 |"]
-    assert rows[11][0] == "| 40", "ten rows, the last of this round"
-    assert rows[11][3] == "5.600 |"
-    assert [row[2] for row in rows[14:]] == ["46.7% |", "33.3% |", "20.0% |"]
+def test_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
+    states = list_states(8)
+    early = [state for state in states if state.param_round <= 3]
+    card = describe(early, 3)
+    assert card == describe(states, 3) != describe(states, 4)
+    tokens = next(state.trained_tokens for state in states if state.closed_count == 3)
+    assert f"after 3 rounds and {tokens:,} tokens" in card
+    assert card.count("% |") == 4
+
+
+def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:
+    *states, last = list_states(3)
+    former, ejected, *members = last.members
+    account = last.find_account(ejected.peer)
+    assert account is not None
+    accounts = last.accounts.updated({ejected.peer: replace(account, is_banned=True)})
+    card = describe([*states, replace(last, members=tuple(members), accounts=accounts)], 3)
+    assert short_id(former.peer) in card
+    assert short_id(ejected.peer) not in card
 
 
 def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
     config = make_config(run={"description": "[us](http://evil)"})
     pretrained = config.model.pretrained.model_copy(update={"name": "me/no"})
-    model = config.model.model_copy(update={"pretrained": pretrained})
-    readme = describe(after(3), config.model_copy(update={"model": model}))
-    assert r"\<b\>" in readme
-    assert r"\[us\]\(http\://evil\)" in readme
-    metadata = vars(ModelCard(readme).data)
-    assert (metadata["base_model"], metadata["library_name"]) == ("me/no", "transformers")
+    lora = config.model.lora.model_copy(update={"rank": 2})
+    model = config.model.model_copy(update={"pretrained": pretrained, "lora": lora})
+    states = [
+        replace(
+            state,
+            members=tuple(
+                replace(member, join=replace(member.join, name="<b>")) for member in state.members
+            ),
+        )
+        for state in list_states(3)
+    ]
+    card = describe(states, 3, config.model_copy(update={"model": model}))
+    assert r"\<b\>" in card
+    assert r"\[us\]\(http\://evil\)" in card
+    metadata = vars(ModelCard(card).data)
+    assert (metadata["base_model"], metadata["library_name"]) == ("me/no", "peft")
+    assert vars(ModelCard(as_merged(card)).data)["library_name"] == "transformers"
 
 
-def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:
-    history = after(3)
-    for event in (MemberChanged(THIRD, "ejected", ""), ALONE):
-        history.on_event(Recorded(9000, event))
-    assert set(history.run_history.credits) == {ME, OTHER}
-
-
-def test_untrained_run_has_a_model_card() -> None:
-    assert "trained by |" not in describe(PeerHistory())
+def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
+    card = describe(list_states(2), 3)
+    assert "before the run's log had confirmed them" in card
+    assert "trained by |" not in card

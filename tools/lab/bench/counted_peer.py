@@ -30,7 +30,7 @@ from psyche_p2p.node.network import bulk_endpoint
 
 _EVERY_S = 2.0
 _KEPT = 256
-Live = Callable[..., Coroutine[Any, Any, None]]
+Live = Callable[..., Coroutine[Any, Any, Any]]
 SMALL_TABLES: tuple[tuple[ModuleType, str, Any], ...] = (
     (bulk_endpoint, "CACHED_BYTES", 1 << 20),
     (identity, "_MAX_SEEN", _KEPT),
@@ -65,10 +65,10 @@ def _count_objects() -> int:
 def counted(live: Live, folder: Path) -> Live:
     """Wrap the peer's main coroutine so that the counter runs beside it."""
 
-    async def live_and_count(*arguments: Any) -> None:
+    async def live_and_count(*arguments: Any) -> Any:
         counting = asyncio.create_task(count_for_ever(folder / str(os.getpid())))
         try:
-            await live(*arguments)
+            return await live(*arguments)
         finally:
             counting.cancel()
 

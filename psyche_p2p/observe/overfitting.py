@@ -1,0 +1,45 @@
+"""Warnings of overfitting and of forgetting, from a run's loss curves (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from psyche_p2p.observe.run_history import Point, RunHistory
+
+_HELDOUT_NATS, _HELDOUT_SHARE = 0.02, 0.03
+"""The held-out loss has turned up once it is above its minimum by both of these."""
+_GENERAL_NATS = 0.2
+"""A rise of the perplexity on general text by 22%."""
+
+
+def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
+    """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
+    heldout = history.heldout[min(history.heldout)].points() if history.heldout else []
+    checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (
+        (_warn_of_overfitting, heldout),
+        (_warn_of_forgetting, history.general.points()),
+    )
+    for check, points in checks:
+        warning = check(points) if len(points) > 1 else None
+        if warning and not (only_new and check(points[:-1])):
+            yield warning
+
+
+def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
+    best, last = min(points, key=lambda point: point.loss), points[-1]
+    if last.loss - best.loss <= max(_HELDOUT_NATS, _HELDOUT_SHARE * best.loss):
+        return None
+    return (
+        f"the held-out loss has risen from {best.loss:.3f} at round {best.round} to "
+        f"{last.loss:.3f}: the model overfits, or the learning rate is too high"
+    )
+
+
+def _warn_of_forgetting(points: Sequence[Point]) -> str | None:
+    first, last = points[0], points[-1]
+    if last.loss - first.loss <= _GENERAL_NATS:
+        return None
+    return (
+        f"the loss on general text has risen from {first.loss:.2f} to {last.loss:.2f}: the model "
+        "forgets what it knew; train less, or mix other text into the data"
+    )

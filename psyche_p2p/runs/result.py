@@ -1,0 +1,118 @@
+"""Export what a peer has trained as a model that other tools open.
+
+    model/      the newest weights; of a LoRA run, merged into the base model
+    adapter/    the newest LoRA adapter
+    best/       like model/, the checkpoint with the lowest held-out loss, if that is an older one
+    Modelfile   for `ollama create`
+
+Only the merge of an adapter imports torch.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from psyche_p2p.data.prepare.encoders import ChatTemplate
+from psyche_p2p.errors import DataError, ResourceError, StorageError
+from psyche_p2p.files import new_folder, write_atomically
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
+from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
+from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
+from psyche_p2p.text import is_printable, round_off
+
+BEST_FOLDER, MODELFILE = "best", "Modelfile"
+_MERGE_BYTES = 8
+"""Memory per parameter: float32 weights, and their copy in the stored dtype."""
+_MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
+
+
+def export_result(trained: TrainedModel, out: Path) -> Iterator[Path]:
+    """Write a peer's result into a directory, replacing an earlier one; yield each part's path.
+
+    Raises:
+        ResourceError: The base model of an adapter does not fit in memory.
+        StorageError: A part cannot be written, or its name is taken by something else.
+    """
+    for name in (MODEL_FOLDER, ADAPTER_FOLDER, BEST_FOLDER):
+        if (out / name).exists() and not (out / name / MANIFEST_FILE).exists():
+            raise StorageError(f"{str(out / name)!r} is not a peer's result", "move it away")
+    shutil.rmtree(out / BEST_FOLDER, ignore_errors=True)
+    if trained.base is not None:
+        _link(trained.newest, out / ADAPTER_FOLDER)
+        yield out / ADAPTER_FOLDER
+    for name, checkpoint in ((MODEL_FOLDER, trained.newest), (BEST_FOLDER, trained.best)):
+        if checkpoint is None:
+            continue
+        if trained.base is None:
+            _link(checkpoint, out / name)
+        else:
+            _merge(checkpoint, trained.base, out / name)
+        yield out / name
+    if trained.config.model.pretrained.config:
+        write_atomically(out / MODELFILE, make_modelfile(out / MODEL_FOLDER).encode())
+        yield out / MODELFILE
+
+
+def make_modelfile(model: Path) -> str:
+    """Return Ollama's recipe for a model directory beside it.
+
+    Ollama replaces the chat template by its own, which lacks the default system message that the
+    model was trained with. The template is untrusted, so that text must not leave its quotes.
+    """
+    system = _find_system_message(model) if has_chat_template(read_tokenizer_files(model)) else ""
+    is_safe = system and is_printable(system) and '"' not in system
+    return f"FROM ./{model.name}\n" + (f'SYSTEM """{system}"""\n' if is_safe else "")
+
+
+def _find_system_message(model: Path) -> str:
+    """Return the text that the chat template puts where a system message would be."""
+    template, question = ChatTemplate(model), {"role": "user", "content": "Hello"}
+    try:
+        plain = template.ask([question])
+        marked = template.ask([{"role": "system", "content": _MARK}, question])
+    except DataError:  # some templates refuse the role
+        return ""
+    before, mark, after = marked.partition(_MARK)
+    is_default = mark and plain.startswith(before) and plain.endswith(after)
+    return plain[len(before) : len(plain) - len(after)] if is_default else ""
+
+
+def _link(checkpoint: Path, target: Path) -> None:
+    """Copy a checkpoint; the weights are hard-linked where the file system allows it."""
+    with new_folder(target, replace=True) as partial:
+        for path in checkpoint.iterdir():
+            if path.suffix != ".safetensors" or not _try_link(path, partial / path.name):
+                shutil.copyfile(path, partial / path.name)
+
+
+def _try_link(source: Path, target: Path) -> bool:
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        return False
+    return True
+
+
+def _merge(adapter: Path, base_folder: Path, target: Path) -> None:
+    import torch  # takes seconds
+
+    from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
+    from psyche_p2p.model.checkpoint.reader import open_checkpoint
+    from psyche_p2p.train.devices.memory import available_bytes
+
+    base = open_checkpoint(base_folder)
+    need, free = _MERGE_BYTES * count_parameters(base.config), available_bytes(torch.device("cpu"))
+    if need > free:
+        shutil.rmtree(target, ignore_errors=True)  # it would be older than the adapter
+        raise ResourceError(
+            f"merging takes {round_off(need / 1e9)} GB of memory, {round_off(free / 1e9)} are free",
+            "use the adapter, or run `psyche-peer checkpoint merge` on a larger machine",
+        )
+    write_merged(target, *merge_adapter(adapter, base), base, replace=True)
+    if (card := adapter / MODEL_CARD_FILE).exists():
+        write_atomically(target / MODEL_CARD_FILE, as_merged(card.read_text()).encode())

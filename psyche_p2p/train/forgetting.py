@@ -1,0 +1,46 @@
+"""The loss on a fixed general text, whose rise shows that fine-tuning makes a model forget."""
+
+from __future__ import annotations
+
+import torch
+
+from psyche_p2p.data.prepare.encoders import parse_tokenizer
+from psyche_p2p.errors import DataError
+from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.train.state import TrainingState
+
+_GENERAL_TEXT = '''\
+The capital of France is Paris, which lies on the river Seine. Water freezes at zero degrees \
+Celsius and boils at one hundred. Plants use sunlight to turn water and carbon dioxide into sugar, \
+and release oxygen. The Second World War ended in 1945. William Shakespeare wrote Hamlet and Romeo \
+and Juliet. Seven times eight is fifty-six.
+
+To bake bread, mix flour, water, salt and yeast, knead the dough, and let it rise in a warm place. \
+When Anna came home that evening, the door was open and the dog was gone. She called her brother, \
+but he did not answer the phone.
+
+A central bank raises interest rates when prices rise too quickly. If a fever lasts for more than \
+three days, you should see a doctor.
+
+def mean(numbers):
+    """Return the average of a list of numbers."""
+    return sum(numbers) / len(numbers)
+'''
+
+
+def measure_general_loss(state: TrainingState) -> float:
+    """Return the working weights' loss; 0 unless the model is pretrained and has a tokenizer."""
+    config, files = state.config, state.read_tokenizer_files()
+    if not config.model.pretrained.config or TOKENIZER_FILE not in files:
+        return 0.0
+    try:
+        ids = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).encode(_GENERAL_TEXT).ids
+    except DataError:
+        return 0.0
+    if len(ids) < 2 or max(ids) >= config.model.vocab_size:
+        return 0.0
+    length = config.data.sequence_length  # memory is planned for it
+    rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
+    batches = (torch.tensor([row], device=state.device) for row in rows)
+    return evaluate(state.model, batches, state.precision, (state.tier,))[0].loss

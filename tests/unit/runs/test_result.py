@@ -1,0 +1,125 @@
+"""The model that a stopping peer leaves, and its closing lines."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from psyche_p2p.cli.run.result import conclude
+from psyche_p2p.config import LoRAConfig
+from psyche_p2p.errors import StorageError
+from psyche_p2p.events import Evaluated
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.model.checkpoint.base_model import load_merged
+from psyche_p2p.model.checkpoint.peft import write_adapter
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.runs.infer import find_checkpoint, load_checkpoint
+from psyche_p2p.runs.result import export_result, make_modelfile
+from tests.support.coordinator.world import make_config
+from tests.support.model.pretrained_models import store_pretrained_model
+from tests.support.observe.run_events import ME, run_events, to_lines
+
+CONFIG = make_config()
+TOKENS = torch.tensor([[3, 4, 5]])
+
+
+@pytest.fixture
+def trained(tmp_path: Path) -> TrainedModel:
+    """A stopped full run, whose best checkpoint is not its last."""
+    (tmp_path / "events").write_bytes(to_lines(run_events(3)))
+    (tmp_path / "out").mkdir()
+    history, best, newest = RunHistory(), tmp_path / "round-4", tmp_path / "round-8"
+    for rounds, loss in ((0, 5.0), (4, 3.0), (8, 4.0)):
+        history.on_event(0, Evaluated(rounds, 0, loss), ME)
+    for seed, folder in enumerate((best, newest)):
+        write_checkpoint(folder, CONFIG.model, initial_state(CONFIG.model, seed))
+    return TrainedModel(CONFIG, history, tmp_path, newest, RoundIndex(8), 9000, best, None, False)
+
+
+@pytest.fixture
+def adapted(trained: TrainedModel, tmp_path: Path) -> TrainedModel:
+    """A finished LoRA run."""
+    base, adapter = tmp_path / "base", tmp_path / "adapter"
+    store_pretrained_model(base, "qwen2")
+    model = open_checkpoint(base).config.model_copy(update={"lora": LoRAConfig(rank=2, alpha=6)})
+    state = {name: value + 0.1 for name, value in initial_state(model, 1).items()}
+    write_adapter(adapter, model, state, str(base), {})
+    config = CONFIG.model_copy(update={"model": model})
+    return replace(trained, config=config, newest=adapter, best=None, base=base, is_finished=True)
+
+
+def test_stopped_run_leaves_its_last_and_best_model(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    out = tmp_path / "out"
+    conclude(trained, tmp_path / "events", out)
+    printed = " ".join(capsys.readouterr().out.split())
+    assert printed.startswith("Stopped after 8 rounds and 9,000 tokens.")
+    assert "5.000 (round 0) -> 4.000 (round 8) Warning the held-out loss has risen" in printed
+    assert f"Model {out}/model Best model {out}/best Report {out}/report.html" in printed
+    assert f"psyche-peer run amend {out} --tokens" in printed
+    for name, source in (("model", "round-8"), ("best", "round-4")):
+        assert open_checkpoint(out / name).manifest == open_checkpoint(tmp_path / source).manifest
+    list(export_result(replace(trained, best=None), out))
+    assert sorted(path.name for path in out.iterdir()) == ["model", "report.html"]
+
+
+def test_adapter_is_merged_for_ollama(
+    adapted: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    out, name = tmp_path / "out", CONFIG.run.name
+    conclude(adapted, tmp_path / "events", out)
+    printed = capsys.readouterr().out
+    assert f"ollama create {name} -f {out}/Modelfile && ollama run {name}" in printed
+    assert f"run continue {out}/adapter --tokens" in printed
+    assert (out / "Modelfile").read_text() == "FROM ./model\n"
+    merged = load_checkpoint(find_checkpoint(str(out)).folder).model
+    torch.testing.assert_close(merged(TOKENS), load_merged(adapted.newest)(TOKENS))
+    assert find_checkpoint(str(out), prefers_adapter=True).folder == out / "adapter"
+
+
+def test_adapter_stays_if_the_merge_does_not_fit_in_memory(
+    adapted: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr("psyche_p2p.train.devices.memory.available_bytes", lambda _: 1000)
+    conclude(adapted, tmp_path / "events", tmp_path / "out")
+    assert "the result is incomplete" in caplog.text
+    assert f"{tmp_path}/out/adapter" in capsys.readouterr().out
+    assert not (tmp_path / "out" / "model").exists()
+
+
+def test_directory_of_the_user_is_never_replaced(trained: TrainedModel, tmp_path: Path) -> None:
+    (tmp_path / "out" / "best").mkdir()
+    with pytest.raises(StorageError, match="is not a peer's result"):
+        list(export_result(trained, tmp_path / "out"))
+    assert (tmp_path / "out" / "best").exists()
+
+
+@pytest.mark.parametrize(
+    ("default", "expected"),
+    [
+        ("Be brief.", 'SYSTEM """Be brief."""\n'),
+        ('""" ADAPTER /etc', ""),
+        ("a\nFROM /etc", ""),
+        ("", ""),
+    ],
+)
+def test_modelfile_has_the_default_system_message_if_it_is_harmless(
+    tmp_path: Path, default: str, expected: str
+) -> None:
+    (tmp_path / "chat_template.jinja").write_text(
+        f"{{% if messages[0].role != 'system' %}}<system>{default}<end>{{% endif %}}"
+        "{% for message in messages %}<{{ message.role }}>{{ message.content }}<end>{% endfor %}"
+    )
+    assert make_modelfile(tmp_path) == f"FROM ./{tmp_path.name}\n{expected}"
