@@ -104,7 +104,7 @@ def test_generate_command_matches_the_model_type(tmp_path: Path) -> None:
     folder = tmp_path / "round 3"
     folder.mkdir()
     assert format_generate_command(folder).endswith(
-        f"--checkpoint '{folder}' --prompt \"Once upon a time\""
+        f"generate '{folder}' --prompt \"Once upon a time\""
     )
     (folder / "chat_template.jinja").write_text("{{ messages }}")
     assert "--chat" in format_generate_command(folder)
