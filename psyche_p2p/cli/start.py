@@ -281,7 +281,7 @@ def start(directory: Path | None, **args: Any) -> int:
     run was created with --trainers, and other machines join later with `psyche-peer join`. Without
     RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
     downloaded from peers and verified. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
-    once.
+    once. After Ctrl-C and at the end, the trained model is written into RUN, or else into HOME.
 
     \b
     Exit codes:
@@ -304,6 +304,8 @@ def start(directory: Path | None, **args: Any) -> int:
     options = _options(args, _parse_run_selection(args))
     if options.run_file is not None:
         options = _add_files_beside(options, options.run_file)
+    if directory is not None and directory.is_dir():
+        options = replace(options, result_dir=directory)
     return _run(options, args["dashboard_port"], args["track"])
 
 

@@ -53,7 +53,7 @@ def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
 
 
 def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
-    base, files = state.base, state.read_tokenizer_files()
+    files = state.read_tokenizer_files()
     decode: Callable[[list[int]], str]
     if state.config.data.provider == "builtin":
         prompt, count, decode = list(BUILTIN_PROMPT.encode()), _NEW_BYTES, _decode_bytes

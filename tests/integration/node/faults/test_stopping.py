@@ -59,11 +59,10 @@ def test_interrupt_in_training_leaves_the_newest_weights(tmp_path: Path) -> None
     out = tmp_path / "my-run"
     assert run("run", "create", "nano", "--trainers", 1, "--out", out) == 0
     printed = _interrupt_after_log_line(
-        "root agreed rounds=2", tmp_path / "home", "start", "--run-file", str(out / "run.toml")
+        "root agreed rounds=2", tmp_path / "home", "start", str(out)
     )
-    initial, (out,) = out / "checkpoint", (tmp_path / "home" / "runs").iterdir()
     assert printed.startswith("Stopped after "), printed
     assert f"psyche-peer generate {out} --prompt" in printed
-    assert open_checkpoint(out / "model").manifest != open_checkpoint(initial).manifest
+    assert open_checkpoint(out / "model").manifest != open_checkpoint(out / "checkpoint").manifest
     assert f"after {printed.split()[2]} rounds" in (out / "model" / "README.md").read_text()
     assert (out / "report.html").exists()
