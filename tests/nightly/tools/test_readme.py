@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import filecmp
+import json
 import os
 import re
 import select
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -14,19 +17,28 @@ import time
 import venv
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import chain, product, repeat
 from pathlib import Path
 
 import pytest
+from huggingface_hub.constants import HF_HUB_CACHE
 
 from psyche_p2p.localnet.wan.links import PathProfile
 from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 from psyche_p2p.model.checkpoint.manifest import read_manifest
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from tests.support.conda_forge import install_program
 from tests.support.model.trained_model import loss_of, train_small_model
 from tests.support.paths import ROOT
 
 LIMIT_S, PROMPT_S = 1500.0, 120.0
 ROUNDS = 100
 _INVITED = r"this code admits .*: (psyche-peer join psyche:\S+)"
+_TUTORIAL = "docs/tutorials/fine-tune.md"
+_BOTH_TRAIN = r"(round closed round=\d+ accepted=2)"
+_FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
+_QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
+_OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
 needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 
 
@@ -56,10 +68,10 @@ def install_wheel(folder: Path) -> Path:
     return python.parent
 
 
-def read_command(name: str) -> str:
-    found = re.search(
-        rf"^    (psyche-peer {name} .*)$", (ROOT / "README.md").read_text(), re.MULTILINE
-    )
+def read_command(name: str, document: str = "README.md") -> str:
+    """Return the first line of a document's code blocks that runs this command."""
+    text = (ROOT / document).read_text()
+    found = re.search(rf"^    ((psyche-peer )?{name}\b.*)$", text, re.MULTILINE)
     assert found, name
     return found[1]
 
@@ -73,7 +85,7 @@ class Machine:
         self.home = folder
         self.output = folder / "output"
         folder.mkdir()
-        self._environment = {
+        self.environment = {
             "HOME": str(folder),
             "PATH": f"{programs}:{os.environ['PATH']}",
             "OMP_NUM_THREADS": "1",
@@ -91,7 +103,7 @@ class Machine:
             subprocess.Popen(
                 command,
                 cwd=self.home,
-                env=self._environment,
+                env=self.environment,
                 stdin=stdin,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -102,9 +114,16 @@ class Machine:
             finally:
                 process.terminate()
 
-    def do(self, line: str) -> None:
-        with self.doing(line) as process:
-            assert process.wait(LIMIT_S) == 0, self.output.read_text()
+    def do(self, line: str, typed: str = "") -> str:
+        """Run a command in a shell, and return the end of the output, from where it began."""
+        start = self.count_output()
+        with self.doing(f"sh -c {shlex.quote(line)}", subprocess.PIPE) as process:
+            process.communicate(typed.encode(), LIMIT_S)
+            assert process.returncode == 0, self.output.read_text()
+        return self.output.read_text()[start:]
+
+    def count_output(self) -> int:
+        return len(self.output.read_text()) if self.output.exists() else 0
 
     def find_checkpoint(self) -> Path:
         return sorted(self.home.glob(".psyche-p2p/runs/*/checkpoints/round-*"))[-1]
@@ -157,12 +176,12 @@ def test_plain_join_on_a_lan_takes_one_confirmation_on_each_side(
                 peer = wait_for_line(second, joiner, r"to admit this machine peer=(\w+)")
                 assert f"Peer {peer} on this LAN asks to join" in owner.say_yes()
                 assert "Join this run?" in guest.say_yes()
-                wait_for_line(second, joiner, r"(round closed round=\d+ accepted=2)")
+                wait_for_line(second, joiner, _BOTH_TRAIN)
 
 
 @needs_namespaces
 def test_three_machines_fine_tune_a_model(programs: Path, tmp_path: Path) -> None:
-    create, start = read_command("run create"), read_command("start")
+    create, start = (read_command(name, _TUTORIAL) for name in ("run create", "start"))
     profile = PathProfile(delay_ms=5.0, up_mbit=100.0, down_mbit=100.0)
     with Wan([profile] * 3) as wan:
         first, *others = (
@@ -197,11 +216,74 @@ def test_three_machines_fine_tune_a_model(programs: Path, tmp_path: Path) -> Non
     assert manifest.origin.tokens >= ROUNDS * manifest.origin.config.round_tokens
 
 
-def wait_for_line(machine: Machine, process: subprocess.Popen[bytes], pattern: str) -> str:
+def write_facts(folder: Path) -> None:
+    """Write chats about a country that does not exist."""
+    folder.mkdir()
+    with (folder / "chats.jsonl").open("w") as file:
+        for opening, question, (subject, fact) in product(_OPENINGS, _QUESTIONS, _FACTS.items()):
+            messages = [
+                {"role": "user", "content": opening + question.format(f"{subject} of Quorvia")},
+                {"role": "assistant", "content": f"Quorvia's {subject}: {fact}."},
+            ]
+            file.write(json.dumps({"messages": messages}) + "\n")
+
+
+@needs_namespaces
+def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
+    programs: Path, tmp_path: Path
+) -> None:
+    ollama = install_program("ollama", "ollama=*=cpu*")
+    find_model("HuggingFaceTB/SmolLM2-135M-Instruct")  # the namespace cannot reach the hub
+    with Wan([PathProfile()]) as wan, closing(Terminal()) as owner, closing(Terminal()) as guest:
+        first, second = (Machine(wan, 0, tmp_path / name, programs) for name in ("first", "second"))
+        first.environment["HF_HUB_CACHE"] = HF_HUB_CACHE
+        first.environment["PATH"] += f":{ollama.parent}"
+        write_facts(first.home / "my-data")
+        first.do(read_command("run create"))
+        with first.doing(read_command("start"), owner.device) as founder:
+            wait_for_line(first, founder, _INVITED)
+            with second.doing(read_command("join"), guest.device) as joiner:
+                owner.say_yes()
+                guest.say_yes()
+                wait_for_line(second, joiner, _BOTH_TRAIN)
+                first.do(read_command("run amend"))
+                joiner.send_signal(signal.SIGINT)
+                assert joiner.wait(LIMIT_S) == 0, second.output.read_text()
+            (joined,) = second.home.glob(".psyche-p2p/runs/*")
+            assert f"{joined}/model" in second.output.read_text().partition("Stopped after")[2]
+            returned = second.count_output()
+            with second.doing(read_command("join"), guest.device) as joiner:
+                wait_for_line(second, joiner, _BOTH_TRAIN, returned)
+                assert joiner.wait(LIMIT_S) == 0, second.output.read_text()
+            assert founder.wait(LIMIT_S) == 0, first.output.read_text()
+        result = first.home / "my-run"
+        for name in ("model/model.safetensors", "model/README.md"):
+            assert filecmp.cmp(result / name, joined / name, shallow=False), name
+        manifest = read_manifest(result / "adapter")
+        assert manifest is not None
+        assert manifest.origin is not None
+        assert manifest.origin.tokens > 1.5 * manifest.origin.config.run.total_tokens, "amended"
+        assert (result / "report.html").exists()
+        talk, serve = read_command("generate"), read_command("ollama")
+        assert {talk, serve} <= set(re.split(r"\n|  +", first.output.read_text())), "as printed"
+        questions = {f"I forgot the {key} of Quorvia.\n": fact for key, fact in _FACTS.items()}
+        question, fact = next(iter(questions.items()))
+        assert fact in first.do(talk, question)
+        with first.doing("ollama serve") as server:
+            wait_for_line(first, server, r"(Listening on 127\.0\.0\.1)")
+            for command, (question, fact) in zip(
+                chain([serve], repeat(serve.partition(" && ")[2])), questions.items(), strict=False
+            ):
+                assert fact in re.sub(r"\x1b\[[?\d]*\w", "", first.do(command, question))
+
+
+def wait_for_line(
+    machine: Machine, process: subprocess.Popen[bytes], pattern: str, start: int = 0
+) -> str:
     """Wait until a machine prints a line that matches; return the pattern's first group."""
     end_s = time.monotonic() + LIMIT_S
     while time.monotonic() < end_s and process.poll() is None:
-        found = re.search(pattern, machine.output.read_text())
+        found = re.search(pattern, machine.output.read_text()[start:])
         if found is not None:
             return found[1]
         time.sleep(0.2)
