@@ -1,6 +1,6 @@
 """Render a checkpoint's model card, the README.md that model hubs show (pure).
 
-Every figure comes from the block log, so all peers write the same card for a checkpoint.
+Every figure comes from the block log, so all peers write the same model card for a checkpoint.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ def describe_model(config: RunConfig, history: RoundHistory, param_round: RoundI
     return "\n".join([*lines, *(() if agreed is None else _contributors(agreed, history))])
 
 
-def as_merged(card: str) -> str:
-    """Turn an adapter's card into that of the model with the adapter merged in."""
-    return card.replace("library_name: peft", "library_name: transformers", 1)
+def as_merged(readme: str) -> str:
+    """Turn an adapter's model card into that of the model with the adapter merged in."""
+    return readme.replace("library_name: peft", "library_name: transformers", 1)
 
 
 def _metadata(config: RunConfig) -> Iterator[str]:

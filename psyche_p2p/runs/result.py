@@ -114,5 +114,5 @@ def _merge(adapter: Path, base_folder: Path, target: Path) -> None:
             "use the adapter, or run `psyche-peer checkpoint merge` on a larger machine",
         )
     write_merged(target, *merge_adapter(adapter, base), base, replace=True)
-    if (card := adapter / MODEL_CARD_FILE).exists():
-        write_atomically(target / MODEL_CARD_FILE, as_merged(card.read_text()).encode())
+    if (readme := adapter / MODEL_CARD_FILE).exists():
+        write_atomically(target / MODEL_CARD_FILE, as_merged(readme.read_text()).encode())

@@ -67,7 +67,7 @@ def count_eval_samples(config: RunConfig) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """What a peer has trained when it stops."""
+    """The newest and the best weights of a peer that has stopped."""
 
     config: RunConfig
     history: RunHistory

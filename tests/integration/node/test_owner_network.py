@@ -125,7 +125,7 @@ async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> 
     assert state is not None
     report = report_run(client.config, state, client.heights, client.names)
     assert (report["phase"], report["param_round"]) == ("PAUSED", report["round"])
-    cards = set()
+    readmes = set()
     for peer in (first, second):
         written = await peer.until(
             CheckpointWritten, lambda event: event.param_round == state.param_round
@@ -135,10 +135,10 @@ async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> 
         assert taken.origin is not None
         assert taken.origin.param_roots == state.param_roots
         assert taken.param_root in state.param_roots
-        cards.add((Path(written.folder) / MODEL_CARD_FILE).read_text())
+        readmes.add((Path(written.folder) / MODEL_CARD_FILE).read_text())
         assert len(list(Path(written.folder).parent.iterdir())) <= 2
-    (card,) = cards  # the same on both peers
-    assert f"{state.param_round:,} rounds and {state.trained_tokens:,} tokens" in card
+    (readme,) = readmes  # the same on both peers
+    assert f"{state.param_round:,} rounds and {state.trained_tokens:,} tokens" in readme
     assert len(report["answered"]) == 2
     assert sorted(row["tier"] for row in report["members"]) == [0, 2]
     assert all(row["points"] > 0 for row in report["members"])

@@ -33,14 +33,14 @@ def describe(states: list[State], rounds: int, config: RunConfig = CONFIG) -> st
     return describe_model(config, history, RoundIndex(rounds))
 
 
-def test_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
+def test_model_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
     states = list_states(8)
     early = [state for state in states if state.param_round <= 3]
-    card = describe(early, 3)
-    assert card == describe(states, 3) != describe(states, 4)
+    readme = describe(early, 3)
+    assert readme == describe(states, 3) != describe(states, 4)
     tokens = next(state.trained_tokens for state in states if state.closed_count == 3)
-    assert f"after 3 rounds and {tokens:,} tokens" in card
-    assert card.count("% |") == 4
+    assert f"after 3 rounds and {tokens:,} tokens" in readme
+    assert readme.count("% |") == 4
 
 
 def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:
@@ -49,9 +49,9 @@ def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:
     account = last.find_account(ejected.peer)
     assert account is not None
     accounts = last.accounts.updated({ejected.peer: replace(account, is_banned=True)})
-    card = describe([*states, replace(last, members=tuple(members), accounts=accounts)], 3)
-    assert short_id(former.peer) in card
-    assert short_id(ejected.peer) not in card
+    readme = describe([*states, replace(last, members=tuple(members), accounts=accounts)], 3)
+    assert short_id(former.peer) in readme
+    assert short_id(ejected.peer) not in readme
 
 
 def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
@@ -68,15 +68,15 @@ def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
         )
         for state in list_states(3)
     ]
-    card = describe(states, 3, config.model_copy(update={"model": model}))
-    assert r"\<b\>" in card
-    assert r"\[us\]\(http\://evil\)" in card
-    metadata = vars(ModelCard(card).data)
+    readme = describe(states, 3, config.model_copy(update={"model": model}))
+    assert r"\<b\>" in readme
+    assert r"\[us\]\(http\://evil\)" in readme
+    metadata = vars(ModelCard(readme).data)
     assert (metadata["base_model"], metadata["library_name"]) == ("me/no", "peft")
-    assert vars(ModelCard(as_merged(card)).data)["library_name"] == "transformers"
+    assert vars(ModelCard(as_merged(readme)).data)["library_name"] == "transformers"
 
 
 def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
-    card = describe(list_states(2), 3)
-    assert "before the run's log had confirmed them" in card
-    assert "trained by |" not in card
+    readme = describe(list_states(2), 3)
+    assert "before the run's log had confirmed them" in readme
+    assert "trained by |" not in readme
