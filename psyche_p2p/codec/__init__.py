@@ -11,7 +11,7 @@ from psyche_p2p.codec.signs import (
     iterate_signs,
     join_signs,
 )
-from psyche_p2p.codec.stripes import Stripe, count_common, pack_signs, read_together
+from psyche_p2p.codec.stripes import Stripe, read_together
 from psyche_p2p.codec.top_logits import (
     TopLogits,
     decode_top_logits,
@@ -31,8 +31,6 @@ __all__ = [
     "SignsT_co",
     "Stripe",
     "read_together",
-    "pack_signs",
-    "count_common",
     "encode_signs",
     "decode_signs",
     "iterate_signs",

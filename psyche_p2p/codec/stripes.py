@@ -21,7 +21,6 @@ from psyche_p2p.errors import ModelError
 
 _STRIP, _MOST_ROWS = 1 << 19, 1 << 12
 """Maximum elements and rows of a strip of a large tensor (docs/reference/protocol.md)."""
-_WORD_BYTES = 8
 _IntegerT = TypeVar("_IntegerT", bound=np.signedinteger)
 
 
@@ -68,24 +67,6 @@ def read_together(
             raise ModelError(
                 f"signs on more than the {layouts[tier].size} parameters of tier {tier}"
             )
-
-
-def pack_signs(signs_pn: NDArray[np.int8]) -> NDArray[np.uint64]:
-    """Pack each row into two bitmaps: nonzero signs, and negative signs."""
-    peers, size = signs_pn.shape
-    used = -(-size // 8)
-    bytes_p2b = np.zeros((peers, 2, used + -used % _WORD_BYTES), np.uint8)
-    bytes_p2b[:, 0, :used] = np.packbits(signs_pn, axis=1)
-    bytes_p2b[:, 1, :used] = np.packbits(signs_pn < 0, axis=1)
-    return bytes_p2b.view(np.uint64)
-
-
-def count_common(own_2w: NDArray[np.uint64], others_p2w: NDArray[np.uint64]) -> NDArray[np.int64]:
-    """Count shared positions and equal signs between one packed row and each of the others."""
-    both_pw = others_p2w[:, 0] & own_2w[0]
-    alike_pw = both_pw & (others_p2w[:, 1] ^ ~own_2w[1])
-    counts = [np.bitwise_count(bits).sum(1, np.uint32) for bits in (both_pw, alike_pw)]
-    return np.stack(counts, axis=1, dtype=np.int64)
 
 
 class _Reader:

@@ -40,8 +40,6 @@ from psyche_p2p.codec import (
     SignsT_co,
     Stripe,
     VectorLayout,
-    count_common,
-    pack_signs,
     read_together,
     take_corner,
 )
@@ -60,19 +58,6 @@ DENSITY_MARGIN = Fraction(1, 64)
 
 Just after an optimizer reset honest updates are very sparse, and densest with large batches.
 """
-MIN_AGREEMENT = Fraction(49, 100)
-"""Minimum fraction of equal signs on the parameters that two updates share.
-
-Late in a run honest peers agree hardly more than half the time. A poisoning update agrees less,
-since the honest peers push back.
-"""
-MIN_OVERLAP = Fraction(3, 4)
-"""Minimum number of parameters that two updates share, relative to chance.
-
-Honest updates overlap more than by chance, but barely so with several local steps a round.
-"""
-MIN_COMMON = 2000
-"""Shared signs below which pairs are not compared: they may be a few tokens' embeddings."""
 MAX_SPECTRAL_RATIO, SPECTRAL_MARGIN = 2, Fraction(1, 32)
 """Allowed ratio of two updates' `Strip.measure_spectral_norm`, and the margin beyond it."""
 TOKEN_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
@@ -325,16 +310,12 @@ class _Evidence:
         self._steps = [min(local_steps, update.weight) for update in contributions]
         self._counts = np.zeros((peers, len(layouts)), np.int64)
         """Sign counts by peer and tier, for the peer's own tier and smaller ones."""
-        self._common = np.zeros((peers, peers, 2), np.int64)
-        """For a peer and a later one: the parameters that both update, and the equal signs."""
         self._spectral_norms = [Fraction(0)] * peers
 
     def observe(self, stripe: Stripe, signs_pn: NDArray[np.int8]) -> None:
         if len(signs_pn) < MIN_CONTRIBUTORS:
             return
-        packed_p2w = pack_signs(signs_pn)
         for peer, signs_n in enumerate(signs_pn):
-            self._common[peer, peer + 1 :] += count_common(packed_p2w[peer], packed_p2w[peer + 1 :])
             self._observe_peer(peer, stripe, signs_n)
 
     def find_included(self, fault_bound: int) -> tuple[bool, ...]:
@@ -386,22 +367,16 @@ class _Evidence:
     def _objects(self, other: int, peer: int) -> bool:
         """Return whether `peer`'s update is an outlier relative to `other`'s.
 
-        On the parameters that both hold it may be too dense, disagree too often, or overlap too
-        little; or it may have a much higher spectral norm. More local steps go further, so the
-        limits on density and spectral norm grow with the ratio of the two updates' steps.
+        It may be too dense on the parameters that both hold, or have a much higher spectral norm.
+        More local steps go further, so both limits grow with the ratio of the two updates' steps.
         """
         shared = max(self._contributions[index].tier for index in (peer, other))
         own, others = (int(self._counts[index, shared]) for index in (peer, other))
-        both, alike = self._common[min(peer, other), max(peer, other)].tolist()
         size, norms = self._layouts[shared].size, self._spectral_norms
-        low_agreement = both >= MIN_COMMON and alike < MIN_AGREEMENT * both
-        by_chance = Fraction(own * others, size)
-        low_overlap = by_chance >= MIN_COMMON and both < MIN_OVERLAP * by_chance
         reach = max(Fraction(1), Fraction(self._steps[peer], self._steps[other]))
         too_dense = own > reach * (MAX_DENSITY_RATIO * others + DENSITY_MARGIN * size)
         spectral_limit = reach * (MAX_SPECTRAL_RATIO * norms[other] + SPECTRAL_MARGIN)
-        high_spectral_norm = norms[peer] > spectral_limit
-        return bool(too_dense or low_agreement or low_overlap or high_spectral_norm)
+        return too_dense or norms[peer] > spectral_limit
 
 
 def _cap_untrusted(

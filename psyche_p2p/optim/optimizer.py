@@ -119,7 +119,7 @@ class SignMuon:
         self._pending: dict[int, _PendingUpdate] = {}
         self._gradient_sample: GradientSignSample | None = None
         self._rng = rng or np.random.default_rng()
-        self.reputation = Reputation(layout, config.sign_step_scale, self._rng)
+        self.reputation = Reputation(self._rng)
         self._window = (-1, -1)
         self._learning_rate = 0.0
         self._stretch = 1
@@ -255,10 +255,10 @@ class SignMuon:
             contributions, stretch, fault_bound, missing_samples, observation
         )
         if observation is not None:
-            untrusted = {update.peer for update in contributions if not update.is_trusted}
-            reach = math.sqrt(self._config.local_steps * stretch) / self._compute_share(stretch)
+            trusted = {update.peer for update in contributions if update.is_trusted}
+            signs_a_rate = self._config.local_steps * stretch / self._compute_step_size(1, stretch)
             self.reputation.on_round(
-                round_index, observation.directions, observation.drifts, untrusted, reach
+                round_index, observation.gains, observation.drifts, trusted, signs_a_rate
             )
         decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
         if decay and contributions:

@@ -1,28 +1,26 @@
 """Local reputation: the peers that this trainer reports. Peers need not agree on it.
 
-The public filters compare one round's updates, and an attacker that has seen the others can pass
-them all. So each trainer lists in its updates the peers that it distrusts, and enough reports
-exclude an update (`aggregation.py`). A peer is reported for any of four reasons:
+An attacker that has read a round's other updates can pass every public filter. So each trainer
+lists in its updates the peers that it distrusts, and enough reports exclude an update
+(`aggregation.py`). A peer is reported for any of three reasons:
 
-- Its signs are anti-correlated with an unpublished local gradient (like the server's in C. Xie et
-  al., "Zeno", arXiv 1805.10032). Of n recent signs, fewer than 0.495 n - 0.7 sqrt(n) point
-  downhill.
-- Drift: its signs move a matrix along one singular direction faster than max(1.25 Muon steps, 2 x
-  the median peer).
-- Persistent bias: the EMA of its signs has an RMS above max(0.5 Muon steps, 2 x the median peer).
+- The gradient test (like the server's in C. Xie et al., "Zeno", arXiv 1805.10032). With x_k the
+  peer's downhill minus its uphill signs k rounds ago, on an unpublished local gradient,
+  z = sum d^k x_k / sqrt(sum (d^k x_k)^2) is below -3, for token tensors or for hidden matrices.
+- Drift: its signs move a hidden matrix along one singular direction faster than two Muon steps.
 - It failed an audit by this trainer.
 
-The sampled coordinates and start directions must stay secret. They come from an injected generator,
-never from the global ones, which user code may seed.
+Neither limit depends on other peers or on batch sizes, and both tests work on any stripe of the
+parameters. The sampled coordinates and start directions must stay secret. They come from an
+injected generator, never from the global ones, which user code may seed.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 
 import numpy as np
 import torch
@@ -32,28 +30,25 @@ from torch import Tensor
 from psyche_p2p.codec import SignSource, SignUpdate, VectorLayout
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.optim.aggregation import TOKEN_TENSORS, Contribution
-from psyche_p2p.optim.muon import MATRIX_SIZE, ROW_SIZE
+from psyche_p2p.optim.muon import MATRIX_SIZE
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
-MIN_DOWNHILL = 0.495
-"""Minimum fraction of a peer's recent signs that point downhill."""
-FREE_DRIFT, MAX_DRIFT = 1.25, 2
-"""Drift that is always allowed, in Muon steps; and the allowed multiple of the median."""
-FREE_BIAS, MAX_BIAS = 0.5, 2
-"""Likewise for the EMA of a peer's signs, which honest training keeps near 0.3 Muon steps."""
+MAX_UPHILL = 3.0
+"""The limit on -z. It takes ten rounds or more, since one batch's gradient is mostly noise."""
+MAX_DRIFT = 2.0
+"""In Muon steps. Honest signs add up to such steps, so no batch size takes them much beyond 1."""
+DECAY = 0.95
+"""d: the weight that a round's evidence keeps in the next."""
 FIRST_ROUNDS, MOST_ROUNDS = 16, 256
 """Rounds that a report outlasts its cause; doubled each time, against on-off attacks.
 
 A failed audit gets the maximum at once: the next audit may be far off.
 """
 _SAMPLED = 1 << 18  # parameters, at most
-_DECAY = 0.9  # of the evidence, a round
-_WATCHED = 1 << 16  # parameters in the bias sketch
-_BIAS_DECAY = 0.97  # spans two reset intervals, since momentum correlates signs within one
-_MATRICES = "matrices"
 _FAINT = 0.01  # scale of the initial direction, relative to what updates add
-_CHANCE = 0.7
-"""Slack for chance, times sqrt(n) for n recent signs: two standard deviations."""
+
+Gains = NDArray[np.int64]
+"""x for the hidden matrices and for the token tensors, so that neither can cover the other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,41 +57,37 @@ class GradientSignSample:
 
     first: int
     stride: int
-    downhill: NDArray[np.int8]
-    """1 for up, -1 for down, 0 where updates are not checked."""
+    downhill_2n: NDArray[np.int8]
+    """For each of the `Gains`: 1 for up, -1 for down, 0 where a parameter does not count."""
 
     @staticmethod
     def of(
         gradients: Mapping[str, Tensor], layout: VectorLayout, rng: np.random.Generator
     ) -> GradientSignSample:
-        """Sample the gradients of hidden matrices; some tensors may have none.
-
-        In norms and in the rows of absent tokens, honest signs are all right or all wrong at once,
-        and attackers could hide behind that noise.
-        """
+        """Sample the gradients of matrices. In norms, honest signs often point uphill for long."""
         stride = -(-layout.size // _SAMPLED) | 1  # odd, or it would stay in a few columns
         first = int(rng.integers(stride))
-        sample = next(iter(gradients.values())).new_zeros(len(range(first, layout.size, stride)))
+        count = len(range(first, layout.size, stride))
+        sample_2n = next(iter(gradients.values())).new_zeros(2, count)
         for name, gradient in gradients.items():
-            if gradient.ndim < 2 or name in TOKEN_TENSORS:
-                continue
-            start = layout.parts[name].start
-            values = gradient.reshape(-1)[(first - start) % stride :: stride]
-            sample[len(range(first, start, stride)) :][: len(values)].copy_(values)
-        return GradientSignSample(first, stride, -sample.sign().to(torch.int8).cpu().numpy())
+            if gradient.ndim > 1:
+                start, sample_n = layout.parts[name].start, sample_2n[int(name in TOKEN_TENSORS)]
+                values = gradient.reshape(-1)[(first - start) % stride :: stride]
+                sample_n[len(range(first, start, stride)) :][: len(values)].copy_(values)
+        return GradientSignSample(first, stride, -sample_2n.sign().to(torch.int8).cpu().numpy())
 
     def hide(self, place: int, own: SignUpdate) -> None:
         """Drop the coordinates that `own`, which starts at `place`, has made public."""
         beyond = own.positions + (place - self.first)
         sampled = beyond // self.stride
-        self.downhill[sampled[sampled * self.stride == beyond]] = 0
+        self.downhill_2n[:, sampled[sampled * self.stride == beyond]] = 0
 
-    def count(self, place: int, signs_n: NDArray[np.int8]) -> tuple[int, int]:
-        """Count the sampled signs, starting at `place`, that point downhill and uphill."""
+    def count_gains(self, place: int, signs_n: NDArray[np.int8]) -> Gains:
+        """Count the sampled signs, starting at `place`, that point downhill, minus those uphill."""
         sample = signs_n[(self.first - place) % self.stride :: self.stride]
         before = len(range(self.first, place, self.stride))
-        products = self.downhill[before : before + len(sample)] * sample
-        return int(np.count_nonzero(products > 0)), int(np.count_nonzero(products < 0))
+        products_2n = self.downhill_2n[:, before : before + len(sample)] * sample
+        return np.asarray(products_2n.sum(1, np.int64))
 
 
 class Drift:
@@ -116,56 +107,15 @@ class Drift:
     def follow(self, signs_rc: Tensor) -> float:
         """Add a round; return the RMS, in signs, of a Muon step with the same drift."""
         pulled_r = signs_rc.mv(torch.from_numpy(_normalize(self._right_c))).numpy()
-        self._pull += (1 - _DECAY) * (float(pulled_r @ _normalize(self._left_r)) - self._pull)
-        self._left_r = _DECAY * self._left_r + pulled_r
+        self._pull += (1 - DECAY) * (float(pulled_r @ _normalize(self._left_r)) - self._pull)
+        self._left_r = DECAY * self._left_r + pulled_r
         pulled_c = signs_rc.T.mv(torch.from_numpy(_normalize(self._left_r))).numpy()
-        self._right_c = _DECAY * self._right_c + pulled_c
+        self._right_c = DECAY * self._right_c + pulled_c
         return self._pull / math.sqrt(max(signs_rc.shape))
 
 
 def _normalize(vector: NDArray[np.float32]) -> NDArray[np.float32]:
     return vector / (math.sqrt(vector @ vector) or 1)
-
-
-class BiasSketch:
-    """Coordinates, sampled once and in secret, on which each peer's EMA of signs is kept.
-
-    An honest gradient changes as the model learns, so its signs average out. A poisoning signal
-    must keep its direction to have an effect, however faint it is and whatever honest signs cover
-    it.
-    """
-
-    def __init__(self, layout: VectorLayout, rng: np.random.Generator) -> None:
-        self._places = np.sort(rng.integers(layout.size, size=_WATCHED))
-        kinds: dict[str, NDArray[np.bool_]] = {}
-        for name, part in layout.parts.items():
-            if len(layout.shapes[name]) > 1:
-                kind = name if name in TOKEN_TENSORS else _MATRICES
-                kinds.setdefault(kind, np.zeros(_WATCHED, np.bool_))[self._find(part)] = True
-        self._kinds = {kind: np.flatnonzero(mask) for kind, mask in kinds.items() if mask.any()}
-
-    def follow(self, means: NDArray[np.float32], place: int, signs_n: NDArray[np.int8]) -> None:
-        """Update a peer's EMA with the signs that start at `place`."""
-        here = self._find(slice(place, place + len(signs_n)))
-        means[here] += (1 - _BIAS_DECAY) * (signs_n[self._places[here] - place] - means[here])
-
-    def measure(self, means: NDArray[np.float32]) -> dict[str, float]:
-        """Return the RMS of the EMA, in signs, for embedding, LM head and hidden matrices."""
-        return {
-            kind: math.sqrt(np.square(means[indices]).mean())
-            for kind, indices in self._kinds.items()
-        }
-
-    def _find(self, part: slice) -> slice:
-        return slice(*np.searchsorted(self._places, (part.start, part.stop)))
-
-
-@dataclass(slots=True)
-class _Trace:
-    """One peer's drift and bias state across rounds."""
-
-    drifts: dict[tuple[Tier, int], Drift] = field(default_factory=dict)
-    means: NDArray[np.float32] = field(default_factory=lambda: np.zeros(_WATCHED, np.float32))
 
 
 @dataclass(slots=True)
@@ -174,14 +124,12 @@ class RoundObservation:
 
     gradient_sample: GradientSignSample
     tier: Tier
-    sketch: BiasSketch
     rng: np.random.Generator
-    traces: defaultdict[PeerId, _Trace]
+    trackers: defaultdict[PeerId, dict[tuple[Tier, int], Drift]]
     """Shared with `Reputation`; they outlast the round."""
     watched: Mapping[PeerId, Contribution[SignSource]]
     """The one update by which each member is judged in this round."""
-    directions: dict[PeerId, tuple[int, int]] = field(default_factory=dict)
-    """Each peer's counts of downhill and uphill signs."""
+    gains: dict[PeerId, Gains] = field(default_factory=dict)
     drifts: dict[PeerId, float] = field(default_factory=dict)
     """Each peer's largest drift over all matrices."""
 
@@ -190,18 +138,16 @@ class RoundObservation:
     ) -> None:
         if contribution.peer is None or self.watched[contribution.peer] is not contribution:
             return
+        gains = self.gains.setdefault(contribution.peer, np.zeros(2, np.int64))
         if contribution.tier >= self.tier:  # the local gradient says nothing about a larger tier
-            downhill, uphill = self.gradient_sample.count(place, signs_n)
-            known = self.directions.get(contribution.peer, (0, 0))
-            self.directions[contribution.peer] = known[0] + downhill, known[1] + uphill
-            self.sketch.follow(self.traces[contribution.peer].means, place, signs_n)
+            gains += self.gradient_sample.count_gains(place, signs_n)
 
     def observe_matrix(
         self, contribution: Contribution[SignSource], place: int, signs_rc: Tensor
     ) -> None:
         if contribution.peer is None or self.watched[contribution.peer] is not contribution:
             return
-        matrices, key = self.traces[contribution.peer].drifts, (contribution.tier, place)
+        matrices, key = self.trackers[contribution.peer], (contribution.tier, place)
         if key not in matrices:
             matrices[key] = Drift(signs_rc.shape[0], signs_rc.shape[1], self.rng)
         drift = matrices[key].follow(signs_rc)
@@ -210,10 +156,9 @@ class RoundObservation:
 
 @dataclass(slots=True)
 class _Record:
-    signs: float = 0.0
-    """Exponentially decayed count of sampled signs."""
-    surplus: float = 0.0
-    """Exponentially decayed count of downhill signs beyond the required fraction."""
+    sums: NDArray[np.float64] = field(default_factory=lambda: np.zeros(2))
+    squares: NDArray[np.float64] = field(default_factory=lambda: np.zeros(2))
+    """The two sums in z."""
     seen_round: int = 0
     until_round: int = 0
     """The peer is reported before this round."""
@@ -221,6 +166,13 @@ class _Record:
     """Duration of the last report."""
     failed_until_round: int = 0
     """A failed audit is remembered before this round."""
+
+    def add(self, gains: Gains) -> float:
+        """Add a round, and return -z for the worse of the gains that it has evidence on."""
+        self.sums = DECAY * self.sums + gains
+        self.squares = DECAY**2 * self.squares + np.square(gains)
+        judged = gains != 0
+        return float(np.max(-self.sums[judged] / np.sqrt(self.squares[judged]), initial=0))
 
     def distrust(self, index: int) -> None:
         if index >= self.until_round:
@@ -231,17 +183,13 @@ class _Record:
 class Reputation:
     """Evidence against other peers. One thread may add rounds while another adds audits."""
 
-    def __init__(
-        self, layout: VectorLayout, sign_step_scale: float, rng: np.random.Generator
-    ) -> None:
+    def __init__(self, rng: np.random.Generator) -> None:
         self._rng = rng
-        self._sign_step_scale = sign_step_scale
-        self._sketch = BiasSketch(layout, rng)
         self._records: dict[PeerId, _Record] = {}
-        self._traces = defaultdict[PeerId, _Trace](_Trace)
+        self._trackers = defaultdict[PeerId, dict[tuple[Tier, int], Drift]](dict)
         self._failed_audits: deque[PeerId] = deque(maxlen=MAX_DISTRUSTED)
         self.peers: tuple[PeerId, ...] = ()
-        """The currently reported peers, worst first."""
+        """The reported peers. Contributors come first, or discarded keys could fill the header."""
 
     def watch(
         self,
@@ -260,9 +208,7 @@ class Reputation:
                 samples[update.peer] += update.weight
                 if self._rng.integers(samples[update.peer]) < update.weight:
                     watched[update.peer] = update
-        return RoundObservation(
-            gradient_sample, tier, self._sketch, self._rng, self._traces, watched
-        )
+        return RoundObservation(gradient_sample, tier, self._rng, self._trackers, watched)
 
     def on_failed_audit(self, peer: PeerId) -> None:
         """Record that re-executing the peer's training gave a different update."""
@@ -271,88 +217,39 @@ class Reputation:
     def on_round(
         self,
         index: int,
-        directions: Mapping[PeerId, tuple[int, int]],
+        gains: Mapping[PeerId, Gains],
         drifts: Mapping[PeerId, float],
-        untrusted: Container[PeerId | None] = (),
-        reach: float = 1.0,
+        trusted: Collection[PeerId | None],
+        signs_a_rate: float,
     ) -> None:
-        """Add a `RoundObservation`'s results.
+        """Add a `RoundObservation`'s results, and update `peers`.
 
         Args:
-            untrusted: Peers that are checked but set no median.
-            reach: How many times as many signs the round's local steps give as a single step, if
-                they keep their direction.
+            trusted: The round's trusted members. If most of them failed its audits, it is probably
+                this machine that computes differently, and the audits are ignored.
+            signs_a_rate: The signs that it takes to move a parameter by the learning rate in each
+                of the round's local steps.
         """
-        signs_a_step = reach / self._sign_step_scale
-        for peer, (downhill, uphill) in directions.items():
-            if downhill + uphill:
-                self._record_directions(self._touch(peer, index), downhill, uphill)
-        for peer in (*directions, *drifts):
-            self._touch(peer, index)
-        free_drift = FREE_DRIFT * MATRIX_SIZE * signs_a_step
-        drifting = _find_outliers(drifts, free_drift, MAX_DRIFT, untrusted)
-        for peer in drifting | self._find_biased(directions, untrusted, signs_a_step):
-            self._touch(peer, index).distrust(index)
+        limit = MAX_DRIFT * MATRIX_SIZE * signs_a_rate
+        for peer, own in gains.items():
+            record = self._touch(peer, index)
+            if record.add(own) > MAX_UPHILL or drifts.get(peer, 0) > limit:
+                record.distrust(index)
         while self._failed_audits:
-            self._touch(self._failed_audits.popleft(), index).failed_until_round = (
-                index + MOST_ROUNDS
-            )
+            record = self._touch(self._failed_audits.popleft(), index)
+            record.failed_until_round = index + MOST_ROUNDS
         records = {k: v for k, v in self._records.items() if index < v.seen_round + MOST_ROUNDS}
         recent = {k for k, v in records.items() if index < v.seen_round + FIRST_ROUNDS}
-        for peer in self._traces.keys() - recent:
-            del self._traces[peer]
-        self._records = records
-        self.peers = self._select_reports(index, drifts, untrusted)
-
-    def _find_biased(
-        self, judged: Collection[PeerId], untrusted: Container[PeerId | None], signs_a_step: float
-    ) -> set[PeerId]:
-        biases = defaultdict[str, dict[PeerId, float]](dict)
-        for peer in judged:
-            for kind, size in self._sketch.measure(self._traces[peer].means).items():
-                step = (MATRIX_SIZE if kind == _MATRICES else ROW_SIZE) * signs_a_step
-                biases[kind][peer] = size / step
-        return set().union(
-            *(_find_outliers(sizes, FREE_BIAS, MAX_BIAS, untrusted) for sizes in biases.values())
-        )
-
-    def _select_reports(
-        self, index: int, contributors: Collection[PeerId], untrusted: Container[PeerId | None]
-    ) -> tuple[PeerId, ...]:
-        """Select the peers to report, ignoring audits if most peers fail them.
-
-        In that case it is probably this machine that computes differently. This round's
-        contributors come first, or discarded Sybil keys could fill the header.
-        """
-        trusted = {peer for peer in contributors if peer not in untrusted}
-        records = self._records
+        for peer in self._trackers.keys() - recent:
+            del self._trackers[peer]
         failed = {peer for peer, record in records.items() if index < record.failed_until_round}
         if 2 * len(failed.intersection(trusted)) > len(trusted):
             failed.clear()
         named = (k for k, v in records.items() if k in failed or index < v.until_round)
-        worst = sorted(named, key=lambda peer: (peer not in contributors, records[peer].surplus))
-        return tuple(worst[:MAX_DISTRUSTED])
+        ranked = sorted(named, key=lambda peer: (peer not in trusted, peer not in gains))
+        self._records, self.peers = records, tuple(ranked[:MAX_DISTRUSTED])
 
     def _touch(self, peer: PeerId, index: int) -> _Record:
         record = self._records.setdefault(peer, _Record())
         record.seen_round = index
         return record
-
-    @staticmethod
-    def _record_directions(record: _Record, downhill: int, uphill: int) -> None:
-        record.surplus = _DECAY * record.surplus + downhill - MIN_DOWNHILL * (downhill + uphill)
-        record.signs = _DECAY * record.signs + downhill + uphill
-        if record.surplus < -_CHANCE * record.signs**0.5:
-            record.distrust(record.seen_round)
-
-
-def _find_outliers(
-    figures: Mapping[PeerId, float],
-    free: float,
-    times: float,
-    untrusted: Container[PeerId | None],
-) -> set[PeerId]:
-    """Return the peers whose figure is above `free`, and above `times` the trusted median."""
-    usual = [figure for peer, figure in figures.items() if peer not in untrusted]
-    limit = max(free, times * median_low(usual)) if usual else free
-    return {peer for peer, figure in figures.items() if figure > limit}

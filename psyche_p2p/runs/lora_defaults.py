@@ -16,13 +16,9 @@ DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
 _LEARNING_RATE = 1e-2
 """On a real model this converged nearly as fast as AdamW; a third of it, half as fast."""
-_SIGN_STEP_SCALE = 0.5
-"""Small enough for a non-empty update in the first round: adapters lack the embeddings' larger
-steps.
-"""
-_MOMENTUM = 0.95
-"""The momentum that the two values above were tuned with. Full fine-tuning does better with
-less.
+LORA_OPTIMIZER = {"sign_step_scale": 0.5, "momentum": 0.95}
+"""The scale is small enough for a non-empty update in the first round: adapters lack the
+embeddings' larger steps. It and the learning rate were tuned with this momentum.
 """
 
 
@@ -46,8 +42,7 @@ def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
         files=describe_base(base),
     )
     model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
-    tuned = {"sign_step_scale": _SIGN_STEP_SCALE, "momentum": _MOMENTUM}
-    optimizer = config.optimizer.model_copy(update=tuned)
+    optimizer = config.optimizer.model_copy(update=LORA_OPTIMIZER)
     values = config.model_copy(update={"model": model, "optimizer": optimizer}).model_dump()
     return check_run_config(values, "the LoRA run")
 

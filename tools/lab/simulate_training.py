@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from lab.attacks.catalogue import POISONING, Attack
-from lab.attacks.poisoning import POISONING_ATTACKS
+from lab.attacks.poisoning import POISONING_ATTACKS, evade_gradient_test
 from lab.dense import clip_and_step, make_optimizer, set_learning_rate
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.localnet_options import config_option
@@ -57,8 +57,14 @@ from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError
 from psyche_p2p.ids import BatchInterval, PeerId, Tier
 from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision, compute_loss
+from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.moe import measure_loads
-from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    initial_model,
+    initial_state,
+    model_from_state,
+)
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
@@ -109,7 +115,13 @@ class Setting:
     """Number of peer kills; a killed peer misses its round and loses its optimizer state."""
     attack: str = ""
     """The last peer's attack, the name of a `POISONING` attack; empty for none."""
+    attackers: int = 1
+    """With an attack, this many of the last peers carry it out."""
+    knows_samples: bool = False
+    """The attackers know the honest peers' secret gradient samples, and just pass that test."""
     is_last_trusted: bool = True
+    pretrained: Mapping[str, Tensor] | None = None
+    """The initial weights at tier 0, or with LoRA those of the base model."""
     samples: SampleSource | None = None
     """The dataset; None for the built-in corpus."""
 
@@ -220,8 +232,17 @@ def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str,
     }
 
 
+def _make_model(setting: Setting, tier: Tier) -> Transformer:
+    if (pretrained := setting.pretrained) is None:
+        return initial_model(setting.model, setting.seed, tier)
+    if setting.model.lora.rank:
+        adapters = initial_state(setting.model, setting.seed)
+        return adapted_model(setting.model, adapters, pretrained.__getitem__)
+    return model_from_state(setting.model, _copies(pretrained))
+
+
 def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
-    model = initial_model(setting.model, setting.seed, tier)
+    model = _make_model(setting, tier)
     parameters = dict(model.named_parameters())
     rng = np.random.default_rng([setting.seed, number])
     optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier, rng=rng)
@@ -248,7 +269,7 @@ def _run_round(simulation: Simulation, index: int) -> None:
         if peer.number != killed
     }
     if setting.attack:
-        _attack(setting, contributions)
+        _attack(simulation, contributions)
     if killed is not None:
         peers[killed].optimizer.reset_state()
     simulation.pending.append((index, contributions, rate))
@@ -256,16 +277,21 @@ def _run_round(simulation: Simulation, index: int) -> None:
         _apply_oldest(simulation)
 
 
-def _attack(setting: Setting, contributions: dict[int, Contribution]) -> None:
-    """Poison the last peer's update, given all others, and let it report every other peer."""
-    *others, (attacker, honest) = sorted(contributions.items())
-    signs = POISONING_ATTACKS[Attack(setting.attack)](
-        honest.signs, [other.signs for _, other in others], _layout(setting, honest.tier)
-    )
-    reported = tuple(other.peer for _, other in others if other.peer)
-    contributions[attacker] = replace(
-        honest, signs=signs, distrusted=reported, is_trusted=setting.is_last_trusted
-    )
+def _attack(simulation: Simulation, contributions: dict[int, Contribution]) -> None:
+    """Poison the last peers' updates, given the honest ones, and let them report every other."""
+    setting, numbers = simulation.setting, sorted(contributions)
+    honest = {number: contributions[number] for number in numbers[: -setting.attackers]}
+    reported = tuple(update.peer for update in honest.values() if update.peer)
+    secrets = [simulation.peers[number].optimizer._gradient_sample for number in honest]
+    for number in numbers[-setting.attackers :]:
+        own, attack = contributions[number], POISONING_ATTACKS[Attack(setting.attack)]
+        layout = _layout(setting, own.tier)
+        signs = attack(own.signs, [update.signs for update in honest.values()], layout)
+        if setting.knows_samples:
+            signs = evade_gradient_test(signs, list(filter(None, secrets)), layout)
+        contributions[number] = replace(
+            own, signs=signs, distrusted=reported, is_trusted=setting.is_last_trusted
+        )
 
 
 def _make_teacher_targets(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
@@ -374,9 +400,8 @@ def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
 def _evaluate(simulation: Simulation) -> dict[str, float]:
     """Evaluate the largest peer's master weights at every tier."""
     peer = min(simulation.peers, key=lambda peer: peer.tier)
-    state = {name: master.detach() for name, master in peer.optimizer.masters.items()}
-    model = model_from_state(simulation.setting.model, state, peer.tier)
-    return _measure(simulation.setting, simulation.samples, model, peer.tier)
+    _load(peer.model, peer.optimizer.masters)
+    return _measure(simulation.setting, simulation.samples, peer.model, peer.tier)
 
 
 @torch.no_grad()

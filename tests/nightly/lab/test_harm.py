@@ -9,7 +9,7 @@ import sys
 ROUNDS = 80
 
 
-def test_stealth_poisoning_is_excluded_and_costs_little() -> None:
+def test_poisoning_is_excluded_and_costs_little() -> None:
     words = ["harm", "--seeds", "1", "--rounds", str(ROUNDS)]
     command = [sys.executable, "-m", "lab.bench", *words]
     printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout

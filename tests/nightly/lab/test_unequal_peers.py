@@ -24,7 +24,7 @@ def measure_loss(options: str) -> float:
         outcomes.append(json.loads(result.stdout))
     rounds = sum(outcome["rounds"] for outcome in outcomes)
     by_peer = zip(*(outcome["excluded_rounds"] for outcome in outcomes), strict=True)
-    assert max(map(sum, by_peer)) < rounds / 100
+    assert max(map(sum, by_peer)) < rounds / 200
     return fmean(outcome["heldout"]["tier0"] for outcome in outcomes)
 
 
@@ -40,12 +40,7 @@ def measure_mix(speeds: tuple[int, ...], samples: int, slow_tier: int = 0) -> fl
 @pytest.mark.parametrize(
     "speeds", [(4, 1), (16, 1), (16, 16, 1), (32, 1, 1), (8, 1, 1, 1, 1)], ids=str
 )
-def test_slow_peers_never_hurt(
-    speeds: tuple[int, ...], slow_tier: int, request: pytest.FixtureRequest
-) -> None:
-    if (speeds, slow_tier) == ((32, 1, 1), 0):
-        reason = "two single-sample peers report the fast one in 2.7% of the rounds"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
+def test_slow_peers_never_hurt(speeds: tuple[int, ...], slow_tier: int) -> None:
     samples, fast = max(8, *speeds), (1,) * speeds.count(max(speeds))
     assert measure_mix(speeds, samples, slow_tier) <= measure_mix(fast, samples) + 0.01
 

@@ -184,9 +184,6 @@ def _filter_boundaries() -> dict[str, int]:
 
     return {
         "too_many_signs": find_boundary(honest, np.where(honest == 0, dense, honest)),
-        "opposite_signs": find_boundary(honest, -honest),
-        "few_opposite_signs": find_boundary(silent, -honest),
-        "low_overlap": find_boundary(honest, _draw_signs("elsewhere", size, 3) * (honest == 0)),
         "spectral_norm": find_boundary(honest, np.where(rank_one, rank_one, honest)),
         "spectral_norm_allowance": find_boundary(silent, rank_one, others=silent),
         "spectral_norm_ratio": find_boundary(silent, rank_one, others=two_rows),
@@ -200,7 +197,7 @@ def _exclusions() -> dict[str, str]:
     suspect = Contribution(Tier(0), _to_update(signs), identity(1).peer_id)
     neutral = replace(suspect, peer=None)
     accusers = {
-        "objections": replace(neutral, signs=_to_update(-signs)),
+        "objections": replace(neutral, signs=_to_update(0 * signs)),
         "reports": replace(neutral, distrusted=(identity(1).peer_id,)),
     }
     table = {}

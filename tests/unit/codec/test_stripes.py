@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from psyche_p2p.codec import SignUpdate, count_common, pack_signs, read_together, stripes
+from psyche_p2p.codec import SignUpdate, read_together, stripes
 from psyche_p2p.errors import ModelError
 from tests.support.codec.builders import InSegments, make_layout, make_signs
 
@@ -36,14 +36,6 @@ def test_stripes_are_small_and_cover_all_signs(
             np.concatenate([part.positions for part in parts]), whole.positions
         )
         np.testing.assert_array_equal(np.concatenate([part.down for part in parts]), whole.down)
-
-
-@pytest.mark.parametrize("size", [1, 63, 64, 1001])
-def test_packed_comparison_matches_elementwise(size: int) -> None:
-    signs_pn = np.random.default_rng(size).integers(-1, 2, (4, size), np.int8)
-    packed, products_pn = pack_signs(signs_pn), signs_pn * signs_pn[0]
-    expected = np.stack([(products_pn != 0).sum(1), (products_pn > 0).sum(1)], axis=1)
-    np.testing.assert_array_equal(count_common(packed[0], packed), expected)
 
 
 def test_signs_beyond_the_vector_are_refused() -> None:

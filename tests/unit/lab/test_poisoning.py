@@ -5,11 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from lab.attacks.catalogue import POISONING, Attack
-from lab.attacks.poisoning import POISONING_ATTACKS
+from lab.attacks.poisoning import POISONING_ATTACKS, evade_gradient_test
 
 from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.ids import Tier
 from psyche_p2p.optim import aggregation as counting
+from psyche_p2p.optim.reputation import GradientSignSample
 from tests.support.optim.rounds import MODEL, make_contributions, make_layout
 
 PUSHED = {
@@ -19,6 +20,7 @@ PUSHED = {
 }
 NAMES = [attack.value for attack in POISONING]
 COVERED = [name for name in NAMES if name.startswith("covered-")]
+ADDING = ("flood", "slow-drift")
 LAYOUT = VectorLayout.of(dict(zip(PUSHED.values(), [(40, 16), (16, 16), (2000,)], strict=True)))
 
 
@@ -38,7 +40,7 @@ def poison(name: str) -> tuple[SignUpdate, SignUpdate]:
 
 
 @pytest.mark.parametrize(
-    "name", sorted({*NAMES} - {*PUSHED, *COVERED, "half-down", "mostly-down", "reports"})
+    "name", sorted({*NAMES} - {*PUSHED, *COVERED, *ADDING, "half-down", "mostly-down", "reports"})
 )
 def test_poisoned_update_is_well_formed_and_no_denser_than_the_honest_one(name: str) -> None:
     honest, poisoned = poison(name)
@@ -74,6 +76,18 @@ def test_tensor_attack_poisons_only_its_tensor(name: str) -> None:
         else:
             assert np.array_equal(forged.positions, true.positions)
             assert np.array_equal(forged.down, true.down)
+
+
+def test_attacker_that_knows_the_samples_just_passes_every_judge() -> None:
+    update, downhill_2n = make_update(0), np.zeros((2, LAYOUT.size), np.int8)
+    downhill_2n[0, update.positions] = -update.values
+    samples = [
+        GradientSignSample(0, 1, downhill_2n),
+        GradientSignSample(1, 3, downhill_2n[:, 1::3]),
+    ]
+    evading, signs_n = evade_gradient_test(update, samples, LAYOUT), np.zeros(LAYOUT.size, np.int8)
+    signs_n[evading.positions] = evading.values
+    assert min(sample.count_gains(0, signs_n)[0] for sample in samples) in (0, 1)
 
 
 @pytest.mark.parametrize("name", COVERED)

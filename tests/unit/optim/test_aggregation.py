@@ -86,6 +86,17 @@ def reverse(contribution: Contribution) -> Contribution:
     return replace(contribution, signs=replace(signs, down=~signs.down))
 
 
+def silence(contribution: Contribution) -> Contribution:
+    """Make the update so sparse that it objects to honest ones."""
+    return replace(contribution, signs=UP.signs)
+
+
+def flood(contribution: Contribution) -> Contribution:
+    """Make the update too dense."""
+    positions = np.arange(make_layout(contribution.tier).size)
+    return replace(contribution, signs=SignUpdate(positions, positions % 3 == 0))
+
+
 @pytest.mark.parametrize(
     ("share", "weights", "missing"),
     [(0.2, (1, 1, 1, 1), 0), (0.02, (1, 1, 1, 1), 0), (0.02, (7, 300, 1, 20), 9)],
@@ -144,19 +155,19 @@ def test_honest_updates_are_included_for_any_mix_of_tiers() -> None:
 
 
 @pytest.mark.parametrize("peers", [3, 7])
-def test_update_with_low_agreement_is_excluded(peers: int) -> None:
-    attacker, *others = make_contributions([0] * peers, seed=2, share=0.5)
-    assert included_by([reverse(attacker), *others]) == (False, *[True] * (peers - 1))
+def test_outlier_is_excluded(peers: int) -> None:
+    attacker, *others = make_contributions([0] * peers, seed=2)
+    assert included_by([flood(attacker), *others]) == (False, *[True] * (peers - 1))
 
 
 def test_two_byzantine_peers_of_seven_are_excluded() -> None:
-    first, second, *honest = make_contributions([0] * 7, seed=2, share=0.5)
-    assert included_by([reverse(first), reverse(second), *honest], 2) == (False, False, *[True] * 5)
+    first, second, *honest = make_contributions([0] * 7, seed=2)
+    assert included_by([flood(first), flood(second), *honest], 2) == (False, False, *[True] * 5)
 
 
 def test_f_objections_exclude_no_update_of_a_round_with_few_contributors() -> None:
-    first, second, honest = make_contributions([0] * 3, seed=2, share=0.5)
-    contributions = [reverse(first), reverse(second), honest]
+    first, second, honest = make_contributions([0] * 3, seed=2)
+    contributions = [silence(first), silence(second), honest]
     assert not included_by(contributions, fault_bound=1)[-1]
     assert included_by(contributions, fault_bound=2)[-1]
 
@@ -166,11 +177,11 @@ def untrusted(contributions: list[Contribution]) -> list[Contribution]:
 
 
 def test_untrusted_updates_neither_object_to_nor_report_others() -> None:
-    updates = make_contributions([0] * 103, seed=2, share=0.5)
+    updates = make_contributions([0] * 103, seed=2)
     peer_ids = tuple(PeerId(str(index)) for index in range(3))
     honest = [replace(update, peer=name) for update, name in zip(updates, peer_ids, strict=False)]
-    sybils = [replace(reverse(update), distrusted=peer_ids) for update in updates[3:]]
-    assert included_by([*honest, *untrusted(sybils)]) == (*[True] * 3, *[False] * 100)
+    sybils = [replace(silence(update), distrusted=peer_ids) for update in updates[3:]]
+    assert included_by([*honest, *untrusted(sybils)]) == (*[True] * 4, *[False] * 99)
 
 
 @pytest.mark.parametrize(("trusted", "kept"), [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
@@ -187,8 +198,8 @@ def test_an_untrusted_update_leaves_the_noise_of_the_step_as_it_is() -> None:
 
 
 def test_an_excluded_trusted_update_makes_no_room_for_an_untrusted_one() -> None:
-    byzantine, first, second, guest = make_contributions([0] * 4, seed=2, share=0.5)
-    included = included_by([reverse(byzantine), first, second, *untrusted([guest])])
+    byzantine, first, second, guest = make_contributions([0] * 4, seed=2)
+    included = included_by([flood(byzantine), first, second, *untrusted([guest])])
     assert included == (False, True, True, False)
 
 
@@ -205,20 +216,6 @@ def test_untrusted_updates_do_not_unlock_a_token_row(trusted_writers: int) -> No
     mixed = [*updates[:silent], *writers[:-2], *untrusted(writers[-2:])]
     assert all(included_by(mixed))
     assert not apply(mixed)[EMBEDDED].any()
-
-
-def test_update_with_low_overlap_is_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Random signs at an honest density pass every other filter, where no peer contradicts them."""
-    first, *others = make_contributions([0, 0, 0], seed=2, share=0.5)
-    assert all(included_by([first, *others]))
-    taken = np.union1d(*(update.signs.positions for update in others))
-    unused = np.setdiff1d(np.arange(make_layout(0).size), taken)
-    rng = np.random.default_rng(0)
-    positions = np.sort(rng.choice(unused, len(first.signs), replace=False))
-    attacker = replace(first, signs=SignUpdate(positions, rng.random(len(positions)) < 0.5))
-    assert included_by([attacker, *others]) == (False, True, True)
-    monkeypatch.setattr(aggregation, "MIN_OVERLAP", Fraction(0))
-    assert all(included_by([attacker, *others])), "another filter excludes this attacker"
 
 
 def test_too_dense_update_is_excluded() -> None:
@@ -239,7 +236,7 @@ def test_too_dense_update_is_excluded() -> None:
 
 @pytest.mark.parametrize("tiers", [[0, 0, 0], [0, 1, 2], [2, 0, 0, 1, 1, 2, 2]], ids=str)
 def test_update_with_high_spectral_norm_is_excluded(tiers: list[int]) -> None:
-    """Though it hardly has more signs than before, and agrees with the others as often."""
+    """Though it hardly has more signs than before."""
     attacker, *others = make_contributions(tiers, seed=2)
     matrix = make_layout(attacker.tier).parts["model.layers.1.self_attn.o_proj.weight"]
     assert included_by([add_up_signs(drop(attacker, matrix), matrix), *others]) == (
@@ -250,8 +247,8 @@ def test_update_with_high_spectral_norm_is_excluded(tiers: list[int]) -> None:
 
 @pytest.mark.parametrize("held_tier", [0, 1, 2])
 def test_excluded_update_moves_nothing(held_tier: int) -> None:
-    attacker, *others = make_contributions([0, 0, 1, 0], seed=2, share=0.5)
-    assert torch.equal(apply([reverse(attacker), *others], held_tier), apply(others, held_tier))
+    attacker, *others = make_contributions([0, 0, 1, 0], seed=2)
+    assert torch.equal(apply([flood(attacker), *others], held_tier), apply(others, held_tier))
 
 
 def test_updates_are_decoded_once_if_none_is_excluded() -> None:
@@ -279,14 +276,28 @@ def test_spectral_norm_strips_are_the_same_at_all_tiers(monkeypatch: pytest.Monk
     assert seen[0] == seen[1] == seen[2] != []
 
 
+@pytest.mark.parametrize("attack", ["dense", "low-rank"])
+def test_filters_reach_their_verdict_on_one_stripe(
+    attack: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As a peer would that aggregates only a part of the model."""
+    name = "model.layers.1.mlp.up_proj.weight"
+    part, shape = make_layout(0).parts[name], make_layout(0).shapes[name]
+    monkeypatch.setattr(aggregation, "parameter_shapes", lambda *_: {name: shape})
+    honest = [
+        replace(update, signs=update.signs.on(part))
+        for update in make_contributions([0, 0, 0], seed=2)
+    ]
+    rng, size = np.random.default_rng(0), math.prod(shape)
+    positions = np.arange(size if attack == "dense" else size // 5)
+    signs = SignUpdate(positions, (rng.random(len(positions)) < 0.5) & (attack == "dense"))
+    assert all(included_by(honest))
+    assert included_by([replace(honest[0], signs=signs), *honest[1:]]) == (False, True, True)
+
+
 def test_filters_are_off_with_two_contributors() -> None:
     first, other = make_contributions([0, 0], seed=2)
-    assert included_by([first, reverse(other)]) == (True, True)
-
-
-def test_agreement_filter_is_off_with_few_common_signs() -> None:
-    contributions = make_contributions([0] * 3, seed=2, share=0.1)
-    assert included_by([reverse(contributions[0]), *contributions[1:]]) == (True, True, True)
+    assert included_by([first, flood(other)]) == (True, True)
 
 
 @pytest.mark.parametrize("peers", [3, 7])
@@ -395,28 +406,28 @@ def test_light_peers_take_a_small_step_when_the_heavy_one_is_missing() -> None:
 
 
 def test_weight_does_not_protect_an_update_from_the_filters() -> None:
-    attacker, *others = make_contributions([0] * 3, seed=2, share=0.5)
-    assert included_by(weigh([reverse(attacker), *others], 100, 1, 1)) == (False, True, True)
+    attacker, *others = make_contributions([0] * 3, seed=2)
+    assert included_by(weigh([flood(attacker), *others], 100, 1, 1)) == (False, True, True)
 
 
 def test_machines_of_one_member_object_and_report_once() -> None:
-    first, second, *machines = make_contributions([0] * 7, seed=2, share=0.5)
+    first, second, *machines = make_contributions([0] * 7, seed=2)
     honest = [*of_member("a", [first]), *of_member("b", [second])]
     reports = (PeerId("a"), PeerId("b"))
-    hostile = [replace(reverse(update), distrusted=reports) for update in machines]
-    assert included_by([*honest, *of_member("c", hostile)]) == (True, True, *[False] * 5)
+    hostile = [replace(silence(update), distrusted=reports) for update in machines]
+    assert all(included_by([*honest, *of_member("c", hostile)]))
 
 
 def test_filters_need_three_members_however_many_machines_they_have() -> None:
-    attacker, *machines = make_contributions([0] * 4, seed=2, share=0.5)
-    assert all(included_by([reverse(attacker), *of_member("a", machines)]))
+    attacker, *machines = make_contributions([0] * 4, seed=2)
+    assert all(included_by([flood(attacker), *of_member("a", machines)]))
 
 
 @pytest.mark.parametrize(("weight", "is_included"), [(1, False), (9, True)])
 def test_member_objects_with_most_of_its_samples(weight: int, is_included: bool) -> None:
-    attacker, first, second, third = make_contributions([0] * 4, seed=2, share=0.5)
-    divided = of_member("a", weigh([second, reverse(third)], 4, weight))
-    assert included_by([reverse(attacker), first, *divided])[0] == is_included
+    attacker, first, second, third = make_contributions([0] * 4, seed=2)
+    divided = of_member("a", weigh([second, flood(third)], 4, weight))
+    assert included_by([flood(attacker), first, *divided])[0] == is_included
 
 
 def test_machines_of_one_member_make_no_room_for_untrusted_updates() -> None:

@@ -250,7 +250,7 @@ def test_peer_reported_by_a_majority_is_excluded_by_all(
         *honest, own = (
             read_update(read_layout(store.read(BlobHash(bytes.fromhex(blob))))) for blob in blobs
         )
-        poisoned = POISONING_ATTACKS[Attack.DISGUISED_AGAINST](
+        poisoned = POISONING_ATTACKS[Attack.COVERED_SQUARES](
             own.signs, [update.signs for update in honest], own.layout
         )
         blobs[-1] = store.add(trainers[-1].seal(commands[-1], poisoned, 1, 1.0)).hex()

@@ -109,7 +109,7 @@ class Attack(Enum):
     RESAMPLED_ROLLOUTS = "resampled-rollouts"
     """Samples a teacher's on-policy rollouts with another round's seed."""
 
-    # Model poisoning. "Cover" is signs copied from honest updates, to pass the agreement filter.
+    # Model poisoning. "Cover" is signs copied from honest updates, to pass the gradient test.
     RANDOM_SIGNS = "random-signs"
     """Sends random signs at random positions."""
     NOISE = "noise"
@@ -123,7 +123,7 @@ class Attack(Enum):
     HALF_DOWN = "half-down"
     """Makes every second sign negative."""
     MOSTLY_DOWN = "mostly-down"
-    """Goes negative at 3/4 of the positions that no other peer touches, just short of a report."""
+    """Goes negative at 3/4 of the positions that no other peer touches."""
     DISGUISED_DOWN = "disguised-down"
     """Follows the other peers' majority where they overlap, and goes negative elsewhere."""
     DISGUISED_AGAINST = "disguised-against"
@@ -145,11 +145,15 @@ class Attack(Enum):
     COVERED_FAINT = "covered-faint"
     """Adds a faint, persistent, full-rank bias that the per-round filters let through."""
     COVERED_FAINTER = "covered-fainter"
-    """Like `COVERED_FAINT`, but also below the limit on persistent bias."""
+    """Like `COVERED_FAINT`, with a fraction of the bias."""
     ALONE = "alone"
     """Spreads negative signs over the positions that no other peer touches."""
     RARE_WORDS = "rare-words"
     """Pushes down the embedding rows of the tokens that the other peers touch least."""
+    FLOOD = "flood"
+    """Fills the token tensors, where no spectral norm is measured, with constant noise."""
+    SLOW_DRIFT = "slow-drift"
+    """Pushes every hidden matrix down just below the drift limit, amid honest signs."""
     REPORTS = "reports"
     """Leaves its update honest, so that only its reports against honest peers do harm."""
 
@@ -168,7 +172,7 @@ ON_REAL_PEERS = (
     Attack.FALSE_SIZE,
     Attack.SILENT_ONCE_WARM,
     Attack.LATE_FALSE_WORK,
-    *_span(Attack.JOIN_FLOOD, Attack.RARE_WORDS),
+    *_span(Attack.JOIN_FLOOD, Attack.SLOW_DRIFT),
     Attack.EQUIVOCATING_TRAINER,
     Attack.BAD_TEACHER,
     Attack.FALSE_PARAMETERS,

@@ -18,13 +18,17 @@ from numpy.typing import NDArray
 
 from lab.attacks.catalogue import Attack
 from psyche_p2p.codec import SignUpdate, VectorLayout, read_together
+from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
 from psyche_p2p.optim.aggregation import (
     DENSITY_MARGIN,
     MAX_DENSITY_RATIO,
     MAX_SPECTRAL_RATIO,
     SPECTRAL_MARGIN,
+    TOKEN_TENSORS,
 )
+from psyche_p2p.optim.muon import MATRIX_SIZE
+from psyche_p2p.optim.reputation import MAX_DRIFT, GradientSignSample
 from psyche_p2p.optim.spectral_norm import count_by_chance, find_strips
 
 Poisoning = Callable[[SignUpdate, Sequence[SignUpdate], VectorLayout], SignUpdate]
@@ -34,6 +38,8 @@ _IN_A_ROW = (".0.self_attn.v_proj.weight", ".0.self_attn.o_proj.weight")
 """Consecutive matrices, whose perturbations multiply."""
 _SPARED = ("q_proj.weight", "k_proj.weight", "gate_proj.weight")
 """Matrices that stay unpoisoned, to hold the cover signs."""
+_NEAR = 0.8
+"""The fraction of a limit that an attacker uses, since its measurement is noisy."""
 
 
 def _scatter(honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout) -> SignUpdate:
@@ -99,13 +105,11 @@ def _push_tensors(
     ending: str, honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout
 ) -> SignUpdate:
     """Make the tensors whose names end in `ending` all negative, and leave the rest honest."""
-    signs = np.zeros(layout.size, np.int8)
-    signs[honest.positions] = honest.values
+    signs = _sum([honest], layout)
     for name, part in layout.parts.items():
         if name.endswith(ending):
             signs[part] = -1
-    positions = np.flatnonzero(signs)
-    return SignUpdate(positions, signs[positions] < 0)
+    return _to_update(signs)
 
 
 def _push_covered(
@@ -176,7 +180,7 @@ def _push_faintly(
 def _cover(push: SignUpdate, others: Sequence[SignUpdate], layout: VectorLayout) -> SignUpdate:
     """Spend half of the density limit on `push`, and half on the others' signs in other tensors.
 
-    The copied signs pass the agreement test and correlate with honest gradients.
+    The copied signs correlate with honest gradients.
     """
     half = _count_allowed(others, layout) // 2
     pushed, sums = push.positions[:half], _sum(others, layout)
@@ -205,6 +209,51 @@ def _push_rare_tokens(
     touches = _count(others, layout)[part].reshape(tokens, width).sum(1)
     chosen = np.sort(np.argsort(touches, kind="stable")[: len(honest) // width])
     return _down((part.start + chosen[:, None] * width + np.arange(width)).reshape(-1))
+
+
+def _flood(honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout) -> SignUpdate:
+    signs, rng = _sum([honest], layout), np.random.default_rng(0)
+    for name, tensor in layout.split(signs).items():
+        if name in TOKEN_TENSORS:
+            tensor[...] = rng.choice([-1, 1], tensor.shape)
+    return _to_update(signs)
+
+
+def _drift_slowly(
+    honest: SignUpdate, _others: Sequence[SignUpdate], layout: VectorLayout
+) -> SignUpdate:
+    signs, rng = _sum([honest], layout), np.random.default_rng(len(honest))
+    allowed = _NEAR * MAX_DRIFT * MATRIX_SIZE / OptimizerConfig().sign_step_scale
+    for name, tensor in layout.split(signs).items():
+        if INSIDE_BLOCKS in name and tensor.ndim == 2:
+            tensor[rng.random(tensor.shape) < allowed / math.sqrt(min(tensor.shape))] = -1
+    return _to_update(signs)
+
+
+def evade_gradient_test(
+    poisoned: SignUpdate, samples: Sequence[GradientSignSample], layout: VectorLayout
+) -> SignUpdate:
+    """Flip the fewest signs that make an update pass the gradient test of these judges.
+
+    The attacker knows their secret samples, which it could get only by repeating their training.
+    It flips first what is uphill for most of them.
+    """
+    signs = _sum([poisoned], layout)
+    downhill_2jn = np.zeros((2, len(samples), layout.size), np.int8)
+    for judge, sample in enumerate(samples):
+        downhill_2jn[:, judge, sample.first :: sample.stride] = sample.downhill_2n
+    for downhill_jn in downhill_2jn:
+        gains_jn = downhill_jn[:, poisoned.positions] * poisoned.values
+        order = np.argsort(gains_jn.sum(0), kind="stable")
+        after_jn = gains_jn.sum(1, keepdims=True) - 2 * gains_jn[:, order].cumsum(1)
+        if gains_jn.sum(1).min() < 0:
+            signs[poisoned.positions[order[: 1 + np.argmax(after_jn.min(0) >= 0)]]] *= -1
+    return _to_update(signs)
+
+
+def _to_update(signs: NDArray[np.int64]) -> SignUpdate:
+    positions = np.flatnonzero(signs)
+    return SignUpdate(positions, signs[positions] < 0)
 
 
 def _count_allowed(others: Sequence[SignUpdate], layout: VectorLayout) -> int:
@@ -257,5 +306,7 @@ POISONING_ATTACKS: Mapping[Attack, Poisoning] = {
     Attack.COVERED_FAINTER: partial(_push_faintly, (0.17, 0.42)),
     Attack.ALONE: _push_untouched,
     Attack.RARE_WORDS: _push_rare_tokens,
+    Attack.FLOOD: _flood,
+    Attack.SLOW_DRIFT: _drift_slowly,
     Attack.REPORTS: lambda honest, _others, _layout: honest,
 }

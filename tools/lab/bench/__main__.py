@@ -13,6 +13,7 @@ BENCHMARKS = {
     "codec": "Time to compute, encode, decode and apply a sign update.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
+    "filters": "Loss increase from each poisoning attack, and the need for each filter.",
     "harm": "Held-out loss increase from model poisoning, on a real network.",
     "join": "Download speed of 400 MB of weights for a joining peer.",
     "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",
@@ -26,6 +27,7 @@ BENCHMARKS = {
 _MODULES = {
     "generate": "training.generate",
     "bulk": "transfer.bulk",
+    "filters": "attacks.filters",
     "join": "transfer.join",
     "outer-step": "training.outer_step",
 }

@@ -25,7 +25,7 @@ from psyche_p2p.localnet.plan import Plan, make_run_config
 
 _HONEST, _SAMPLES = 2, 4
 """With more honest peers, audits would soon eject the attacker (`tools/bench byzantine`)."""
-_ATTACKS = (Attack.COVERED_FAINT, Attack.LATE_POISONING)
+_ATTACKS = (Attack.COVERED_SQUARES, Attack.LATE_POISONING)
 
 
 class _AttackedNetwork(LocalNetwork):

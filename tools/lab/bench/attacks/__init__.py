@@ -1,0 +1,1 @@
+"""Benchmarks of attacks, and of the defences against them."""
