@@ -176,13 +176,22 @@ _TRAINER = (
         "--threads",
         type=click.IntRange(min=0),
         default=0,
-        help="CPU threads for training.  [default: three quarters of the cores]",
+        help="CPU threads for training.  [default: OMP_NUM_THREADS, or 3/4 of the cores]",
     ),
     click.option(
         "--micro-batch",
         type=click.IntRange(min=0),
         default=0,
-        help="The micro-batch size.  [default: the largest that fits in memory]",
+        help="The micro-batch size.  [default: on a GPU the largest that fits; on a CPU as many "
+        "samples as take 0.3 GB, or one]",
+    ),
+    click.option(
+        "--max-memory",
+        type=click.FloatRange(0, 1e6, min_open=True),
+        metavar="GB",
+        help="The host memory that all of this peer's processes may use. To fit, the trainer "
+        "checkpoints activations, quantizes a LoRA base model, and declines audits that are too "
+        "large.  [default: what is free]",
     ),
     click.option(
         "--data-dir",
@@ -422,6 +431,7 @@ def _options(args: dict[str, Any], selection: dict[str, Any]) -> PeerOptions:
         announce=args["announce"],
         events=args["events"] or home / EVENTS,
         store_bytes=int((args["store_gb"] or 0) * 1e9),
+        max_memory_bytes=int((args.get("max_memory") or 0) * 1e9),
         uses_upnp=args["upnp"],
         advertises_on_lan=args["lan"] and not listen.is_loopback,
         parameters_bytes_per_s=(args["max_sync_upload_mbit"] or math.inf) * 1e6 / 8,

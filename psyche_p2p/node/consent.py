@@ -83,7 +83,7 @@ def describe_footprint(
     if options.is_witness:
         yield "memory:   a witness does not train, and loads the model only to recheck a result"
     else:
-        yield f"memory:   {_show_bytes(footprint.memory_bytes)}, plus activations"
+        yield f"memory:   {_show_bytes(footprint.memory_bytes)}, and more for audits (--max-memory)"
     if patterns := footprint.local_patterns:
         more = len(patterns) - _SHOWN_PATTERNS
         shown = ", ".join(patterns[:_SHOWN_PATTERNS]) + (f" and {more} more" if more > 0 else "")

@@ -14,14 +14,20 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.model.spec.lora import BasePrecision, estimate_base_bytes, without_adapter
-from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.ids import Tier
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.memory import (
+    estimate_adapter_bytes,
+    estimate_bytes,
+    limit_cpu_micro_batch,
+)
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
 _FLOAT_BYTES = 4
-_TRAINING_BYTES = 20  # per parameter: master and working weights, gradient, momentum, residual
-_RUNTIME_BYTES = 300 << 20
+_NODE_BYTES, _UPDATE_COPIES = 200 << 20, 8
+"""The node and its libp2p daemon, and the updates that they validate and serve at one time."""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
 
@@ -47,7 +53,7 @@ class Footprint:
     """The trained weights, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
-    """A lower bound: activations are not included."""
+    """The peak of all of the peer's processes, if it trains on a CPU."""
     serves_data: bool = False
     serves_base: bool = False
 
@@ -97,7 +103,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=weights_bytes,
         checkpoint_bytes=config.checkpoint.keep * weights_bytes,
-        memory_bytes=_estimate_memory(config, options, weights_bytes // _FLOAT_BYTES),
+        memory_bytes=_estimate_memory(config, options, options.tier),
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
         serves_base=data.serve_to_peers
         and bool(model.lora.rank)
@@ -125,11 +131,36 @@ def _sum_sizes(file_lines: Iterable[str]) -> int:
     return sum(int(line.split()[1]) for line in file_lines)
 
 
-def _estimate_memory(config: RunConfig, options: PeerOptions, parameter_count: int) -> int:
-    memory_bytes = _RUNTIME_BYTES + _TRAINING_BYTES * parameter_count
-    if not config.model.lora.rank:
-        return memory_bytes
+def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int:
     is_auto = options.base_precision == "auto"
-    precision = BasePrecision.NF4 if is_auto else BasePrecision(options.base_precision)
-    shapes = parameter_shapes(without_adapter(config.model))
-    return memory_bytes + estimate_base_bytes(shapes, precision)
+    precision = BasePrecision.FLOAT32 if is_auto else BasePrecision(options.base_precision)
+    need = estimate_peer_bytes(config, tier, precision, options.micro_batch)
+    return min(need, options.max_memory_bytes or need)
+
+
+def estimate_node_bytes(config: RunConfig) -> int:
+    """Estimate the memory of a peer's processes other than its trainer."""
+    return _NODE_BYTES + _UPDATE_COPIES * estimate_update_bytes(config)
+
+
+def estimate_peer_bytes(
+    config: RunConfig,
+    tier: Tier,
+    precision: BasePrecision = BasePrecision.FLOAT32,
+    micro_batch: int = 0,
+    *,
+    recomputes: bool = False,
+) -> int:
+    """Estimate the peak memory of all processes of a peer that trains on a CPU, between audits.
+
+    Args:
+        precision: That of a LoRA run's base model.
+        micro_batch: 0 for the default.
+        recomputes: With activation checkpointing.
+    """
+    size = micro_batch or limit_cpu_micro_batch(config, tier, config.rounds.global_batch_size_end)
+    return estimate_node_bytes(config) + (
+        estimate_adapter_bytes(config, size, BaseForm(precision, recomputes))
+        if config.model.lora.rank
+        else estimate_bytes(config, tier, size, recomputes=recomputes)
+    )

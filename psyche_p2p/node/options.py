@@ -98,6 +98,8 @@ class PeerOptions:
     device: str = "auto"
     threads: int = 0
     micro_batch: int = 0
+    max_memory_bytes: int = 0
+    """The limit on the host memory of all of the peer's processes; 0 for none."""
     compile: bool = False
     store_bytes: int = 0
     """The blob store's disk budget; 0 derives it from the model's size."""

@@ -45,6 +45,7 @@ from psyche_p2p.codec import (
 )
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.model.spec.memory import MAX_CACHED_SUMS
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.spectral_norm import find_strips
@@ -73,8 +74,6 @@ outweighs two honest peers, and the norms go to 0.
 """
 MAX_TOTAL_WEIGHT = (1 << 15) - 1
 """Largest sum of the integer weights, so that every weighted sum of signs fits int16."""
-MAX_CACHED_SUMS = 1 << 28
-"""Most bytes of sums (one or two a parameter) that are cached; beyond it updates are read twice."""
 _GAIN_STEPS = 64
 _AT_ONCE = 1 << 18  # parameters; stays in a core's cache
 _ON_GPU = 1 << 26  # keeps temporaries small beside a large model

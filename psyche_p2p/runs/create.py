@@ -72,7 +72,7 @@ from psyche_p2p.runs.lora_defaults import (
     supports_lora,
     with_lora_learning_rate,
 )
-from psyche_p2p.runs.measure import measure_model
+from psyche_p2p.runs.measure import measure_loss, measure_model
 from psyche_p2p.runs.plan import LENGTH_KEY, NO_CHOICES, Choices, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.summary import Summary, summarize
@@ -330,7 +330,9 @@ def _plan(
     measured = measure_model(config, samples, base, progress)
     planner = Planner(config, samples, measured, choices)
     planned = plan(planner)
-    return planned, summarize(planned, samples, measured, planner.estimate_duration_s(planned))
+    before = measure_loss(planned, samples, base, measured, progress)
+    duration_s = planner.estimate_duration_s(planned)
+    return planned, summarize(planned, samples, measured, before, duration_s)
 
 
 def _add_weights(

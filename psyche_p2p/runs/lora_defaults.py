@@ -10,7 +10,7 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, choose_alpha
-from psyche_p2p.train.devices.memory import estimate_adapter_bytes
+from psyche_p2p.model.spec.memory import estimate_adapter_bytes
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,17 +22,20 @@ from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.identity import Identity
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.nn.gradients import best_precision
+from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.node.training.checkpoints import count_eval_samples
 from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.train.devices.memory import (
     available_bytes,
     choose_base_form,
-    estimate_bytes,
     largest_micro_batch,
 )
 from psyche_p2p.train.devices.select import choose_device, set_threads
@@ -40,7 +45,7 @@ from psyche_p2p.train.trainer import Trainer
 
 _MAX_PARAMETERS = 200_000_000
 """A larger model is measured on its first layers, and the times are scaled up."""
-_EVALUATED_TOKENS = 2048
+_LONGEST_EVALUATION_S = 30.0
 _MAX_ROUNDS, _ENOUGH_S = 3, 3.0
 """The first round also allocates memory, so a short one is repeated."""
 _Result = TypeVar("_Result")
@@ -48,7 +53,7 @@ _Result = TypeVar("_Result")
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """The seconds that a trainer of the full model needs on this machine, and the initial loss."""
+    """The seconds that a trainer of the full model needs on this machine."""
 
     device: str
     load_s: float
@@ -60,9 +65,16 @@ class Measurement:
     evaluate_s: float
     """One held-out sample, at every tier."""
     save_s: float
-    loss: float | None = None
-    """The held-out loss before training; None if only the first layers were measured."""
-    evaluated_samples: int = 0
+    is_whole: bool = True
+    """False if only the first layers were measured."""
+
+
+@dataclass(frozen=True, slots=True)
+class InitialLoss:
+    """The held-out loss before training."""
+
+    loss: float
+    samples: int
 
 
 def measure_model(
@@ -73,30 +85,55 @@ def measure_model(
     Args:
         base: The pretrained model; None for random weights.
     """
-    device, threads = choose_device("auto"), torch.get_num_threads()
+    device = choose_device("auto")
     part = _shorten(config, _count_measured_layers(config, device))
-    progress.on_step("measuring the model's loss and speed")
+    progress.on_step("measuring the model's speed")
+    with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
+        state, load_s = _time(lambda: _open_state(part, samples, base, device, Path(scratch)))
+        return _measure(state, config.model, load_s, Path(scratch))
+
+
+def measure_loss(
+    config: RunConfig,
+    samples: SampleSource,
+    base: Checkpoint | None,
+    measured: Measurement,
+    progress: Progress,
+) -> InitialLoss | None:
+    """Evaluate the samples that the run's peers will, or as many as half a minute allows.
+
+    Returns None for a model that was too large to be measured whole, or without held-out data.
+    """
+    count = min(count_eval_samples(config), samples.heldout_count)
+    if not (count and measured.is_whole):
+        return None
+    count = min(count, math.ceil(_LONGEST_EVALUATION_S / measured.evaluate_s))
+    progress.on_step("measuring the loss before training")
+    device = choose_device("auto")
+    untiered = config.model.model_copy(update={"max_tier": 0})
+    with _default_threads():
+        model = _load_model(config.model_copy(update={"model": untiered}), base, device)
+        tokens_bt = torch.as_tensor(samples.heldout_samples(0, count)).to(device)
+        batches = torch.split(tokens_bt, limit_cpu_micro_batch(config, UNIVERSAL, count))
+        return InitialLoss(evaluate(model, batches, best_precision(model))[0].loss, count)
+
+
+@contextmanager
+def _default_threads() -> Iterator[None]:
+    threads = torch.get_num_threads()
     set_threads(0)
     try:
-        with TemporaryDirectory(prefix="psyche-measure-") as scratch:
-            state, load_s = _time(lambda: _open_state(part, samples, base, device, Path(scratch)))
-            return _measure(state, config.model, load_s, Path(scratch))
+        yield
     finally:
         torch.set_num_threads(threads)
 
 
 def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: Path) -> Measurement:
-    config, trainer = state.config, Trainer(state, lambda _: None)
-    part, length = config.model, config.data.sequence_length
-    count = min(max(1, _EVALUATED_TOKENS // length), state.samples.heldout_count)
-    loss, evaluate_s = None, 0.0
-    if count:
-        evaluated, evaluate_s = _time(lambda: trainer.evaluate(Evaluate(count)))
-        loss = evaluated.losses[0] if part == whole else None
-    rounds: list[tuple[float, float, float]] = []
+    part, trainer = state.config.model, Trainer(state, lambda _: None)
+    rounds: list[tuple[float, ...]] = []
     while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
         rounds.append(_time_round(trainer, state, len(rounds)))
-    gradients_s, step_s, apply_s = map(min, zip(*rounds, strict=True))
+    evaluate_s, sample_s, step_s, apply_s = map(min, zip(*rounds, strict=True))
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
     computed = _count_multiplied(whole) / _count_multiplied(part)
     trained = count_parameters(whole) / count_parameters(part)
@@ -106,23 +143,24 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
         if state.device.type == "cpu"
         else str(state.device),
         load_s=load_s * computed,
-        sample_s=gradients_s / state.micro_batch * computed,
+        sample_s=sample_s * computed,
         step_s=step_s * trained,
         apply_s=apply_s * trained,
-        evaluate_s=evaluate_s / max(1, count) * computed,
+        evaluate_s=evaluate_s * computed,
         save_s=save_s * trained,
-        loss=loss,
-        evaluated_samples=count,
+        is_whole=part == whole,
     )
 
 
-def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[float, float, float]:
-    """Train on one micro-batch; return the seconds of its gradients, one step and the update."""
+def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[float, ...]:
+    """Work on one micro-batch; time a held-out sample, a trained one, a step and the update."""
     rate, size = learning_rate_to_bits(state.config.schedule.learning_rate), state.micro_batch
+    count = min(size, state.samples.heldout_count)
+    evaluate_s = _time(lambda: trainer.evaluate(Evaluate(count)))[1] / count if count else 0.0
     made, train_s = _time(lambda: trainer.train(Train(0, index, 0, size, rate)))
     _, apply_s = _time(lambda: trainer.apply(Apply(index, (made.blob,), rate)))
-    gradients_s = size * state.config.data.sequence_length / made.speed.tokens_per_s
-    return gradients_s, (train_s - gradients_s) / state.optimizer.local_steps, apply_s
+    sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
+    return evaluate_s, sample_s, (train_s - size * sample_s) / state.optimizer.local_steps, apply_s
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:

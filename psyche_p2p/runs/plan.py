@@ -25,8 +25,8 @@ _PASSES = 3
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The default budget ends within a week, so that its learning rate schedule completes."""
 _EPOCH_S, _ROUND_S = 600.0, 300.0
-_LAUNCH_S = 10.0
-"""Starting and stopping a peer's processes and its network."""
+_LAUNCH_S = 15.0
+"""Starting a peer's processes and its network, its last text sample, and writing its result."""
 _CONSENSUS_S = 0.05
 """Validating a lone trainer's update and deciding the round's block."""
 

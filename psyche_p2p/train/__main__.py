@@ -25,6 +25,7 @@ from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.data_parallel import start_workers
+from psyche_p2p.train.devices.memory import share_one_heap
 from psyche_p2p.train.devices.select import find_unused_gpu
 from psyche_p2p.train.dispatcher import CommandDispatcher
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
@@ -46,6 +47,7 @@ def main(trainable: Trainable | None = None) -> int:
     """Serve one peer's commands; return 0 once it closes the pipe, or an error's exit code."""
     gc.freeze()
     gc.enable()
+    share_one_heap()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     die_with_parent()
     configure_logging(level=logging.WARNING)

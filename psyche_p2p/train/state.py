@@ -39,7 +39,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.model.checkpoint.reader import Checkpoint, load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.custom import CustomModel, ParametersOnly, Trainable, fill_module
 from psyche_p2p.model.nn.gradients import Precision, best_precision, refuse_tf32
-from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import tier_width, view_slice
@@ -52,7 +52,13 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.optim.optimizer import SignMuon
-from psyche_p2p.train.devices.memory import choose_offload, largest_micro_batch, require_host_memory
+from psyche_p2p.train.devices.memory import (
+    choose_offload,
+    choose_recomputation,
+    largest_micro_batch,
+    limit_host_memory,
+    require_host_memory,
+)
 from psyche_p2p.train.devices.offload import GradientSums, assign_layers, enable_offload
 from psyche_p2p.train.devices.select import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.train.gradients import compile_blocks
@@ -88,6 +94,8 @@ class TrainingState:
     """The teacher model, if this peer is one of the run's named teachers."""
     sums: GradientSums | None = None
     """The gradients in host memory, with offload."""
+    recomputes: bool = False
+    """True with activation checkpointing."""
     is_compiled: bool = False
 
     @property
@@ -130,11 +138,12 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     device = devices[0]
     set_threads(setup.threads, count_on_cpu(devices))
     refuse_tf32(count_parameters(config.model, tier))
-    base, is_offloaded = None, False
+    base, is_offloaded, recomputes = None, False, False
     if config.model.lora.rank and not setup.only_applies:
         base = open_frozen_base(config, setup, devices)
     elif not setup.only_applies:
         is_offloaded = choose_offload(config, tier, devices, setup.offload)
+        recomputes = not is_offloaded and choose_recomputation(config, tier, devices)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
@@ -148,6 +157,8 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     else:
         model = _load_model(config, tier, checkpoint)
         model = model if is_offloaded else model.to(device)
+    if recomputes:
+        recompute_activations(model)
     if setup.compile:
         compile_blocks(model)
     places = assign_layers(config.model, tier, devices) if is_offloaded else None
@@ -171,16 +182,16 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         base=base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, base),
         sums=enable_offload(model) if is_offloaded else None,
+        recomputes=recomputes or is_offloaded or (base is not None and base.form.recomputes),
         is_compiled=setup.compile,
     )
 
 
 def settle_offload(setup: Setup) -> Setup:
-    """Resolve `offload` to `on` or `off`, so that all readers of the setup agree."""
-    config, is_offloaded = (
-        decode_run_config(setup.config.encode(), "the run's configuration"),
-        False,
-    )
+    """Apply the memory limit, and resolve `offload` to `on` or `off`, so that all readers agree."""
+    config = decode_run_config(setup.config.encode(), "the run's configuration")
+    limit_host_memory(config, 0 if setup.only_applies else setup.max_memory_bytes)
+    is_offloaded = False
     if not (config.model.lora.rank or setup.only_applies):
         devices = choose_devices(setup.device)
         is_offloaded = choose_offload(config, Tier(setup.tier), devices, setup.offload)

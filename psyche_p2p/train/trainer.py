@@ -34,17 +34,16 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.spec.memory import (
+    estimate_adapter_bytes,
+    estimate_bytes,
+    estimate_worker_bytes,
+)
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.train.devices.memory import (
-    available_bytes,
-    estimate_adapter_bytes,
-    estimate_bytes,
-    estimate_offloaded_bytes,
-    estimate_worker_bytes,
-)
+from psyche_p2p.train.devices.memory import available_bytes, estimate_offloaded_bytes
 from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.forgetting import measure_general_loss
 from psyche_p2p.train.gradients import Emit, GradientAccumulator
@@ -81,7 +80,6 @@ from psyche_p2p.train.targets_io import (
 )
 from psyche_p2p.wire import SignedCommitment, decode
 
-_EVAL_BATCH_SIZE = 8
 _PIECES_EACH = 2
 """Pipeline chunks per micro-batch and device, with layers split: more keep the devices busier."""
 
@@ -130,6 +128,8 @@ class Trainer:
             data_manifest=state.samples.manifest.digest.hex(),
             roots=self._roots(),
             memory_bytes=self._memory_bytes(),
+            micro_batch=self._gradients.micro_batch,
+            recomputes=state.recomputes,
             seconds=seconds,
             data_files=encode_manifest(state.samples.manifest).decode(),
             first_roots=tuple(root.hex() for root in state.first_roots),
@@ -277,11 +277,10 @@ class Trainer:
     def evaluate(self, command: Evaluate) -> Evaluated:
         """Compute the held-out loss of the master weights, not of the working copy."""
         count = min(command.samples, self._state.samples.heldout_count)
+        size = self._gradients.micro_batch
         batches = (
-            self._tensor(
-                self._state.samples.heldout_samples(start, min(_EVAL_BATCH_SIZE, count - start))
-            )
-            for start in range(0, count, _EVAL_BATCH_SIZE)
+            self._tensor(self._state.samples.heldout_samples(start, min(size, count - start)))
+            for start in range(0, count, size)
         )
         self._load_working(self._state.optimizer.masters)
         self._state.model.suffix_gate = self._gate_of(self._param_round)
@@ -370,7 +369,9 @@ class Trainer:
             gpus = len(state.devices)
             return gpus * estimate_offloaded_bytes(state.config, state.tier, micro_batch, gpus)
         worker = estimate_worker_bytes(state.config, state.tier, micro_batch, state.device)
-        own = estimate_bytes(state.config, state.tier, micro_batch, state.device)
+        own = estimate_bytes(
+            state.config, state.tier, micro_batch, state.device, recomputes=state.recomputes
+        )
         return own + (len(state.devices) - 1) * worker
 
     def _gate_of(self, round_index: int) -> SuffixGate | None:

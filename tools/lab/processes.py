@@ -56,6 +56,20 @@ def sample(pid: int) -> Sample | None:
     )
 
 
+def take_peaks(pid: int) -> tuple[int, ...]:
+    """Return the peak RSS in bytes, since the last call, of a process and of each descendant."""
+    folder = _PROC / str(pid)
+    try:
+        peak = _field((folder / "status").read_text(), "VmHWM") * _KIB
+        (folder / "clear_refs").write_text("5")  # resets VmHWM
+        below = [
+            child for path in folder.glob("task/*/children") for child in path.read_text().split()
+        ]
+    except OSError:  # it has exited
+        return ()
+    return (peak, *(size for child in below for size in take_peaks(int(child))))
+
+
 def _cpu_s(pid: int) -> float:
     fields = (_PROC / f"{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S

@@ -237,7 +237,7 @@ def _describe_run(run: CreatedRun) -> dict[str, str | float | None]:
         "total_tokens": config.run.total_tokens,
         "duration_s": round(run.summary.duration_s, 1),
         "memory_bytes": run.summary.memory_bytes,
-        "initial_loss": run.summary.measured.loss,
+        "initial_loss": run.summary.initial_loss,
     }
 
 

@@ -24,9 +24,8 @@ from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.loss import linear_cross_entropy, split_tokens
 from psyche_p2p.model.nn.moe import balance_loads
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
 
-FLOAT32_PARAMETERS = 4_000_000
-"""Models with fewer parameters are computed in float32 on every device."""
 _TRIED_SIZE, _TRIES = 256, 3
 
 

@@ -31,7 +31,7 @@ class LoRALinear(nn.Module):
         self.scale = 1.0
 
     def forward(self, x: Tensor) -> Tensor:
-        out: Tensor = self.frozen(x) + self.scale * self.lora_B(self.lora_A(x))
+        out: Tensor = self.frozen(x) + self.lora_B(self.scale * self.lora_A(x))
         return out if self.bias is None else out + self.bias
 
 

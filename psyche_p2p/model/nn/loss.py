@@ -19,14 +19,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from psyche_p2p.model.spec.memory import GPU_POSITIONS_AT_ONCE, POSITIONS_AT_ONCE
+
 IGNORED = -100
-_POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
-_GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
-
-
-def positions_at_once(device: torch.device) -> int:
-    """Return the number of positions per chunk of logits on a device."""
-    return _POSITIONS_AT_ONCE if device.type == "cpu" else _GPU_POSITIONS_AT_ONCE
 
 
 def split_tokens(tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
@@ -54,7 +49,12 @@ class LogitsLoss(Protocol):
 
 
 def linear_cross_entropy(hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor) -> Tensor:
-    """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED."""
+    """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED.
+
+    A CPU computes no logits for the others. On a GPU, selecting them would stall the pipeline.
+    """
+    if targets_n.is_cpu and not (is_kept_n := targets_n != IGNORED).all():
+        hidden_nd, targets_n = hidden_nd[is_kept_n], targets_n[is_kept_n]
     return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n))
 
 
@@ -136,7 +136,7 @@ def _loss_and_gradients(
     total = hidden_nd.new_zeros((), dtype=summed)
     hidden_grad = torch.empty_like(hidden_nd, dtype=summed) if wanted[0] else None
     weight_grad = torch.zeros_like(weight_vd, dtype=summed) if wanted[1] else None
-    at_once = positions_at_once(hidden_nd.device)
+    at_once = POSITIONS_AT_ONCE if hidden_nd.is_cpu else GPU_POSITIONS_AT_ONCE
     for start in range(0, len(hidden_nd), at_once):
         part = slice(start, start + at_once)
         share_n = loss.shares_n[part].to(summed)
@@ -149,7 +149,11 @@ def _loss_and_gradients(
         if hidden_grad is not None:
             torch.mul(grad_nv @ weight_vd, share_n1, out=hidden_grad[part])
         if weight_grad is not None:
-            weight_grad += grad_nv.T @ (hidden_nd[part] * share_n1).to(weight_vd.dtype)
+            weighted_nd = (hidden_nd[part] * share_n1).to(weight_vd.dtype)
+            if weight_grad.dtype == weight_vd.dtype:  # without a temporary of the LM head's size
+                weight_grad.addmm_(grad_nv.T, weighted_nd)
+            else:
+                weight_grad += grad_nv.T @ weighted_nd
     return total, (hidden_grad, weight_grad)
 
 

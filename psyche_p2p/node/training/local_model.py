@@ -27,7 +27,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import Member
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
-from psyche_p2p.node.footprint import Footprint, compute_footprint
+from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
@@ -154,6 +154,7 @@ def _make_setup(
     footprint: Footprint,
     mirror: DataMirror | None,
 ) -> Setup:
+    limit_bytes = options.max_memory_bytes
     return Setup(
         config=canonical_bytes(config).decode(),
         store=str(folder.store),
@@ -177,6 +178,7 @@ def _make_setup(
         offload=options.offload,
         teacher=options.teacher,
         teacher_api=options.teacher_api,
+        max_memory_bytes=limit_bytes and max(1, limit_bytes - estimate_node_bytes(config)),
     )
 
 

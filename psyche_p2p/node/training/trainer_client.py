@@ -242,6 +242,8 @@ class TrainerClient:
             "trainer ready",
             device=ready.device,
             parameters=ready.parameters,
+            micro_batch=ready.micro_batch,
+            activation_checkpointing=ready.recomputes,
             seconds=round(ready.seconds, 1),
         )
         return ready

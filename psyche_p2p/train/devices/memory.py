@@ -1,7 +1,7 @@
-"""Memory estimates, the check before a peer joins, and the choices that depend on them.
+"""The memory of this machine: the checks before a peer joins, and the choices that depend on it.
 
-Buffers are counted exactly. Activations are estimated from what a decoder layer saves for its
-backward pass.
+The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
+checkpoints activations, and on a GPU finally offloads the optimizer state.
 """
 
 from __future__ import annotations
@@ -11,52 +11,72 @@ import math
 import os
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
-from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.gradients import is_large
-from psyche_p2p.model.nn.loss import positions_at_once
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_bytes, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
+from psyche_p2p.model.spec.memory import (
+    BF16_BYTES,
+    COPIES,
+    FLOAT_BYTES,
+    GPU,
+    estimate_adapter_bytes,
+    estimate_audit_bytes,
+    estimate_bytes,
+    estimate_logits_bytes,
+    estimate_process_bytes,
+    estimate_sample_bytes,
+    estimate_worker_bytes,
+    limit_cpu_micro_batch,
+)
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
-from psyche_p2p.optim.aggregation import MAX_CACHED_SUMS
 from psyche_p2p.train.devices.offload import assign_layers
 
-_FLOAT_BYTES = 4
-# working copy, gradient, momentum and residual; the master weights are in host memory
-_COPIES = 4
-_BF16_BYTES = 2
-_SUM_BYTES = 2  # a weighted sum of signs, at most
-_CPU, _GPU = torch.device("cpu"), torch.device("cuda")
+_CPU = torch.device("cpu")
 # with offload, per parameter: the largest tensor's gradient in bf16 and fp32 on the GPU;
 # master weights, momentum, residual and gradient sums on the host
 _OFFLOAD_LARGEST_BYTES, _OFFLOAD_HOST_BYTES = 6, 16
 _STEP_BYTES = 512 << 20  # matrices that are orthogonalized together
-_WORKER_COPIES = 2
-# master weights, momentum and residual, before and after a round, in both precisions
-_AUDIT_COPIES = 12
-_PROCESS_BYTES = 300 << 20  # torch itself
 _TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
 _TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
 _GPU_SHARE = 0.8  # of what is free; the estimate may be wrong
-_EXPERT_COPIES = 3  # of an expert's inputs and outputs
-_HIDDEN_COPIES, _FFN_COPIES = 12, 4  # of a layer's activations that autograd keeps
+_HEAP_OPTIONS = {-8: 1, 1: 0, -3: 32 << 20, -1: (1 << 31) - 1}
+"""M_ARENA_MAX, M_MXFAST, M_MMAP_THRESHOLD and M_TRIM_THRESHOLD of glibc's `mallopt`."""
 
 
-def estimate_bytes(
-    config: RunConfig, tier: Tier, micro_batch: int, device: torch.device = _CPU
-) -> int:
-    """Estimate a trainer's device memory at this tier and micro-batch size."""
-    count = count_parameters(config.model, tier)
-    copies = _COPIES + _has_masters(device)
-    fixed = _PROCESS_BYTES + count * copies * _FLOAT_BYTES + _transient_bytes(config, tier, device)
-    is_cached = _has_masters(device) and count <= MAX_CACHED_SUMS
-    sums = min(_SUM_BYTES * count, MAX_CACHED_SUMS) if is_cached else 0
-    return fixed + sums + micro_batch * _sample_bytes(config, tier, device)
+@dataclass(slots=True)
+class _Allowance:
+    """This process's part of `--max-memory`."""
+
+    limit_bytes: int = sys.maxsize
+    library_bytes: int = 0
+    """The resident memory that every estimate includes already."""
+
+
+_allowance = _Allowance()
+
+
+def limit_host_memory(config: RunConfig, limit_bytes: int) -> None:
+    """Make every later check and choice of this process count on at most so much host memory."""
+    _allowance.limit_bytes = limit_bytes or sys.maxsize
+    _allowance.library_bytes = estimate_process_bytes(config.model)
+
+
+def share_one_heap() -> None:
+    """Let all threads reuse freed tensors, and keep them mapped; call before any thread starts.
+
+    With glibc's heap per thread, training cannot reuse what loading freed. And activations that go
+    back to the kernel after every pass cost a tenth of the time in page faults.
+    """
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        for option, value in _HEAP_OPTIONS.items():
+            mallopt(option, value)
 
 
 def _overhead_bytes(config: RunConfig) -> int:
@@ -75,8 +95,8 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
 
     The checks of a training device do not cover host memory, and a recount has no such device.
     """
-    weights = count_parameters(config.model, tier) * (_COPIES + 1) * _FLOAT_BYTES
-    need = _PROCESS_BYTES + _overhead_bytes(config) + weights * only_applies
+    weights = count_parameters(config.model, tier) * (COPIES + 1) * FLOAT_BYTES
+    need = estimate_process_bytes(config.model) + _overhead_bytes(config) + weights * only_applies
     if need > (have := available_bytes(_CPU)):
         raise ResourceError(
             f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
@@ -85,45 +105,15 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
         )
 
 
-def _has_masters(device: torch.device) -> bool:
-    """Return whether the master weights share the device's memory, as on CPUs and Metal."""
-    return device.type != "cuda"
-
-
 def estimate_offloaded_bytes(config: RunConfig, tier: Tier, micro_batch: int, gpus: int = 1) -> int:
     """Estimate the memory per GPU with the optimizer state offloaded to the host."""
     shapes, held = parameter_shapes(config.model, tier), [0] * gpus
     for name, gpu in assign_layers(config.model, tier, range(gpus)).items():
         held[gpu] += math.prod(shapes[name])
     largest = max(map(math.prod, shapes.values()))
-    fixed = max(held) * _BF16_BYTES + largest * _OFFLOAD_LARGEST_BYTES
-    fixed += _logits_bytes(config.model, _GPU)
-    sample = _recomputed_sample_bytes(config, tier, _GPU)
-    return _PROCESS_BYTES + _STEP_BYTES + fixed + micro_batch * sample
-
-
-def estimate_adapter_bytes(
-    config: RunConfig, micro_batch: int, form: BaseForm, device: torch.device = _CPU
-) -> int:
-    """Estimate a LoRA trainer's memory, including the frozen base model."""
-    model = config.model
-    count = count_parameters(model)
-    fixed = _PROCESS_BYTES + count * (_COPIES + 1) * _FLOAT_BYTES + _logits_bytes(model, device)
-    base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
-    if device.type == "cpu" and form.precision is not BasePrecision.FLOAT32:
-        base += model.vocab_size * model.hidden_size * _FLOAT_BYTES  # the output layer
-    estimate_sample = _recomputed_sample_bytes if form.recomputes else _sample_bytes
-    return fixed + base + micro_batch * estimate_sample(config, UNIVERSAL, device)
-
-
-def estimate_worker_bytes(
-    config: RunConfig, tier: Tier, micro_batch: int, device: torch.device = _CPU
-) -> int:
-    """Estimate a data-parallel worker's memory: weights, gradients and activations."""
-    count = count_parameters(config.model, tier)
-    fixed = _PROCESS_BYTES + count * _WORKER_COPIES * _FLOAT_BYTES
-    fixed += _transient_bytes(config, tier, device)
-    return fixed + micro_batch * _sample_bytes(config, tier, device)
+    fixed = max(held) * BF16_BYTES + largest * _OFFLOAD_LARGEST_BYTES + _STEP_BYTES
+    fixed += estimate_process_bytes(config.model) + estimate_logits_bytes(config.model, GPU)
+    return fixed + micro_batch * estimate_sample_bytes(config, tier, GPU, recomputes=True)
 
 
 def available_bytes(device: torch.device) -> int:
@@ -136,7 +126,13 @@ def available_bytes(device: torch.device) -> int:
 
 
 def require_memory(
-    config: RunConfig, tier: Tier, device: torch.device, *, trainers: int = 1, workers: int = 0
+    config: RunConfig,
+    tier: Tier,
+    device: torch.device,
+    *,
+    trainers: int = 1,
+    workers: int = 0,
+    recomputes: bool = False,
 ) -> None:
     """Raise ResourceError, naming the largest tier that fits, if a micro-batch of 1 does not.
 
@@ -144,14 +140,14 @@ def require_memory(
     """
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
-        each = estimate_bytes(config, tier, 1, device)
+        each = estimate_bytes(config, tier, 1, device, recomputes=recomputes)
         return (trainers * each + workers * estimate_worker_bytes(config, tier, 1, device),)
 
     have, (need,) = available_bytes(device), find_needs(tier)
     if need <= have:
         return
     where = "this device" if trainers + workers == 1 else f"{device}, where it is shared,"
-    cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_gigabytes(have)}"
+    cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_show_free(have)}"
     raise ResourceError(cause, _name_smaller_tier(config, tier, find_needs, (have,)))
 
 
@@ -166,7 +162,29 @@ def _name_smaller_tier(
         needs = find_needs(other)
         if all(need <= free for need, free in zip(needs, have, strict=True)):
             return f"use --tier {other}, which needs {' and '.join(map(_gigabytes, needs))}"
-    return "use a device with more memory"
+    return _ask_for_more()
+
+
+def _show_free(have: int) -> str:
+    return _gigabytes(have) + " left by --max-memory" * _is_limited()
+
+
+def _ask_for_more() -> str:
+    return "raise --max-memory" if _is_limited() else "use a device with more memory"
+
+
+def _is_limited() -> bool:
+    return _left_by_limit() < _free_on_machine()
+
+
+def choose_recomputation(config: RunConfig, tier: Tier, devices: Sequence[torch.device]) -> bool:
+    """Return whether training all weights needs activation checkpointing, which is slower."""
+    need = estimate_bytes(config, tier, 1, devices[0])
+    return _can_recompute(config, devices) and need > available_bytes(devices[0])
+
+
+def _can_recompute(config: RunConfig, devices: Sequence[torch.device]) -> bool:
+    return len(devices) == 1 and config.model.architecture != "custom"
 
 
 def choose_offload(
@@ -184,7 +202,8 @@ def choose_offload(
     is_possible = not is_custom and is_large(count)
     if wanted != "on":
         try:
-            require_memory(config, tier, device, workers=sharing - 1)
+            recomputes = _can_recompute(config, devices)
+            require_memory(config, tier, device, workers=sharing - 1, recomputes=recomputes)
         except ResourceError:
             if wanted == "off" or device.type != "cuda" or sharing > 1 or not is_possible:
                 raise
@@ -236,10 +255,10 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
     )
     raise ResourceError(
         f"with the model in {precisions[-1].value} a trainer needs about {_gigabytes(need)}, this "
-        f"device has {_gigabytes(have)}",
+        f"device has {_show_free(have)}",
         f"use --base-precision nf4, which needs {_gigabytes(smallest)}"
         if smallest <= have
-        else "use a device with more memory",
+        else _ask_for_more(),
     )
 
 
@@ -250,16 +269,10 @@ def require_audit_memory(
 
     `precision` is that of the base model in a LoRA run.
     """
-    count = count_parameters(config.model, tier)
-    need = count * _AUDIT_COPIES * _FLOAT_BYTES + (
-        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
-        if config.model.lora.rank
-        else estimate_bytes(config, tier, 1, device)
-    )
-    have = available_bytes(device)
+    need, have = estimate_audit_bytes(config, tier, precision, device), available_bytes(device)
     if need > have:
         what = f"an audit at tier {tier} needs about {_gigabytes(need)}"
-        cause = f"{what}, this device has {_gigabytes(have)}"
+        cause = f"{what}, this device has {_show_free(have)}"
         raise ResourceError(cause, "audit on a machine with more memory")
 
 
@@ -276,51 +289,25 @@ def largest_micro_batch(
     """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
     The `processes` share 80% of a GPU's free memory, or half of the host's. With `is_offloaded` the
-    optimizer state is in host memory, and the model is not on its GPUs yet.
+    optimizer state is in host memory, and the model is not on its GPUs yet. A CPU gains nothing
+    from large micro-batches, so it gets small ones.
     """
     share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
-    allocated = _PROCESS_BYTES + count_parameters(config.model, tier) * _FLOAT_BYTES
+    allocated = estimate_process_bytes(config.model)
+    allocated += count_parameters(config.model, tier) * FLOAT_BYTES
 
     def fits(size: int) -> bool:
         if is_offloaded:
             return estimate_offloaded_bytes(config, tier, size, gpus) <= usable
-        return estimate_bytes(config, tier, size, device) - allocated <= usable
+        need = estimate_bytes(config, tier, size, device)
+        is_allowed = device.type == "cuda" or need * processes <= _allowance.limit_bytes
+        return is_allowed and need - allocated <= usable
 
-    size = batch
+    size = limit_cpu_micro_batch(config, tier, batch) if device.type == "cpu" else batch
     while size > 1 and not fits(size):
         size = (size + 1) // 2
     return size
-
-
-def _sample_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
-    model, length = config.model, config.data.sequence_length
-    chosen = model.experts_per_token if model.num_experts else 0
-    layer = _HIDDEN_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier)
-    layer += chosen * (_EXPERT_COPIES * model.hidden_size + _FFN_COPIES * tier_width(model, tier))
-    if device.type == "mps":  # torch materializes the attention matrix there
-        layer += model.num_attention_heads * length
-    return length * layer * model.num_layers * _FLOAT_BYTES
-
-
-def _recomputed_sample_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
-    """Estimate a sample's activations with checkpointing: all layer inputs, and one whole layer."""
-    model = config.model
-    kept = config.data.sequence_length * model.hidden_size * model.num_layers * _FLOAT_BYTES
-    return kept + _sample_bytes(config, tier, device) // model.num_layers
-
-
-def _transient_bytes(config: RunConfig, tier: Tier, device: torch.device) -> int:
-    """Estimate the transient memory of a micro-batch that does not depend on its size."""
-    count = count_parameters(config.model, tier)
-    # GPUs multiply in bf16, and autocast caches a bf16 copy of every matrix
-    rounded = _BF16_BYTES * count if device.type != "cpu" and is_large(count) else 0
-    return rounded + _logits_bytes(config.model, device)
-
-
-def _logits_bytes(model: ModelConfig, device: torch.device) -> int:
-    """Estimate the memory of a chunk of logits, with their logprobs and gradients."""
-    return 3 * positions_at_once(device) * model.vocab_size * _FLOAT_BYTES
 
 
 def return_freed_memory(device: torch.device = _CPU) -> None:
@@ -336,8 +323,15 @@ def return_freed_memory(device: torch.device = _CPU) -> None:
 
 
 def _available_host_memory() -> int:
-    """Return the free memory of the machine or of our container, whichever is less."""
-    return min(_free_on_machine(), _free_in_container())
+    """Return the least of what the machine, our container and `--max-memory` leave free."""
+    return min(_free_on_machine(), _free_in_container(), _left_by_limit())
+
+
+def _left_by_limit() -> int:
+    statm = Path("/proc/self/statm")
+    pages = int(statm.read_text().split()[1]) if statm.exists() else 0
+    held = max(0, pages * os.sysconf("SC_PAGE_SIZE") - _allowance.library_bytes)
+    return max(0, _allowance.limit_bytes - held)
 
 
 def _free_on_machine() -> int:

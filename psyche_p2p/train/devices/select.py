@@ -66,9 +66,9 @@ def describe_driver(device: torch.device) -> str:
 
 
 def set_threads(threads: int, processes: int = 1) -> None:
-    """Give torch one process's share of `threads`; 0 means three quarters of the cores."""
-    cores = available_cores()
-    threads = threads if threads > 0 else cores - cores // 4
+    """Give torch one process's share of `threads`; 0 is OMP_NUM_THREADS, or 3/4 of the cores."""
+    cores, stated = available_cores(), os.environ.get("OMP_NUM_THREADS", "")
+    threads = threads or (int(stated) if stated.isdecimal() else cores - cores // 4)
     torch.set_num_threads(max(1, threads // processes))
 
 

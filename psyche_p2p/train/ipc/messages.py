@@ -61,6 +61,8 @@ class Setup:
     teacher: str = ""
     """A named teacher's model directory or server URL; empty for other peers."""
     teacher_api: str = "vllm"
+    max_memory_bytes: int = 0
+    """The trainer's part of --max-memory; 0 for no limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +239,9 @@ class Ready:
     """The initial checkpoint's parameter roots at all tiers; empty without a checkpoint."""
     base: str = ""
     """The directory of the LoRA base model."""
+    micro_batch: int = 0
+    recomputes: bool = False
+    """True with activation checkpointing."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,5 +36,5 @@ def test_gradient_matches_finite_differences(k: int, temperature: float) -> None
         loss = DistilledLoss(labels_bt, targets, LossWeights(0.4, 0.9, temperature))
         return linear_loss(hidden, weight, loss)
 
-    with mock.patch.object(loss_module, "_POSITIONS_AT_ONCE", 8):
+    with mock.patch.object(loss_module, "POSITIONS_AT_ONCE", 8):
         assert torch.autograd.gradcheck(value, (hidden, weight), eps=1e-6, atol=1e-6)

@@ -14,7 +14,7 @@ from psyche_p2p.coordinator.audits import draw_audits, draw_trials
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId
-from psyche_p2p.model.nn.gradients import FLOAT32_PARAMETERS
+from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.world import World, identity, make_config, make_join

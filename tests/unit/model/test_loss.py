@@ -29,7 +29,7 @@ def test_value_and_gradients_are_those_of_cross_entropy(positions: int, ignored:
     targets[:ignored] = IGNORED
     expected = F.cross_entropy(hidden @ weight.T, targets)
     expected_grads = torch.autograd.grad(expected * 3, (hidden, weight))
-    with mock.patch.object(loss_module, "_POSITIONS_AT_ONCE", 8):
+    with mock.patch.object(loss_module, "POSITIONS_AT_ONCE", 8):
         value = linear_cross_entropy(hidden, weight, targets)
     torch.testing.assert_close(value, expected)
     for grad, wanted in zip(
@@ -45,6 +45,14 @@ def test_only_ignored_targets_give_zero_and_no_gradient() -> None:
     assert value.item() == 0.0
     assert hidden.grad is not None
     assert not bool(hidden.grad.any())
+
+
+def test_ignored_positions_get_no_logits() -> None:
+    hidden, weight, targets = inputs(9)
+    targets[2:] = IGNORED
+    with mock.patch.object(F, "linear", wraps=F.linear) as linear:
+        linear_cross_entropy(hidden, weight, targets)
+    assert [len(call.args[0]) for call in linear.call_args_list] == [2]
 
 
 def test_evaluation_makes_no_gradients() -> None:

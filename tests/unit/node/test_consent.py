@@ -13,11 +13,11 @@ import pytest
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.ids import Tier
+from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.train.devices.memory import estimate_bytes
 from tests.support.coordinator.world import identity
 from tests.support.node.living import make_config, options_of
 
@@ -73,7 +73,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
         "up to 100 MB",
         "base model 70 MB, data 30 MB",
         "disk:     up to 1.2 GB",
-        "memory:   320 MB",
+        "MB, and more for audits (--max-memory)",
         "reads:    *.parquet in /datasets",
     ):
         assert expected in question
@@ -179,7 +179,8 @@ def test_base_model_without_a_source_is_refused(options: PeerOptions) -> None:
     assert compute_footprint(config, replace(options, base="mine")).hosts.public == ()
 
 
-def test_memory_shown_is_close_to_the_trainers_estimate(options: PeerOptions) -> None:
+def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> None:
     config = make_config(model={"hidden_size": 2048, "intermediate_size": 8192, "num_layers": 16})
     shown = compute_footprint(config, options).memory_bytes
-    assert 0.9 < shown / estimate_bytes(config, Tier(0), micro_batch=0) <= 1
+    assert 1 < shown / estimate_bytes(config, Tier(0), micro_batch=1) < 1.1
+    assert compute_footprint(config, replace(options, max_memory_bytes=10**9)).memory_bytes == 10**9

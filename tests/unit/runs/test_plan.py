@@ -83,7 +83,7 @@ def describe(**model: Any) -> str:
     config = planner.plan_fine_tuning()
     duration_s = planner.estimate_duration_s(config)
     config = config.model_copy(update={"model": config.model.model_copy(update=model)})
-    return "\n".join(summarize(config, planner.samples, MEASURED, duration_s).lines)
+    return "\n".join(summarize(config, planner.samples, MEASURED, None, duration_s).lines)
 
 
 def test_summary_states_the_time_and_how_to_lower_it() -> None:

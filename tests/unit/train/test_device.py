@@ -44,6 +44,15 @@ def test_thread_count_is_within_the_available_cores() -> None:
         torch.set_num_threads(before)
 
 
+def test_default_thread_count_follows_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts: list[int] = []
+    monkeypatch.setattr(torch, "set_num_threads", counts.append)
+    monkeypatch.setenv("OMP_NUM_THREADS", "5")
+    set_threads(0)
+    set_threads(3)
+    assert counts == [5, 3]
+
+
 def test_comma_separated_devices_are_parsed() -> None:
     devices = choose_devices("cpu,cpu,cpu")
     assert devices == (torch.device("cpu"),) * 3

@@ -139,7 +139,7 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
 def test_run_that_exceeds_host_memory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sections: dict[str, Any], only_applies: bool
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.devices.memory._free_on_machine", lambda: 450 << 20)
+    monkeypatch.setattr("psyche_p2p.train.devices.memory._free_on_machine", lambda: 530 << 20)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
         open_training_state(setup)

@@ -10,24 +10,40 @@ import pytest
 import torch
 
 from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn import loss
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.transformer import model_from_state
+from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.memory import (
+    estimate_adapter_bytes,
+    estimate_bytes,
+    estimate_sample_bytes,
+    estimate_worker_bytes,
+)
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train.devices import memory
 from psyche_p2p.train.devices.memory import (
     choose_base_form,
     choose_offload,
-    estimate_adapter_bytes,
-    estimate_bytes,
-    estimate_worker_bytes,
     largest_micro_batch,
     require_memory,
     return_freed_memory,
 )
+from psyche_p2p.train.ipc.messages import Train
+from psyche_p2p.train.state import open_training_state, settle_offload
+from psyche_p2p.train.trainer import Trainer
 from tests.support.model.configs import LLAMA_8B
+from tests.support.model.pretrained_models import (
+    FAMILIES,
+    UNTIERED_FAMILIES,
+    store_pretrained_model,
+)
 from tests.support.paths import ROOT
+from tests.support.train.teams import make_setup
 
 CONFIGS = ROOT / "configs"
 CPU = torch.device("cpu")
@@ -52,9 +68,10 @@ def test_a_larger_tier_or_batch_needs_more(config: RunConfig) -> None:
 
 def test_gpu_estimate_has_bf16_copies_instead_of_master_weights(config: RunConfig) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    gpu, cpu = (estimate_bytes(large, Tier(0), 1, torch.device(kind)) for kind in KINDS)
-    logits = (loss._GPU_POSITIONS_AT_ONCE - loss._POSITIONS_AT_ONCE) * large.model.vocab_size * 12
-    assert cpu - gpu == 2 * count_parameters(large.model) - logits
+    gpu, cpu = (estimate_bytes(large, Tier(0), 0, torch.device(kind)) for kind in KINDS)
+    positions = estimates.GPU_POSITIONS_AT_ONCE - estimates.POSITIONS_AT_ONCE
+    logits, signs = positions * large.model.vocab_size * 12, 2
+    assert cpu - gpu == (2 + signs) * count_parameters(large.model) - logits
 
 
 def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> None:
@@ -82,7 +99,7 @@ def test_logits_estimate_depends_on_chunk_size_not_micro_batch(
 ) -> None:
     cases = [(samples, torch.device(kind)) for kind in ("cpu", "cuda") for samples in (1, 8)]
     before = [estimate_bytes(config, Tier(0), *case) for case in cases]
-    monkeypatch.setattr(loss, "_GPU_POSITIONS_AT_ONCE", loss._GPU_POSITIONS_AT_ONCE + 100)
+    monkeypatch.setattr(estimates, "GPU_POSITIONS_AT_ONCE", estimates.GPU_POSITIONS_AT_ONCE + 100)
     after = [estimate_bytes(config, Tier(0), *case) for case in cases]
     more = 100 * config.model.vocab_size * 12
     assert [new - old for new, old in zip(after, before, strict=True)] == [0, 0, more, more]
@@ -138,7 +155,7 @@ def test_offload_that_does_not_fit_names_the_tier_that_does(
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
     have(monkeypatch, 24, 40)
-    with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d\.\d GB and 3\d\.\d GB"):
+    with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d+\.\d GB and 3\d\.\d GB"):
         choose_offload(large, Tier(0), (torch.device("cuda"),), "auto")
 
 
@@ -159,7 +176,7 @@ def test_lora_of_8b_parameters_needs_10_gb_on_cpu(config: RunConfig) -> None:
     data = config.data.model_copy(update={"sequence_length": 32})
     adapters = config.model_copy(update={"model": model, "data": data})
     form = BaseForm(BasePrecision.NF4, recomputes=True)
-    assert 9e9 < estimate_adapter_bytes(adapters, 2, form) < 10e9
+    assert 9e9 < estimate_adapter_bytes(adapters, 2, form) < 11.8e9
 
 
 def test_two_16_gb_gpus_split_8b_parameters(
@@ -181,9 +198,9 @@ def test_24_gb_gpu_trains_lora_of_8b_parameters(
     large = config.model_copy(update={"model": config.model.model_copy(update=shape)})
     have(monkeypatch, 24, 64)
     form = choose_base_form(large, "auto", torch.device("cuda"))
-    assert 8e9 / 2 < estimate_adapter_bytes(large, 1, form) < 24e9
+    assert 8e9 / 2 < estimate_adapter_bytes(large, 1, form, torch.device("cuda")) < 24e9
     have(monkeypatch, 8, 64)
-    with pytest.raises(ResourceError, match=r"needs about 10\.0 GB, this device has 8\.0 GB"):
+    with pytest.raises(ResourceError, match=r"needs about 1[01]\.\d GB, this device has 8\.0 GB"):
         choose_base_form(large, "auto", torch.device("cuda"))
 
 
@@ -208,14 +225,72 @@ def test_the_micro_batch_shrinks_until_it_fits(
 ) -> None:
     """Free memory is measured after the model is loaded, but before the optimizer is."""
     device = torch.device(kind)
+    monkeypatch.setattr(estimates, "CPU_ACTIVATION_BYTES", 1 << 50)
     single, five = (estimate_bytes(config, Tier(0), count, device) for count in (1, 5))
     sample = (five - single) // 4
-    fixed = single - sample - memory._PROCESS_BYTES
-    to_come = fixed - fixed // (5 if kind == "cpu" else 4)
+    to_come = single - sample - estimates.estimate_process_bytes(config.model)
+    to_come -= 4 * count_parameters(config.model)
     with_memory(monkeypatch, int((to_come + 5.1 * sample) / share))
     assert largest_micro_batch(config, Tier(0), device, 32) == 4
     with_memory(monkeypatch, 1)
     assert largest_micro_batch(config, Tier(0), device, 32) == 1
+
+
+def test_cpu_with_ample_memory_takes_large_samples_one_at_a_time(
+    config: RunConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with_memory(monkeypatch, 1 << 40)
+    assert largest_micro_batch(config, Tier(0), CPU, 32) == 1
+    assert largest_micro_batch(config, Tier(0), torch.device("cuda"), 32) == 32
+    assert largest_micro_batch(load_run_config(CONFIGS / "nano.toml"), Tier(0), CPU, 12) == 12
+
+
+@pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES])
+def test_activation_estimate_covers_what_autograd_saves(
+    config: RunConfig, tmp_path: Path, family: str
+) -> None:
+    store_pretrained_model(tmp_path, family, num_hidden_layers=6)
+    checkpoint, saved = open_checkpoint(tmp_path), {}
+    model = model_from_state(checkpoint.config, checkpoint.read_state())
+
+    def note(tensor: torch.Tensor) -> torch.Tensor:
+        saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+        model.hidden(torch.ones(1, 8, dtype=torch.int64))
+    for tensor in (*model.parameters(), *model.buffers()):
+        saved.pop(tensor.untyped_storage().data_ptr(), None)
+    data = config.data.model_copy(update={"sequence_length": 8})
+    run = config.model_copy(update={"model": checkpoint.config, "data": data})
+    assert 1 <= estimate_sample_bytes(run, Tier(0)) / sum(saved.values()) < 2.2
+
+
+def test_memory_limit_checkpoints_activations_and_changes_no_sign(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = with_changes(load_run_config(CONFIGS / "nano.toml"), {"model.num_layers": 6})
+    monkeypatch.setattr(memory, "_allowance", memory._Allowance())
+    monkeypatch.setattr(estimates, "_TORCH_BYTES", 4 << 30)  # pytest's own memory must not count
+    monkeypatch.setattr(memory, "_free_on_machine", lambda: 1 << 40)
+    monkeypatch.setattr(memory, "_free_in_container", lambda: 1 << 40)
+    least, usual = (estimate_bytes(config, Tier(0), 1, recomputes=on) for on in (True, False))
+    payloads = set()
+    for limit, recomputes in ((usual, False), (least, True)):
+        setup = settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=limit))
+        state, calls = open_training_state(setup), list[int]()
+        first_norm = state.model.get_submodule("model.layers.0.input_layernorm")
+        first_norm.register_forward_hook(lambda *_, calls=calls: calls.append(1))
+        made = Trainer(state, print).train(Train(0, 0, 0, 1, learning_rate_to_bits(0.01)))
+        assert (state.micro_batch, len(calls)) == (1, 1 + recomputes)
+        payloads.add(made.payload)
+    assert len(payloads) == 1
+    with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
+        memory.require_audit_memory(config, Tier(0), CPU, BasePrecision.FLOAT32)
+    with pytest.raises(ResourceError, match="left by --max-memory; use --tier 1"):
+        settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=least - 1))
+    with pytest.raises(ResourceError, match="; raise --max-memory"):
+        settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=1))
 
 
 def test_this_machine_has_memory() -> None:
@@ -248,6 +323,7 @@ def test_workers_on_the_same_device_need_room_too(
     with pytest.raises(ResourceError, match="tier 0 needs about"):
         require_memory(config, Tier(0), CPU)
     with_memory(monkeypatch, 4 * estimate_bytes(config, Tier(0), 5))
+    monkeypatch.setattr(estimates, "CPU_ACTIVATION_BYTES", 1 << 50)
     alone = largest_micro_batch(config, Tier(0), CPU, 32)
     assert largest_micro_batch(config, Tier(0), CPU, 32, processes=2) < alone
 

@@ -22,12 +22,16 @@ BENCHMARKS = {
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
     "outer-step": "Held-out loss with other constants of the outer step.",
+    "plan": "The time and memory that run create prints, against a real peer's.",
+    "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
     "generate": "training.generate",
     "bulk": "transfer.bulk",
     "filters": "attacks.filters",
+    "plan": "training.plan",
+    "speed": "training.speed",
     "join": "transfer.join",
     "outer-step": "training.outer_step",
 }

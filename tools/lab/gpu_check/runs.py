@@ -24,8 +24,9 @@ from psyche_p2p.config import (
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, Tier
+from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.train.devices.memory import available_bytes, estimate_bytes
+from psyche_p2p.train.devices.memory import available_bytes
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import TrainingState, open_training_state
 

@@ -12,6 +12,6 @@ from psyche_p2p.train import state
 def install(precision: str) -> None:
     """Train in `precision`, and audit as if even a small model may have been trained in bf16."""
     forced = Precision(precision)
-    gradients.FLOAT32_PARAMETERS = 0
+    gradients.FLOAT32_PARAMETERS = 0  # type: ignore[attr-defined]
     wrap(state, "best_precision", lambda *_: forced)
     wrap(muon, "choose_dtype", lambda *_: forced.dtype)

@@ -18,8 +18,8 @@ import click
 import torch
 
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import changes_option, parse_tiers
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.localnet_options import parse_tiers
+from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits

@@ -1,0 +1,154 @@
+"""Estimates of a trainer's memory, without torch, so that a peer can state them before it joins.
+
+Buffers are counted exactly. Activations are estimated from what a decoder layer saves for its
+backward pass. `tools/bench plan` holds the sum against the peak of a real peer.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple, Protocol
+
+from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.ids import Tier
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_bytes, without_adapter
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
+
+FLOAT32_PARAMETERS = 4_000_000
+"""Models with fewer parameters are computed in float32 on every device."""
+MAX_CACHED_SUMS = 1 << 28
+"""Most bytes of a round's sums of signs that are cached; beyond it updates are read twice."""
+POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
+GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
+CPU_ACTIVATION_BYTES = 256 << 20
+"""The activations of a micro-batch on a CPU, unless one sample has more: larger is no faster."""
+FLOAT_BYTES, BF16_BYTES = 4, 2
+COPIES = 4
+"""Working copy, gradient, momentum and residual; the master weights are in host memory."""
+_WORKER_COPIES = 2
+_AUDIT_COPIES = 12
+"""Master weights, momentum and residual, before and after a round, in both precisions."""
+_SIGN_BYTES = 2  # per parameter: the positions of this trainer's updates that are not applied yet
+_TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
+_VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
+_PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
+_HEAP_SLACK = 1.15  # freed activations leave holes in the C heap
+_EXPERT_COPIES = 3  # of an expert's inputs and outputs
+_NORM_COPIES, _QUERY_COPIES, _FFN_COPIES = 3, 6, 4  # of a layer's activations that autograd keeps
+_FIRST_LAYER = "model.layers.0."
+
+
+class Device(Protocol):
+    """The part of a `torch.device` that the estimates read."""
+
+    @property
+    def type(self) -> str: ...
+
+
+class _Device(NamedTuple):
+    type: str
+
+
+CPU, GPU = _Device("cpu"), _Device("cuda")
+
+
+def estimate_process_bytes(model: ModelConfig) -> int:
+    """Estimate the memory of a trainer's libraries and tokenizer."""
+    if not model.pretrained.config and count_parameters(model) < _PLAIN_PARAMETERS:
+        return _TORCH_BYTES
+    return _TORCH_BYTES + _TRANSFORMERS_BYTES + _VOCABULARY_BYTES * model.vocab_size
+
+
+def estimate_bytes(
+    config: RunConfig,
+    tier: Tier,
+    micro_batch: int,
+    device: Device = CPU,
+    *,
+    recomputes: bool = False,
+) -> int:
+    """Estimate a trainer's device memory; `recomputes` means activation checkpointing."""
+    count = count_parameters(config.model, tier)
+    fixed = estimate_process_bytes(config.model) + count * COPIES * FLOAT_BYTES
+    if device.type != "cuda":  # the master weights and the aggregation share the device's memory
+        sums = min(2 * count, MAX_CACHED_SUMS) if count <= MAX_CACHED_SUMS else 0
+        fixed += count * (FLOAT_BYTES + _SIGN_BYTES) + sums
+    sample = estimate_sample_bytes(config, tier, device, recomputes=recomputes)
+    return fixed + _transient_bytes(config.model, tier, device) + micro_batch * sample
+
+
+def estimate_adapter_bytes(
+    config: RunConfig, micro_batch: int, form: BaseForm, device: Device = CPU
+) -> int:
+    """Estimate a LoRA trainer's memory, including the frozen base model."""
+    model = config.model
+    fixed = estimate_process_bytes(model) + count_parameters(model) * (COPIES + 1) * FLOAT_BYTES
+    base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
+    if device.type == "cpu" and form.precision is not BasePrecision.FLOAT32:
+        base += model.vocab_size * model.hidden_size * FLOAT_BYTES  # the output layer
+    sample = estimate_sample_bytes(config, UNIVERSAL, device, recomputes=form.recomputes)
+    return fixed + estimate_logits_bytes(model, device) + base + micro_batch * sample
+
+
+def estimate_worker_bytes(
+    config: RunConfig, tier: Tier, micro_batch: int, device: Device = CPU
+) -> int:
+    """Estimate a data-parallel worker's memory: weights, gradients and activations."""
+    weights = count_parameters(config.model, tier) * _WORKER_COPIES * FLOAT_BYTES
+    fixed = estimate_process_bytes(config.model) + _transient_bytes(config.model, tier, device)
+    return fixed + weights + micro_batch * estimate_sample_bytes(config, tier, device)
+
+
+def estimate_audit_bytes(
+    config: RunConfig, tier: Tier, precision: BasePrecision, device: Device = CPU
+) -> int:
+    """Estimate the memory of an audit's model; `precision` is that of a LoRA base model."""
+    return count_parameters(config.model, tier) * _AUDIT_COPIES * FLOAT_BYTES + (
+        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
+        if config.model.lora.rank
+        else estimate_bytes(config, tier, 1, device)
+    )
+
+
+def estimate_sample_bytes(
+    config: RunConfig, tier: Tier, device: Device = CPU, *, recomputes: bool = False
+) -> int:
+    """Estimate a sample's activations; with checkpointing, all layer inputs and two layers."""
+    model, length = config.model, config.data.sequence_length
+    shapes, hidden = parameter_shapes(without_adapter(model)), model.hidden_size
+    query = max(hidden, shapes.get(f"{_FIRST_LAYER}self_attn.q_proj.weight", (0,))[0])
+    norms = sum(
+        name.startswith(_FIRST_LAYER) and name.endswith("layernorm.weight") for name in shapes
+    )
+    ffn = _FFN_COPIES * tier_width(model, tier)
+    layer = _NORM_COPIES * max(2, norms) * hidden + _QUERY_COPIES * query + ffn
+    if model.num_experts:
+        layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
+    if device.type == "mps":  # torch materializes the attention matrix there
+        layer += model.num_attention_heads * length
+    kept = layer * model.num_layers
+    if recomputes:
+        kept = min(kept, model.hidden_size * model.num_layers + 2 * layer)
+    return round(length * kept * FLOAT_BYTES * (_HEAP_SLACK if device.type == "cpu" else 1))
+
+
+def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
+    """Return the micro-batch size on a CPU with ample memory, for a batch of this size."""
+    most = max(1, CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier))
+    return math.ceil(batch / math.ceil(batch / most))
+
+
+def estimate_logits_bytes(model: ModelConfig, device: Device) -> int:
+    """Estimate the memory of a chunk of logits, with their logprobs and gradients."""
+    positions = POSITIONS_AT_ONCE if device.type == "cpu" else GPU_POSITIONS_AT_ONCE
+    return 3 * positions * model.vocab_size * FLOAT_BYTES
+
+
+def _transient_bytes(model: ModelConfig, tier: Tier, device: Device) -> int:
+    """Estimate the transient memory of a micro-batch that does not depend on its size."""
+    count = count_parameters(model, tier)
+    # GPUs multiply in bf16, and autocast caches a bf16 copy of every matrix
+    rounded = BF16_BYTES * count if device.type != "cpu" and count >= FLOAT32_PARAMETERS else 0
+    head_gradients = 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
+    return rounded + head_gradients + estimate_logits_bytes(model, device)
