@@ -34,6 +34,7 @@ nav:
       - how-to/monitor.md
       - how-to/service.md
       - how-to/administer.md
+      - how-to/pay.md
       - how-to/export.md
       - how-to/distill.md
       - how-to/check-gpu.md

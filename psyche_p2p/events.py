@@ -102,6 +102,15 @@ class MembersListed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class FormerPoints(Event):
+    """The points of a peer that is no active member: when it leaves, and whenever they change."""
+
+    NAME: ClassVar[str] = "former_points"
+    peer: PeerId
+    points: int
+
+
+@dataclass(frozen=True, slots=True)
 class PhaseEntered(Event):
     """The run entered a phase (WAITING_FOR_MEMBERS, WARMUP, TRAIN, ...)."""
 

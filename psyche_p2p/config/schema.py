@@ -21,6 +21,7 @@ from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
 MAX_FLOAT = 1e18
+MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
@@ -117,6 +118,17 @@ class RunSection(Section):
     """
 
 
+class CarriedCredit(Section):
+    """One member's points from the runs that a run continues."""
+
+    peer: PeerIdText
+    """The member's peer id."""
+    points: Count
+    """Its points, all vested."""
+    paid: Count = 0
+    """The part of `points` for which a payout statement was marked as paid."""
+
+
 class ResumeConfig(Section):
     """The starting point of a run that continues from a checkpoint or a pretrained model.
 
@@ -137,6 +149,8 @@ class ResumeConfig(Section):
     """The index of the first data sample that the initial weights have not been trained on."""
     tokens: Count = 0
     """The tokens of `run.total_tokens` that the initial weights have been trained on."""
+    credits: Annotated[tuple[CarriedCredit, ...], Field(strict=False, max_length=MAX_CREDITS)] = ()
+    """The points that members earned in earlier runs. They count in payouts, and admit no peer."""
 
 
 class MembersConfig(Section):
@@ -154,6 +168,10 @@ class MembersConfig(Section):
     """Seconds to keep waiting for more members after the minimum has been reached."""
     max_missed_rounds: Annotated[int, Field(ge=1, le=1000)] = 2
     """The number of consecutive missed rounds after which a member is dropped."""
+    vesting_epochs: Annotated[int, Field(ge=0, le=64)] = 3
+    """The membership epochs after their own for which points can still be forfeited by a failed
+    audit or a ban. All points vest when the run finishes.
+    """
     open: bool = False
     """Admit any peer, on probation. If false, a peer needs an invitation or an entry in
     `members.allowlist`.

@@ -25,6 +25,7 @@ AnyCommand: TypeAlias = (
     | wire.OpenEpoch
     | wire.BeginTraining
     | wire.CloseRound
+    | wire.Exclude
     | wire.CloseEpoch
     | wire.EjectForVotes
     | wire.EjectForCommitments
@@ -41,6 +42,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.OPEN_EPOCH: wire.OpenEpoch,
     CommandKind.BEGIN_TRAINING: wire.BeginTraining,
     CommandKind.CLOSE_ROUND: wire.CloseRound,
+    CommandKind.EXCLUDE: wire.Exclude,
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
     CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,

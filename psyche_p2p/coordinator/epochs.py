@@ -16,7 +16,7 @@ from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
     prune_accounts,
-    settle_points,
+    vest_points,
     with_applicants,
 )
 from psyche_p2p.coordinator.state.amendments import enact_amendments
@@ -226,7 +226,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
-        settle_points(amended),
+        amended,
         phase=_phase_after_epoch(amended),
         phase_since_ms=state.time_ms,
         is_ending=False,
@@ -236,7 +236,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         param_roots=command.param_roots,
         closing_committee=(),
     )
-    return prune_accounts(closed)
+    return prune_accounts(vest_points(closed))
 
 
 def warm_statement(state: State) -> WarmupDone:

@@ -3,8 +3,8 @@
 Identities are free, so a peer that leaves without doing work keeps its account only until its old
 joins can no longer be replayed.
 
-Points are integers. An epoch's points are pending until it closes, and forfeited on ejection.
-Invariant: `points_issued == sum(points + epoch_points) + points_forfeited`.
+Points are integers. They vest some epochs after their own, and can be forfeited until then.
+Invariant: `points_issued == sum(earned_points) + points_forfeited`.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
 
 
 def eject(state: State, peer: PeerId) -> State:
-    """Ban a convicted peer permanently, and forfeit its points of this epoch.
+    """Ban a convicted peer permanently, and forfeit its unvested points.
 
     A member answers for its delegates, or it could misbehave with one key after another. Unknown
     keys are not banned: their statements count for nothing, and their bans would fill the ledger.
@@ -296,7 +296,7 @@ def prune_accounts(state: State) -> State:
 
 
 def _has_history(account: Account) -> bool:
-    has_worked = account.points or account.epoch_points
+    has_worked = account.earned_points
     is_known = account.is_banned or account.is_invited or account.false_accusations
     is_related = account.principal is not None or account.delegate_count
     return bool(has_worked or is_known or is_related or account.failed_round is not None)
@@ -323,25 +323,28 @@ def credit(state: State, earned: Mapping[PeerId, int]) -> State:
 
 def list_earned(state: State) -> dict[PeerId, int]:
     """Return the points, including pending ones, of every peer that has any."""
-    earned = {account.peer: account.points + account.epoch_points for account in state.accounts}
+    earned = {account.peer: account.earned_points for account in state.accounts}
     return {peer: points for peer, points in earned.items() if points}
 
 
-def settle_points(state: State) -> State:
-    """Make the epoch's pending points final."""
-    updated = {
-        account.peer: replace(account, points=account.points + account.epoch_points, epoch_points=0)
-        for account in state.accounts
-        if account.epoch_points
-    }
+def vest_points(state: State) -> State:
+    """As an epoch closes, vest the points that have waited long enough; all if the run is over."""
+    waiting = 0 if state.phase is Phase.FINISHED else state.rules.vesting_epochs
+    updated = {}
+    for account in (account for account in state.accounts if account.unvested_points):
+        queue = (*account.vesting, account.epoch_points)
+        due = max(0, len(queue) - waiting)
+        vesting = queue[due:] if any(queue[due:]) else ()
+        points = account.points + sum(queue[:due])
+        updated[account.peer] = replace(account, points=points, epoch_points=0, vesting=vesting)
     return replace(state, accounts=state.accounts.updated(updated))
 
 
 def forfeit(state: State, account: Account) -> State:
-    """Store an account with its pending points forfeited."""
-    left = replace(account, epoch_points=0)
+    """Store an account with its unvested points forfeited."""
+    left = replace(account, epoch_points=0, vesting=())
     return replace(
         state,
         accounts=state.accounts.updated({account.peer: left}),
-        points_forfeited=state.points_forfeited + account.epoch_points,
+        points_forfeited=state.points_forfeited + account.unvested_points,
     )

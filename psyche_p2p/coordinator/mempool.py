@@ -13,9 +13,10 @@ from typing import Any, TypeAlias
 
 from psyche_p2p.coordinator.audits import is_of_use, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
+from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
-from psyche_p2p.coordinator.rounds import list_expected
+from psyche_p2p.coordinator.rounds import MAX_CLOSED_ROUNDS, list_expected
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
@@ -27,6 +28,7 @@ from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
 from psyche_p2p.wire.messages import (
     AuditOutcome,
+    Exclusion,
     OwnerOrder,
     Recount,
     Refusal,
@@ -77,6 +79,7 @@ class Statements:
     commitments: tuple[Signed, ...] = ()
     attestations: tuple[Signed, ...] = ()
     recounts: tuple[Signed, ...] = ()
+    exclusions: tuple[Signed, ...] = ()
     refusals: tuple[Signed, ...] = ()
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
@@ -122,6 +125,7 @@ class Mempool:
         self._commitments: dict[_CommitmentKey, list[Signed]] = {}
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._recounts: dict[PeerId, Signed] = {}
+        self._exclusions: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._refusals: dict[PeerId, dict[Refusal, Signed]] = {}
         self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
         """Keyed by judge and audit: each judge has one verdict."""
@@ -151,7 +155,8 @@ class Mempool:
     def has_urgent(self) -> bool:
         """True if a statement should get a block without waiting for a round to close."""
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
-        return bool(is_any) or self._is_settled
+        excluded = make_exclusions(self._state, self._exclusions.values())
+        return bool(is_any) or self._is_settled or any(excluded)
 
     @property
     def has_joins(self) -> bool:
@@ -169,6 +174,7 @@ class Mempool:
             commitments=tuple(signed for stored in self._commitments.values() for signed in stored),
             attestations=tuple(self._attestations.values()),
             recounts=tuple(self._recounts.values()),
+            exclusions=tuple(self._exclusions.values()),
             refusals=tuple(
                 signed for stored in self._refusals.values() for signed in stored.values()
             ),
@@ -196,6 +202,8 @@ class Mempool:
                 return self._may_leave(envelope) and self._take_latest(self._withdrawals, envelope)
             case Recount():
                 return self._may_recount(envelope) and self._take_latest(self._recounts, envelope)
+            case Exclusion():
+                return self._take_exclusion(as_signed(envelope))
             case OwnerOrder():
                 return self._may_order(envelope) and self._take_latest(self._orders, envelope)
             case Revocation():
@@ -276,6 +284,7 @@ class Mempool:
         self._revocations = {k: v for k, v in self._revocations.items() if self._may_revoke(v)}
         self._warm = {k: v for k, v in self._warm.items() if v.message.epoch >= state.epoch}
         self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
+        self._exclusions = {k: v for k, v in self._exclusions.items() if self._may_exclude(*k)}
         self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
         self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
         self._refusals = {
@@ -384,6 +393,16 @@ class Mempool:
         """Return True for a voter's recount of this epoch."""
         voters = self._state.rules.authorities or [voter.peer for voter in self._state.voters]
         return envelope.sender in voters and bool(envelope.message.epoch == self._state.epoch)
+
+    def _take_exclusion(self, signed: Signed) -> bool:
+        key = signed.sender, signed.message.round
+        return self._may_exclude(*key) and self._exclusions.setdefault(key, signed) is signed
+
+    def _may_exclude(self, sender: PeerId, index: RoundIndex) -> bool:
+        """Return True for a voter, and a round that closed recently, here or elsewhere."""
+        state = self._state
+        is_near = state.closed_count - MAX_CLOSED_ROUNDS <= index <= state.next_round
+        return is_near and any(voter.peer == sender for voter in state.voters)
 
     def _take_commitment(self, envelope: Envelope, commitment: Commitment) -> bool:
         key = (envelope.sender, commitment.epoch, commitment.round, commitment.batch)

@@ -1,9 +1,10 @@
-"""Orders of the run's owner: pause, resume, ban, invite and amend."""
+"""Orders of the run's owner: pause, resume, ban, invite, amend, and mark a payout as paid."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.coordinator.credit.payouts import mark_paid
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
 from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.replicated import State
@@ -27,8 +28,9 @@ def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> 
 
 
 def _execute(state: State, order: OwnerOrder) -> State:
-    if (order.action is OwnerAction.AMEND) != (order.amendment is not None):
-        raise Rejected("an order to amend must hold an amendment, others must not")
+    needs = order.action is OwnerAction.AMEND, order.action is OwnerAction.MARK_PAID
+    if needs != (order.amendment is not None, order.payout is not None):
+        raise Rejected("an order lacks its amendment or payout, or has one that it does not need")
     match order.action, order.peer:
         case OwnerAction.PAUSE, None:
             return _pause(state)
@@ -40,6 +42,8 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return invite(state, peer)
         case OwnerAction.AMEND, None if order.amendment:
             return amend(state, order.amendment)
+        case OwnerAction.MARK_PAID, None if order.payout:
+            return mark_paid(state, order.payout)
         case _:
             raise Rejected("ban and invite orders must name a peer, others must not")
 

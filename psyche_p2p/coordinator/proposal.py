@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.blocks import (
     seed_message,
 )
 from psyche_p2p.coordinator.committee import get_present, rank
+from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.epochs import (
     count_late_places,
     list_late,
@@ -195,6 +196,7 @@ def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
         yield wire.Revoke(signed.sender, signed.message, signed.signature)
     for signed in statements.withdrawals:
         yield wire.Release(signed.sender, signed.message, signed.signature)
+    yield from make_exclusions(state, statements.exclusions)
 
 
 def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:

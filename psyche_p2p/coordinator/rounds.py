@@ -585,7 +585,7 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
         tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
         for by_slot in (result.accepted, result.copies, result.probation)
     )
-    slots = (opened.slots[index] for index in sorted(result.accepted))
+    slots = [opened.slots[index] for index in sorted(result.accepted)]
     unproven = tuple(slot.trainer for slot in slots if slot.trust is Trust.UNPROVEN)
     delegates = filter(state.is_delegate, (slot.trainer for slot in opened.slots))
     return ClosedRound(
@@ -598,6 +598,9 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
         unproven,
         probation,
         tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
+        points=tuple(
+            contribution_points(state.rules, slot.batch.size, slot.tier) for slot in slots
+        ),
         missing_samples=sum(
             slot.batch.size
             for index, slot in enumerate(opened.slots)

@@ -18,6 +18,7 @@ from psyche_p2p.coordinator.blocks import (
     seed_message,
 )
 from psyche_p2p.coordinator.committee import proposer_at, proposer_order
+from psyche_p2p.coordinator.credit.exclusions import apply_exclude
 from psyche_p2p.coordinator.epochs import (
     apply_begin_training,
     apply_close_epoch,
@@ -52,6 +53,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.OpenEpoch: apply_open_epoch,
     wire.BeginTraining: apply_begin_training,
     wire.CloseRound: apply_close_round,
+    wire.Exclude: apply_exclude,
     wire.CloseEpoch: apply_close_epoch,
     wire.EjectForVotes: apply_eject_for_votes,
     wire.EjectForCommitments: apply_eject_for_commitments,

@@ -144,7 +144,7 @@ class RoundHistory:
     def _note_names(self, state: State) -> None:
         for member in state.members:
             account = None if member.peer in self.names else state.find_account(member.peer)
-            if account is not None and (account.points or account.epoch_points):
+            if account is not None and account.earned_points:
                 self.names[member.peer] = member.join.name
 
     def _note_progress(self, state: State) -> None:

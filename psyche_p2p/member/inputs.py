@@ -102,6 +102,14 @@ class ParametersRecounted:
 
 
 @dataclass(frozen=True, slots=True)
+class UpdatesExcluded:
+    """Aggregation left out the accepted updates at these indices of a closed round."""
+
+    round: RoundIndex
+    places: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Speed:
     """Our trainer's current speed, in the units of `Capabilities`."""
 
@@ -142,6 +150,7 @@ Input: TypeAlias = (
     | WorkRepeated
     | ParametersChanged
     | ParametersRecounted
+    | UpdatesExcluded
     | Speed
     | TimerFired
     | LeaveRequested

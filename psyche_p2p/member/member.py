@@ -58,6 +58,7 @@ from psyche_p2p.member.inputs import (
     Speed,
     TargetsMade,
     TimerFired,
+    UpdatesExcluded,
     UpdateTrained,
     WorkRepeated,
 )
@@ -66,6 +67,7 @@ from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.rounds import Rounds
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
+from psyche_p2p.wire.messages import Exclusion
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
@@ -227,7 +229,7 @@ class Member:
                 self._rounds.commit(commitment)
             case WorkRepeated(verdict):
                 self._audits.on_verdict(verdict)
-            case ParametersChanged() | ParametersRecounted() | Speed():
+            case ParametersChanged() | ParametersRecounted() | UpdatesExcluded() | Speed():
                 self._on_trainer(event)
             case LeaveRequested(reason):
                 self._membership.leave(self.state, reason)
@@ -264,7 +266,12 @@ class Member:
             case BlobMissing():
                 self._rounds.on_missing(event)
 
-    def _on_trainer(self, event: ParametersChanged | ParametersRecounted | Speed) -> None:
+    def _on_trainer(
+        self, event: ParametersChanged | ParametersRecounted | UpdatesExcluded | Speed
+    ) -> None:
+        if isinstance(event, UpdatesExcluded):
+            self._membership.report_exclusion(self.state, Exclusion(event.round, event.places))
+            return
         if isinstance(event, Speed):
             self._membership.on_speed(event, self.state)
             return
@@ -340,6 +347,7 @@ class Member:
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress
+            self._membership.repeat_exclusions(state)
             self._actions.after(REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:

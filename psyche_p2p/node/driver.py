@@ -39,7 +39,13 @@ from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.node.idleness import IdleWatch
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.node.reporting import amended_event, members_event, phase_event, report_step
+from psyche_p2p.node.reporting import (
+    amended_event,
+    members_event,
+    phase_event,
+    report_former,
+    report_step,
+)
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.sync.catch_up import BlockPuller, compare_later
 from psyche_p2p.node.sync.orders import list_queued
@@ -117,7 +123,8 @@ class Driver:
         if state.amendments:
             self._dispatch(amended_event(state))
         self._dispatcher.emit(phase_event(state))
-        self._dispatcher.emit(members_event(state))
+        for event in (members_event(state), *report_former(None, state)):
+            self._dispatcher.emit(event)
         tree.start("anti-entropy", self._run_anti_entropy())
         tree.start("log-watch", self._puller.watch())
         if not services.directory.join_endpoints():

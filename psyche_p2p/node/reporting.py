@@ -15,6 +15,7 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
+from psyche_p2p.coordinator.credit.payouts import count_points
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
@@ -131,7 +132,7 @@ def members_event(state: State) -> events.MembersListed:
     members = state.active_members
     slots = state.open_rounds[-1].slots if state.open_rounds else ()
     samples = {slot.trainer: slot.batch.size for slot in slots}
-    earned = {account.peer: account.points + account.epoch_points for account in state.accounts}
+    earned = count_points(state)
     return events.MembersListed(
         peers=tuple(member.peer for member in members),
         names=tuple(member.join.name for member in members),
@@ -141,8 +142,25 @@ def members_event(state: State) -> events.MembersListed:
         devices=tuple(member.join.capabilities.device for member in members),
         tokens_per_s=tuple(member.tokens_per_s for member in members),
         samples=tuple(samples.get(member.peer, 0) for member in members),
-        points=tuple(earned.get(member.peer, 0) for member in members),
+        points=tuple(earned[member.peer] for member in members),
     )
+
+
+def report_former(before: State | None, after: State) -> Iterator[events.FormerPoints]:
+    """Yield the points of peers that are no active members, if they are news since `before`."""
+    known, now = (_count_former(state) if state else {} for state in (before, after))
+    active = {member.peer for member in after.active_members}
+    left = {member.peer for member in before.active_members} if before else set()
+    for peer in sorted((left | known.keys() | now.keys()) - active):
+        if peer in left or known.get(peer) != now.get(peer):
+            yield events.FormerPoints(peer, now.get(peer, 0))
+
+
+def _count_former(state: State) -> dict[PeerId, int]:
+    """Return the points of the peers that are no active members, but for the banned ones."""
+    hidden = {member.peer for member in state.active_members}
+    hidden.update(account.peer for account in state.accounts if account.is_banned)
+    return {peer: points for peer, points in count_points(state).items() if peer not in hidden}
 
 
 def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
@@ -197,6 +215,7 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     if (has_closed and is_time) or is_new_phase or changes:
         yield members_event(after)  # first, because it has the names of new members
     yield from changes
+    yield from report_former(before, after)
     if is_new_phase:
         yield phase_event(after)
 

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 
 from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.credit.payouts import count_carried
 from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
 
@@ -36,7 +38,7 @@ def describe_model(config: RunConfig, history: RoundHistory, param_round: RoundI
         f"Data: {_name_data(config)} (manifest `{config.data.manifest}`).",
         "",
     ]
-    return "\n".join([*lines, *(() if agreed is None else _contributors(agreed, history))])
+    return "\n".join([*lines, *(() if agreed is None else _contributors(config, agreed, history))])
 
 
 def as_merged(readme: str) -> str:
@@ -63,13 +65,12 @@ def _name_data(config: RunConfig) -> str:
     return ", ".join(parts) or "what the run's first peer prepared"
 
 
-def _contributors(agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:
+def _contributors(config: RunConfig, agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:
     """Yield the table of contributors, with former members but not ejected ones."""
-    points = {
-        account.peer: earned
-        for account in agreed.accounts
-        if (earned := account.points + account.epoch_points) and not account.is_banned
-    }
+    points = Counter({account.peer: account.earned_points for account in agreed.accounts})
+    points += count_carried(config.resume.credits)
+    for peer in (account.peer for account in agreed.accounts if account.is_banned):
+        del points[peer]
     if not points:
         return
     yield _row("trained by", "key", "share of the work")

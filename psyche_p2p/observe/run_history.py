@@ -26,6 +26,7 @@ from psyche_p2p.events import (
     Event,
     ExpertLoadMeasured,
     Finished,
+    FormerPoints,
     Idle,
     Invited,
     JoinRefused,
@@ -230,8 +231,6 @@ class RunHistory:
         self._rates: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
         self._accused: set[PeerId] = set()
         """Peers at fault since the last round closed."""
-        self._earned: dict[PeerId, int] = {}
-        """Points from the runs that this one resumes."""
 
     def resume_from(self, param_round: int) -> RunHistory:
         """Return the initial history of a run that resumes this one at `param_round`."""
@@ -242,8 +241,7 @@ class RunHistory:
         }
         run_history.samples = [made for made in self.samples if made.param_round <= param_round]
         run_history.general = self.general.until(param_round)
-        run_history.credits, run_history.names = dict(self.credits), dict(self.names)
-        run_history._earned = {peer: credit.points for peer, credit in self.credits.items()}
+        run_history.names = dict(self.names)
         return run_history
 
     @property
@@ -327,12 +325,14 @@ class RunHistory:
         if len(self.names) > 2 * _MOST_CREDITS:
             known = (*self.credits, *members.peers)
             self.names = {peer: self.names.get(peer, "") for peer in known}
-        earned = zip(members.peers, members.names, members.points, strict=False)
-        self.credits |= {
-            peer: Credit(name, self._earned.get(peer, 0) + points)
-            for peer, name, points in earned
-            if points
-        }
+        for peer, points in zip(members.peers, members.points, strict=False):
+            self.note_points(peer, points)
+
+    def note_points(self, peer: PeerId, points: int) -> None:
+        """Record a peer's points, as the block log has them now."""
+        self.credits[peer] = Credit(self.names.get(peer, ""), points)
+        if not points:
+            del self.credits[peer]
         while len(self.credits) > _MOST_CREDITS:
             del self.credits[min(self.credits, key=lambda peer: self.credits[peer].points)]
 
@@ -440,6 +440,8 @@ class PeerHistory:
                 self.run_history.run = replace(
                     run, total_tokens=event.total_tokens, learning_rate=event.learning_rate
                 )
+            case FormerPoints():
+                self.run_history.note_points(event.peer, event.points)
             case Traffic():
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)

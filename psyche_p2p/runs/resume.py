@@ -11,7 +11,9 @@ from pathlib import Path
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.schema import MAX_CREDITS, CarriedCredit
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.credit.payouts import VestingHistory, count_points, get_paid_epoch
 from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
@@ -30,7 +32,7 @@ class ResumedRun:
     origin: CheckpointOrigin
     """The earlier run, and the block and round of the checkpoint."""
     has_log: bool
-    """True if the earlier run's log was found, so that its members and amendments carry over."""
+    """True if the earlier run's log was found: members, points and amendments carry over."""
 
 
 def resume_from_checkpoint(
@@ -62,8 +64,8 @@ def resume_from_checkpoint(
     opened = open_checkpoint(checkpoint)
     origin = _require_origin(opened)
     _require_agreed(opened, origin)
-    state = _replay_earlier_run(checkpoint, origin, home)
-    config = _make_config(origin, state, total_tokens, name)
+    state, carried = _replay_earlier_run(checkpoint, origin, home)
+    config = _make_config(origin, state, carried, total_tokens, name)
     make_run_folder(out)
     return ResumedRun(config, write_run_file(out, config), origin, has_log=state is not None)
 
@@ -101,16 +103,30 @@ def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> None:
         )
 
 
-def _replay_earlier_run(folder: Path, origin: CheckpointOrigin, home: Path | None) -> State | None:
-    """Replay the earlier run's log, if it is beside the checkpoint or in the home."""
+def _replay_earlier_run(
+    folder: Path, origin: CheckpointOrigin, home: Path | None
+) -> tuple[State | None, tuple[CarriedCredit, ...]]:
+    """Replay the log beside the checkpoint or in the home; return its state and members' points."""
     places = [RunFolder(folder.resolve().parent.parent)]
     places += [Home(home.expanduser()).locate_run(origin.run_id)] if home else []
-    states = (read_local_state(place) for place in places if place.log.is_file())
-    return next((state for state in states if state.run_id == origin.run_id), None)
+    for place in (place for place in places if place.log.is_file()):
+        history = VestingHistory()
+        state = read_local_state(place, history.on_state)
+        if state.run_id == origin.run_id:
+            paid = history.count_vested(state, get_paid_epoch(state))
+            return state, tuple(
+                CarriedCredit(peer=peer, points=points, paid=paid[peer])
+                for peer, points in count_points(state).most_common(MAX_CREDITS)
+            )
+    return None, origin.config.resume.credits
 
 
 def _make_config(
-    origin: CheckpointOrigin, state: State | None, tokens: int | None, name: str | None
+    origin: CheckpointOrigin,
+    state: State | None,
+    carried: tuple[CarriedCredit, ...],
+    tokens: int | None,
+    name: str | None,
 ) -> RunConfig:
     values = origin.config.model_dump()
     if state is not None:
@@ -125,6 +141,7 @@ def _make_config(
         "round": origin.param_round,
         "sample": origin.first_sample,
         "tokens": origin.tokens,
+        "credits": tuple(credit.model_dump() for credit in carried),
     }
     values["data"]["manifest"] = origin.data_manifest.hex()
     if tokens is not None:

@@ -21,6 +21,7 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.wire.messages import (
     Commitment,
+    Exclusion,
     Join,
     OwnerOrder,
     Revocation,
@@ -46,6 +47,7 @@ class CommandKind(IntEnum):
     ENTER = 11
     RECORD_VERDICT = 12
     REVOKE = 13
+    EXCLUDE = 25
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +188,14 @@ class CloseRound:
     contributions: tuple[Contribution, ...]
     witnessings: tuple[Witnessing, ...]
     refused: tuple[RefusedTargets, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Exclude:
+    """Take back the points of updates that were accepted, but not aggregated."""
+
+    exclusion: Exclusion
+    signatures: tuple[PeerSignature, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,6 +48,7 @@ class Kind(IntEnum):
     RECOUNT = 13
     VERDICT = 14
     REVOCATION = 15
+    EXCLUSION = 25
 
 
 _MESSAGE_TYPES: dict[Kind, type[Any]] = {
@@ -59,6 +60,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.VOTE: messages.Vote,
     Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
+    Kind.EXCLUSION: messages.Exclusion,
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,

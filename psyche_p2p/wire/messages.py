@@ -55,6 +55,7 @@ class OwnerAction(IntEnum):
     BAN = 3
     INVITE = 4
     AMEND = 25
+    MARK_PAID = 26
 
 
 class Denial(IntEnum):
@@ -266,6 +267,15 @@ class WarmupDone:
 
 
 @dataclass(frozen=True, slots=True)
+class Exclusion:
+    """A trainer's report of the updates that the aggregation of a closed round left out."""
+
+    round: RoundIndex
+    places: tuple[int, ...]
+    """Indices into the round's accepted updates, ascending."""
+
+
+@dataclass(frozen=True, slots=True)
 class Recount:
     """The param roots obtained by reapplying the last rounds to the last agreed weights."""
 
@@ -286,6 +296,15 @@ class Amendment:
 
 
 @dataclass(frozen=True, slots=True)
+class Payout:
+    """The owner's word that it paid for the points that vested between the starts of two epochs."""
+
+    since_epoch: EpochIndex
+    until_epoch: EpochIndex
+    statement_hash: BlobHash
+
+
+@dataclass(frozen=True, slots=True)
 class OwnerOrder:
     """An order of the run's owner."""
 
@@ -293,6 +312,7 @@ class OwnerOrder:
     nonce: int
     peer: PeerId | None = None
     amendment: Amendment | None = None
+    payout: Payout | None = None
 
 
 @dataclass(frozen=True, slots=True)

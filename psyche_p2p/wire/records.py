@@ -19,7 +19,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Phase
+from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Payout, Phase
 
 WHOLE_PERMILLE = 1000
 
@@ -88,6 +88,7 @@ class Account:
     peer: PeerId
     nonce: int
     points: int
+    """Its vested points, which nothing can take back."""
     epoch_points: int
     is_banned: bool
     failed_round: RoundIndex | None = None
@@ -109,6 +110,16 @@ class Account:
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
     is_suspect: bool = False
     """True from a conviction or unauditable work to the next clean audit: all windows are drawn."""
+    vesting: tuple[int, ...] = ()
+    """The points of closed epochs that have not vested yet, oldest first."""
+
+    @property
+    def unvested_points(self) -> int:
+        return sum(self.vesting) + self.epoch_points
+
+    @property
+    def earned_points(self) -> int:
+        return self.points + self.unvested_points
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +194,8 @@ class ClosedRound:
     delegations: tuple[Delegation, ...] = ()
     missing_samples: int = 0
     """The samples of trusted slots without an accepted update; the step shrinks by their share."""
+    points: tuple[int, ...] = ()
+    """The points of each accepted update; 0 once the log knows that it was not aggregated."""
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:
@@ -257,3 +270,4 @@ class StateRecord:
     """The samples of missing updates, which are dealt again; sorted, and not adjacent."""
     amendments: tuple[Amendment, ...]
     """The owner's amendments, past and future, each with its epoch and sorted by it."""
+    payouts: tuple[Payout, ...]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
@@ -90,9 +90,7 @@ def verify(path: Path, as_json: bool) -> int:
     names it and the reason.
     """
     try:
-        with _read_frames(path) as frames:
-            head = decode_log_head(frames)
-            state = _replay(head, frames)
+        head, state = verify_log(path)
     except BrokenLog as broken:
         if as_json:
             values = {"valid": False, "height": broken.height, "reason": broken.reason}
@@ -102,17 +100,25 @@ def verify(path: Path, as_json: bool) -> int:
     return ExitCode.OK
 
 
-def _replay(head: LogHead, frames: Iterator[bytes]) -> State:
-    state = begin_log(head)
-    unfounded = find_genesis_fault(head, SignatureChecker(state.run_id))
-    if unfounded is not None:
-        raise BrokenLog(0, unfounded)
-    follower = RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
-    try:
-        verify_chain(follower, decode_log_entries(frames), SignatureChecker(state.genesis))
-    except InvalidChain as invalid:
-        raise BrokenLog(invalid.height, invalid.reason) from invalid
-    return follower.state
+def verify_log(
+    path: Path, on_state: Callable[[State], None] = lambda _: None
+) -> tuple[LogHead, State]:
+    """Replay a log file, verifying everything. Raises BrokenLog at the first invalid block."""
+    with _read_frames(path) as frames:
+        head = decode_log_head(frames)
+        state = begin_log(head)
+        unfounded = find_genesis_fault(head, SignatureChecker(state.run_id))
+        if unfounded is not None:
+            raise BrokenLog(0, unfounded)
+        follower = RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
+        checker = SignatureChecker(state.genesis)
+        try:
+            for decided in decode_log_entries(frames):
+                verify_chain(follower, [decided], checker)
+                on_state(follower.state)
+        except InvalidChain as invalid:
+            raise BrokenLog(invalid.height, invalid.reason) from invalid
+    return head, follower.state
 
 
 def _never_sign(_context: str, _message: bytes) -> NoReturn:

@@ -204,7 +204,7 @@ def resume(**args: Any) -> None:
 def ban(peer: str, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
-    The peer loses its voting rights, its delegates and its points of this membership epoch, and the
+    The peer loses its voting rights, its delegates and its unvested points, and the
     invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
 
     Exit codes: as for `psyche-peer run pause`.

@@ -36,6 +36,9 @@ _LAZY = {
     "amend": LazyCommand(
         "psyche_p2p.cli.run.amend:amend", "Change a run's budget or learning rate (owner)."
     ),
+    "payout": LazyCommand(
+        "psyche_p2p.cli.run.payout:payout", "Divide an amount among members by their points."
+    ),
     "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run (owner)."),
     "invite": LazyCommand(
         "psyche_p2p.cli.run.control:invite", "Create an invite code for a member or a delegate."

@@ -9,6 +9,7 @@ from typing import Any
 from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.credit.payouts import count_points, get_paid_epoch
 from psyche_p2p.ids import Height, PeerId, short_id
 from psyche_p2p.node.reporting import explain_stall
 from psyche_p2p.wire.messages import Join
@@ -59,6 +60,7 @@ def _report_state(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
         "stretch": state.stretch,
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
+        "paid_until_epoch": get_paid_epoch(state),
         "points_issued": state.points_issued,
         "audits": [
             {
@@ -83,8 +85,8 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
             joins[member.peer] = (member.join, member.status.name.lower())
     accounts = {account.peer: account for account in state.accounts}
     voters = frozenset(state.rules.authorities or (voter.peer for voter in state.voters))
-    rows = []
-    for peer in joins.keys() | accounts.keys():
+    rows, points = [], count_points(state)
+    for peer in joins.keys() | accounts.keys() | points.keys():
         join, status = joins.get(peer, (None, "gone"))
         account = accounts.get(peer)
         is_banned = account is not None and account.is_banned
@@ -97,13 +99,13 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
                 "delegate_of": None if account is None else account.principal,
                 "tier": None if join is None else join.tier,
                 "roles": [] if join is None else [role.name.lower() for role in join.roles],
-                "points": 0 if account is None else account.points,
-                "epoch_points": 0 if account is None else account.epoch_points,
+                "points": points[peer],
+                "vested_points": points[peer] - (account.unvested_points if account else 0),
                 "failed_audit": account is not None and account.failed_round is not None,
                 "false_accusations": 0 if account is None else account.false_accusations,
             }
         )
-    return sorted(rows, key=lambda row: (-row["points"] - row["epoch_points"], row["peer"]))
+    return sorted(rows, key=lambda row: (-row["points"], row["peer"]))
 
 
 def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:
@@ -128,6 +130,8 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
         ]
     facts += [("amended", describe_amendment(entry)) for entry in report.get("amendments", ())]
+    if report.get("paid_until_epoch"):
+        facts.append(("paid", f"up to epoch {report['paid_until_epoch']}, says the owner"))
     if report.get("audits"):
         facts.append(("audits", f"{len(report['audits'])} trainers are being audited"))
     if report.get("stretch", 1) > 1:
@@ -171,7 +175,7 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
             "" if row["tier"] is None else str(row["tier"]),
             "+".join(row["roles"]),
             str(row["points"]),
-            str(row["epoch_points"]),
+            str(row["vested_points"]),
             _describe_fault(row),
         )
         for row in report["members"]
@@ -184,7 +188,7 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
         ">tier",
         "roles",
         ">points",
-        ">this epoch",
+        ">vested",
         "audit result",
     )
     return Sheet("members", columns, tuple(rows))

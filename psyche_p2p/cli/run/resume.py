@@ -38,7 +38,7 @@ def continue_run(
     rate schedule and data position carry over. The checkpoint's files are verified, and its weights
     are checked against the param root in the earlier run's log.
 
-    OUT/run.toml can be edited until the run starts. Bans, invitations and amendments carry over if
+    OUT/run.toml can be edited until the run starts. Members, points and amendments carry over if
     the earlier run's log is beside CHECKPOINT or in --home. The first peers need the checkpoint
     (`psyche-peer start --checkpoint`); the others download the weights from them.
 
@@ -82,7 +82,7 @@ def continue_run(
 
 def _describe_members(old: MembersConfig, new: MembersConfig, *, has_log: bool) -> Iterator[str]:
     if not has_log:
-        yield "the old run's log was not found (--home): its bans and amendments are lost"
+        yield "the old run's log was not found (--home): its bans, points and amendments are lost"
     banned = {*new.denylist} - {*old.denylist}
     invited = {*new.allowlist} - {*old.allowlist} | {*old.denylist} - {*new.denylist}
     if banned or invited:

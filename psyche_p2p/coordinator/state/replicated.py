@@ -246,7 +246,7 @@ class State(StateRecord):
     def has_worked(self, peer: PeerId) -> bool:
         """Return True if any work of this peer, its principal or its delegates was accepted."""
         account = self.find_account(self.principal_of(peer))
-        return account is not None and account.points + account.epoch_points > 0
+        return account is not None and account.earned_points > 0
 
 
 @cached_by_identity(maxsize=64)  # queried for every received statement
@@ -319,6 +319,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         trained_samples=rules.first_trained_samples,
         returned_batches=(),
         amendments=(),
+        payouts=(),
         rules=rules,
     )
     return note_enough(state)

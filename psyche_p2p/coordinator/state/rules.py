@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
+from psyche_p2p.config.schema import CarriedCredit
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected, VersionError
 from psyche_p2p.ids import (
@@ -56,6 +57,8 @@ class Rules:
     max_members: int
     waiting_extra_ms: int
     max_missed_rounds: int
+    vesting_epochs: int
+    carried_credits: tuple[CarriedCredit, ...]
     is_open: bool
     allowlist: frozenset[PeerId]
     denylist: frozenset[PeerId]
@@ -117,6 +120,8 @@ def rules_of(config: RunConfig) -> Rules:
         max_members=members.max_members,
         waiting_extra_ms=_milliseconds(members.waiting_for_members_extra_s),
         max_missed_rounds=members.max_missed_rounds,
+        vesting_epochs=members.vesting_epochs,
+        carried_credits=config.resume.credits,
         is_open=members.open,
         allowlist=frozenset(map(PeerId, members.allowlist)),
         denylist=frozenset(map(PeerId, members.denylist)),

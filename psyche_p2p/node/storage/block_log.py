@@ -42,7 +42,7 @@ class BlockLog:
 
     def __init__(self, path: Path, head: LogHead, descriptor: int, ends: array[int]) -> None:
         self.head = head
-        self._path = path
+        self.path = path
         self._descriptor = descriptor
         self._ends = ends
         """End offsets of the head and of each block: only 8 bytes per block stay in memory."""
@@ -85,10 +85,10 @@ class BlockLog:
         entry, end = encode_log_entry(decided), self._ends[-1]
         try:
             if os.pwrite(self._descriptor, entry, end) != len(entry):
-                raise StorageError(f"cannot write {str(self._path)!r}", "free some space")
+                raise StorageError(f"cannot write {str(self.path)!r}", "free some space")
             os.fdatasync(self._descriptor)
         except OSError as error:
-            raise storage_error("cannot write", self._path, error) from error
+            raise storage_error("cannot write", self.path, error) from error
         self._ends.append(end + len(entry))
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
@@ -104,9 +104,9 @@ class BlockLog:
         try:
             return decode(DecidedBlock, _read_frame(self._descriptor, begin, end))
         except OSError as error:
-            raise storage_error("cannot read", self._path, error) from error
+            raise storage_error("cannot read", self.path, error) from error
         except WireError as error:
-            cause = f"block {height} in {str(self._path)!r} is damaged"
+            cause = f"block {height} in {str(self.path)!r} is damaged"
             raise StorageError(cause, _CURE) from error
 
 

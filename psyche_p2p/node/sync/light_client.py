@@ -45,7 +45,7 @@ from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
 from psyche_p2p.node.sync.orders import sign_order
-from psyche_p2p.wire import DecidedBlock, Envelope, Vote, seal
+from psyche_p2p.wire import DecidedBlock, Envelope, Vote, open_envelope, seal
 from psyche_p2p.wire.commands import OwnerCommand, Revoke
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
@@ -180,6 +180,7 @@ class DecidedOrder:
     """The height of the block that holds the order."""
     state: State
     """The state at the head of the log."""
+    envelope: Envelope
 
 
 def require_owner(config: RunConfig, key: Identity) -> None:
@@ -207,7 +208,7 @@ async def give_order(
         Unavailable: the run has not begun, or did not decide it within `wait_s`.
     """
     require_owner(client.config, key)
-    envelope, _ = sign_order(await require_begun(client), key, order)
+    envelope = sign_order(await require_begun(client), key, order)
     command = OwnerCommand(envelope.message, envelope.signature)
 
     def is_obeyed(later: State) -> bool:
@@ -217,7 +218,7 @@ async def give_order(
             apply_owner_command(later, command, trust)  # raises if it has come too late
         return later.owner_nonce == command.order.nonce
 
-    return await _submit(client, key, envelope.raw, is_obeyed, wait_s)
+    return await _submit(client, key, envelope, is_obeyed, wait_s)
 
 
 async def revoke_invitation(
@@ -236,7 +237,7 @@ async def revoke_invitation(
     def is_revoked(later: State) -> bool:
         return later.roster.find_record(signed.invitation).is_revoked
 
-    sealed = seal(revocation, state.run_id, key, state.genesis)
+    sealed = open_envelope(seal(revocation, state.run_id, key, state.genesis), state.run_id)
     return await _submit(client, key, sealed, is_revoked, wait_s)
 
 
@@ -300,7 +301,7 @@ def _why_not_founded(
 async def _submit(
     client: LightClient,
     key: Identity,
-    sealed: bytes,
+    sealed: Envelope,
     is_done: Callable[[State], bool],
     wait_s: float,
 ) -> DecidedOrder:
@@ -317,10 +318,10 @@ async def _submit(
         while True:
             if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
                 sent_at = clock()
-                await gossip.pass_on(sealed)
+                await gossip.pass_on(sealed.raw)
             state = await client.look(note)
             if heights and state is not None:
-                return DecidedOrder(heights[0], state)
+                return DecidedOrder(heights[0], state, sealed)
             if clock() >= give_up_at:
                 raise Unavailable(
                     f"the log does not hold the order after {wait_s:.0f} s",

@@ -21,10 +21,10 @@ from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import SIGNATURE_BYTES, Signature
+from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.sync.catch_up import OnState, replay_own
 from psyche_p2p.wire import Envelope, Phase, open_envelope, seal
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerOrder
@@ -33,17 +33,12 @@ _AMEND_OPTIONS = {"run.total_tokens": "--tokens", "schedule.learning_rate": "--l
 _MAX_NAMED_CHANGES = 4
 
 
-def sign_order(state: State, key: Identity, order: OwnerOrder) -> tuple[Envelope, State]:
-    """Sign an order, with its nonce raised above the last one, and return the state after it.
-
-    Raises:
-        Rejected: The log would refuse the order.
-    """
+def sign_order(state: State, key: Identity, order: OwnerOrder) -> Envelope:
+    """Sign an order with a nonce above the last. Raises Rejected if the log would refuse it."""
     order = replace(order, nonce=max(order.nonce, state.owner_nonce + 1))
-    after = apply_owner_command(
-        state, OwnerCommand(order, Signature(bytes(SIGNATURE_BYTES))), trust
-    )
-    return open_envelope(seal(order, state.run_id, key, state.genesis), state.run_id), after
+    envelope = open_envelope(seal(order, state.run_id, key, state.genesis), state.run_id)
+    apply_owner_command(state, OwnerCommand(order, envelope.signature), trust)
+    return envelope
 
 
 def queue_order(folder: RunFolder, envelope: Envelope) -> None:
@@ -84,10 +79,10 @@ def apply_queued(folder: RunFolder, state: State) -> State:
     return state
 
 
-def read_local_state(folder: RunFolder) -> State:
+def read_local_state(folder: RunFolder, on_state: OnState = lambda _: None) -> State:
     """Replay a run's local block log and its queued orders."""
     with copied_log(folder.log) as log:
-        return apply_queued(folder, replay_own(log, lambda _: None))
+        return apply_queued(folder, replay_own(log, on_state))
 
 
 def find_original(config: RunConfig, home: Home) -> RunConfig:
@@ -154,7 +149,7 @@ def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> 
         return f"undo that, since only a run with an owner can be amended; {anew}"
     if fixed := [key for key in edits if key not in _AMEND_OPTIONS]:
         return f"undo the change of {_list_some(fixed)}, which no amendment can make; {anew}"
-    place = run_file.parent if run_file.name == "run.toml" else run_file
+    place = run_file.parent if run_file.name == RUN_FILE else run_file
     options = " ".join(f"{_AMEND_OPTIONS[key]} {value}" for key, value in edits.items())
     if (root := home.key_path.parent) != DEFAULT_HOME.expanduser():
         options += f" --home {shlex.quote(str(root))}"

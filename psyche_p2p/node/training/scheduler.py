@@ -50,6 +50,7 @@ from psyche_p2p.member.inputs import (
     ParametersChanged,
     Roots,
     TargetsMade,
+    UpdatesExcluded,
     UpdateTrained,
 )
 from psyche_p2p.member.member import Member
@@ -567,12 +568,11 @@ class TrainerScheduler:
         self._is_fresh = False
         applied = await self._ask(make_apply(closed), messages.Applied)
         if applied.uncounted:
-            excluded = (
-                update for update in closed.accepted if update.blob_hash.hex() in applied.uncounted
-            )
-            self._dispatch(
-                events.UpdateExcluded(closed.round, tuple(update.trainer for update in excluded))
-            )
+            hashes = (update.blob_hash.hex() for update in closed.accepted)
+            places = tuple(i for i, name in enumerate(hashes) if name in applied.uncounted)
+            trainers = tuple(closed.accepted[place].trainer for place in places)
+            self._dispatch(events.UpdateExcluded(closed.round, trainers))
+            self._dispatch(UpdatesExcluded(closed.round, places))
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = decode_roots(applied.roots)
         while len(self._roots) > _KEPT_ROOTS:

@@ -20,6 +20,7 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_RECOUNT: _ClassVar[Kind]
     KIND_VERDICT: _ClassVar[Kind]
     KIND_REVOCATION: _ClassVar[Kind]
+    KIND_EXCLUSION: _ClassVar[Kind]
 KIND_UNSPECIFIED: Kind
 KIND_COMMITMENT: Kind
 KIND_ATTESTATION: Kind
@@ -33,6 +34,7 @@ KIND_REFUSAL: Kind
 KIND_RECOUNT: Kind
 KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
+KIND_EXCLUSION: Kind
 
 class SignedEnvelope(_message.Message):
     __slots__ = ("version", "run_id", "kind", "body", "sender", "signature", "genesis")

@@ -35,6 +35,7 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_BAN: _ClassVar[OwnerAction]
     OWNER_ACTION_INVITE: _ClassVar[OwnerAction]
     OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
+    OWNER_ACTION_MARK_PAID: _ClassVar[OwnerAction]
 
 class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -65,6 +66,7 @@ OWNER_ACTION_RESUME: OwnerAction
 OWNER_ACTION_BAN: OwnerAction
 OWNER_ACTION_INVITE: OwnerAction
 OWNER_ACTION_AMEND: OwnerAction
+OWNER_ACTION_MARK_PAID: OwnerAction
 PHASE_UNSPECIFIED: Phase
 PHASE_WAITING_FOR_MEMBERS: Phase
 PHASE_WARMUP: Phase
@@ -187,14 +189,26 @@ class Amendment(_message.Message):
     min_protocol_version: int
     def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ..., min_protocol_version: _Optional[int] = ...) -> None: ...
 
+class Payout(_message.Message):
+    __slots__ = ("since_epoch", "until_epoch", "statement_hash")
+    SINCE_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    STATEMENT_HASH_FIELD_NUMBER: _ClassVar[int]
+    since_epoch: int
+    until_epoch: int
+    statement_hash: bytes
+    def __init__(self, since_epoch: _Optional[int] = ..., until_epoch: _Optional[int] = ..., statement_hash: _Optional[bytes] = ...) -> None: ...
+
 class OwnerOrder(_message.Message):
-    __slots__ = ("action", "nonce", "peer", "amendment")
+    __slots__ = ("action", "nonce", "peer", "amendment", "payout")
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_FIELD_NUMBER: _ClassVar[int]
+    PAYOUT_FIELD_NUMBER: _ClassVar[int]
     action: OwnerAction
     nonce: int
     peer: bytes
     amendment: Amendment
-    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ...) -> None: ...
+    payout: Payout
+    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ..., payout: _Optional[_Union[Payout, _Mapping]] = ...) -> None: ...

@@ -106,3 +106,11 @@ class Verdict(_message.Message):
     outcome: AuditOutcome
     skipped_rounds: int
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ..., skipped_rounds: _Optional[int] = ...) -> None: ...
+
+class Exclusion(_message.Message):
+    __slots__ = ("round", "places")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    PLACES_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    places: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, round: _Optional[int] = ..., places: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -9,22 +12,28 @@ import pytest
 
 from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.clock import SystemClock
-from psyche_p2p.config import run_id
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator.state.budget import count_committed
 from psyche_p2p.errors import ExitCode, Rejected, Unavailable
 from psyche_p2p.events import (
+    Amended,
     CheckpointWritten,
+    Diverged,
+    Finished,
     Invited,
     MemberChanged,
     PhaseEntered,
     RootAgreed,
     RoundClosed,
 )
-from psyche_p2p.identity import Identity
+from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_founding, visit
+from psyche_p2p.node.sync.orders import read_local_state
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from tests.support.node.living import LivingPeer, living, make_config, write_run_file
@@ -32,13 +41,15 @@ from tests.support.node.living import LivingPeer, living, make_config, write_run
 OWNER, STRANGER, BLOCKED = (Identity.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
 FIRST, SECOND = (Identity.from_seed(bytes([n]) * 32) for n in (4, 5))
 CLOCK = SystemClock()
+RATE = 2.0**-16
 
 
-async def test_owner_pauses_and_resumes_a_run(tmp_path: Path) -> None:
+async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> None:
     config = make_config(
         run={"owner": OWNER.peer_id, "total_rounds": 100_000},
         members={
             "init_min_members": 2,
+            "vesting_epochs": 0,
             "allowlist": [FIRST.peer_id, SECOND.peer_id],
             "denylist": [BLOCKED.peer_id],
         },
@@ -60,12 +71,72 @@ async def test_owner_pauses_and_resumes_a_run(tmp_path: Path) -> None:
                 assert [report.tier for report in client.losses] == [None, 0, 1, 2], "and held out"
                 assert all(0 < report.loss < 10 for report in client.losses)
                 paused = await _pause(client, first, second)
+                await _pay(tmp_path, address)
                 await _resume(client, first, second, paused)
+                await _amend_while_training(tmp_path, address, (first, second))
                 await _invite_the_blocked(client, tmp_path / "invited", address)
             second.stop.set()
             gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
             assert gone.peer != client.daemon.peer_id
             await second.task  # type: ignore[misc]
+        first.stop.set()
+        await first.task  # type: ignore[misc]
+    await _amend_while_stopped(tmp_path, config)
+
+
+async def _call(*arguments: object) -> Any:
+    """Run a command in a process of its own, and return what it prints with --json."""
+    command = (sys.executable, "-m", "psyche_p2p.cli", *map(str, arguments), "--json")
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    output, _ = await process.communicate()
+    assert process.returncode == ExitCode.OK
+    return json.loads(output)
+
+
+async def _pay(folder: Path, address: Multiaddr) -> None:
+    """Make a statement from one peer's log, and log it as paid from a machine without a log."""
+    statement, key = folder / "statement.json", folder / "elsewhere.key"
+    save_key(OWNER, key)
+    made = await _call("run", "payout", "--amount", 100, "--out", statement, "--home", folder / "b")
+    large, small = sorted(made["statement"]["shares"], key=lambda share: -share["points"])
+    assert (large["peer"], int(large["amount"]) + int(small["amount"])) == (FIRST.peer_id, 100)
+    remote = ("--key", key, "--bootstrap", address, "--home", folder / "elsewhere")
+    assert await _call("run", "payout", "--paid", statement, *remote) == made | {
+        "status": "logged as paid"
+    }
+
+
+async def _amend_while_training(
+    folder: Path, address: Multiaddr, peers: tuple[LivingPeer, ...]
+) -> None:
+    """Change the rate: both peers train with it, and agree on the weights that follow."""
+    remote = ("--key", folder / "elsewhere.key", "--bootstrap", address, "--home", folder / "a")
+    assert not (await _call("run", "amend", "--learning-rate", RATE, *remote))["is_queued"]
+    closed = await peers[0].until(RoundClosed, lambda event: 0 < event.learning_rate <= RATE)
+    for peer in peers:
+        await peer.until(Amended, lambda event: event.learning_rate == RATE)
+        await peer.until(RootAgreed, lambda event: event.param_round > closed.round)
+        assert peer.find(Diverged) is None
+
+
+async def _amend_while_stopped(folder: Path, config: RunConfig) -> None:
+    """Edit the budget in the run file, which starts only after `run amend`, and finish the run."""
+    home = folder / "a"
+    state = read_local_state(Home(home).locate_run(run_id(config)))
+    trained = count_committed(state) * config.data.sequence_length
+    tokens = trained + 2 * config.round_tokens
+    edited = config.run.model_copy(update={"total_tokens": tokens})
+    run_file = write_run_file(config.model_copy(update={"run": edited}), folder / "run.toml")
+    options = ("--tokens", tokens, "--key", folder / "elsewhere.key", "--home", home)
+    assert (await _call("run", "amend", run_file, *options))["is_queued"]
+    async with living(home, run_file=run_file, tier=Tier(0)) as peer:
+        await peer.until(Finished)
+    final = await _call("log", "verify", home)
+    assert (final["run_id"], final["phase"]) == (run_id(config).hex(), "FINISHED")
+    assert (final["total_tokens"], final["learning_rate"]) == (tokens, RATE)
+    assert [event.tokens for event in peer.events if isinstance(event, RoundClosed)][-1] == tokens
+    checked = await _call("run", "payout", "--verify", folder / "statement.json", "--home", home)
+    assert checked["status"] == "PAID ALREADY, says the owner"
 
 
 def _order(action: OwnerAction, peer: PeerId | None = None) -> OwnerOrder:

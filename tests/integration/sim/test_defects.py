@@ -10,14 +10,24 @@ from typing import Any
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, Schedule
+from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
 from psyche_p2p.consensus.effects import reject
 from psyche_p2p.consensus.height import HeightState, Tally
 from psyche_p2p.consensus.wal import WalState
-from psyche_p2p.coordinator import audits, membership, proposal, refusals, rounds, transition
+from psyche_p2p.coordinator import (
+    State,
+    audits,
+    epochs,
+    membership,
+    proposal,
+    refusals,
+    rounds,
+    transition,
+)
+from psyche_p2p.coordinator.credit import exclusions, payouts
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -108,6 +118,17 @@ class Defect:
     name: str
     patches: tuple[tuple[Any, str, Any], ...]
     check: Callable[[], None]
+
+
+def _pay() -> None:
+    kinds = (OrderKind.AMEND, OrderKind.PAY, OrderKind.REPEAT) * 4
+    orders = tuple((1000 * second, kind) for second, kind in enumerate(kinds, 1))
+    _simulate(seeds=1, rounds=12, orders=orders)
+
+
+def _vest_at_once(state: State) -> State:
+    hasty = replace(state, rules=replace(state.rules, vesting_epochs=0))
+    return replace(membership.vest_points(hasty), rules=state.rules)
 
 
 DEFECTS = (
@@ -224,6 +245,9 @@ DEFECTS = (
         ),
         _simulate,
     ),
+    Defect("excluded updates are paid", ((exclusions, "_debit", lambda state, *_: state),), _pay),
+    Defect("points vest at once", ((epochs, "vest_points", _vest_at_once),), _pay),
+    Defect("a statement is paid twice", ((payouts, "get_paid_epoch", lambda _: 0),), _pay),
 )
 
 

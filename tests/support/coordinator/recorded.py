@@ -24,7 +24,8 @@ class Recorded:
     def __init__(self, config: RunConfig, joins: dict[int, Join] = JOINS) -> None:
         self._world = World.start(config, joins)
         genesis = make_genesis(config, joins)
-        founders = [founder.peer for founder in genesis.founders]
+        owner = filter(None, [self._world.state.rules.owner])
+        founders = sorted({*(founder.peer for founder in genesis.founders), *owner})
         founding = certify(self._world, Height(0), View(0), genesis_hash(genesis), founders)
         self.head = LogHead(config, genesis, founding)
 

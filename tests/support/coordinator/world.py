@@ -195,7 +195,7 @@ def total_points(state: State) -> Counter[str]:
         issued=state.points_issued,
         forfeited=state.points_forfeited,
         settled=sum(account.points for account in state.accounts),
-        pending=sum(account.epoch_points for account in state.accounts),
+        pending=sum(account.unvested_points for account in state.accounts),
     )
 
 

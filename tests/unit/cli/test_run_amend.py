@@ -4,67 +4,20 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config import run_id
 from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.identity import save_key
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.orders import read_local_state, resolve_run_file
-from psyche_p2p.wire import DecidedBlock, Phase
+from psyche_p2p.node.sync.orders import read_local_state
+from psyche_p2p.wire import Phase
 from tests.support.cli import shell
-from tests.support.coordinator.recorded import JOINS, Recorded, certify_last
-from tests.support.coordinator.world import World, identity, make_config
-from tests.support.node.living import write_run_file
-
-OWNER = identity(40)
-CONFIG = make_config(
-    run={"owner": OWNER.peer_id, "total_rounds": 6},
-    data={"provider": "tokens", "files": ["*.bin"], "manifest": "0" * 64, "size_bytes": 20_000},
-)
-ROUND = CONFIG.round_tokens
-
-
-@dataclass
-class StoppedRun:
-    """A run directory, and a home whose peer took part and is stopped."""
-
-    folder: Path
-    home: Path
-
-    @classmethod
-    def create(
-        cls, root: Path, phase: Phase, rounds: int, config: RunConfig = CONFIG
-    ) -> StoppedRun:
-        world, run = World.start(config, JOINS), cls(root / "my-run", root / "home")
-        decided: list[DecidedBlock] = []
-        while world.state.phase is not phase or world.state.closed_count < rounds:
-            before = world.state
-            if world.step():
-                decided.append(certify_last(world, before))
-            else:
-                world.wait(0.5)
-        Recorded(config).write(Home(run.home).run_folder(run_id(config)).log, decided)
-        run.folder.mkdir()
-        write_run_file(config, run.folder / "run.toml")
-        save_key(OWNER, run.folder / "owner.key")
-        return run
-
-    def call(self, command: str, *options: object) -> int:
-        return shell.run("run", command, self.folder, "--home", self.home, *options)
-
-    def start_edited(self, section: str, **changes: Any) -> RunConfig:
-        """Edit the run file, and return the configuration that `start` would run."""
-        values = CONFIG.model_dump()
-        values[section] |= changes
-        config = check_run_config(values, "the edited file")
-        path = write_run_file(config, self.folder / "run.toml")
-        return resolve_run_file(config, path, Home(self.home))
+from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
+from tests.support.coordinator.world import identity
 
 
 @pytest.fixture
@@ -100,11 +53,11 @@ def test_passes_and_minutes_become_tokens_and_orders_queue_up(
     stopped: StoppedRun, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert stopped.call("amend", "--passes", 2.5, "--json") == ExitCode.OK
-    assert json.loads(capsys.readouterr().out)["total_tokens"] == 25_000
+    assert json.loads(capsys.readouterr().out)["total_tokens"] == 24_750
     assert stopped.call("amend", "--minutes", 1) == ExitCode.OK
     state = read_local_state(Home(stopped.home).locate_run(run_id(CONFIG)))
     rounds = 2 + 60_000 // state.usual_round_ms
-    assert [entry.total_tokens for entry in state.amendments] == [25_000, rounds * ROUND]
+    assert [entry.total_tokens for entry in state.amendments] == [24_750, rounds * ROUND]
 
 
 @pytest.mark.parametrize(

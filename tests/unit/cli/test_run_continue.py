@@ -74,6 +74,7 @@ def test_run_continues_at_the_checkpoints_round_and_sample(
         "round": ROUND,
         "sample": SAMPLE,
         "tokens": ROUND * CONFIG.round_tokens,
+        "credits": (),
     }
     assert has_resume_checkpoint(tmp_path, config.resume)
     assert not has_resume_checkpoint(

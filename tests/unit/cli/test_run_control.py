@@ -144,7 +144,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     assert {row["peer"] for row in report["members"]} == {identity(i).peer_id for i in (1, 2, 3)}
     assert {row["status"] for row in report["members"]} == {"active"}
     assert all(row["has_voting_rights"] for row in report["members"])
-    assert all(row["epoch_points"] > 0 for row in report["members"])
+    assert all(row["points"] > row["vested_points"] == 0 for row in report["members"])
     facts, members = run_sheets(report)
     assert {("rounds settled", "3"), ("tokens trained", "9,216 of 61,440")} <= set(facts.rows)
     assert members.rows[0][1:6] == ("", "active", "yes", "0", "trainer+witness")

@@ -20,8 +20,9 @@ from psyche_p2p.config import (
     toml_lines,
 )
 from psyche_p2p.config.load import known_keys
-from psyche_p2p.config.schema import ReasoningEffortConfig, Section
+from psyche_p2p.config.schema import CarriedCredit, ReasoningEffortConfig, Section
 from psyche_p2p.errors import ConfigError
+from psyche_p2p.identity import Identity
 from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.paths import ROOT
 
@@ -144,6 +145,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = value + 1
     elif isinstance(value, str):
         other = value + "x"
+    elif key == "resume.credits":
+        other = (CarriedCredit(peer=Identity.generate().peer_id, points=1),)
     elif key == "data.parts":
         other = (DataPartConfig(name="a", weight=1, provider="builtin"),)
     elif key == "distillation.on_policy.reasoning_effort":

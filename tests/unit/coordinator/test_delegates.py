@@ -57,7 +57,7 @@ def count_samples(state: State) -> Counter[PeerId]:
 def earned(state: State, key: Identity) -> int:
     account = state.find_account(key.peer_id)
     assert account is not None
-    return account.points + account.epoch_points
+    return account.earned_points
 
 
 def test_100_delegates_add_no_voice_and_less_than_a_third_of_the_samples() -> None:

@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import Amendment
+from psyche_p2p.wire.messages import Amendment, Payout
 from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord
 from tests.support.coordinator.world import (
     START_MS,
@@ -69,6 +69,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         cold_since_round=RoundIndex(1),
         members=state.members[1:],
         points_forfeited=1,
+        payouts=(Payout(state.epoch, state.epoch, state.seed),),
         amendments=(Amendment(learning_rate=1.0),),
         returned_batches=(BatchInterval(0, 1),),
         epoch_since_round=RoundIndex(1),

@@ -13,6 +13,7 @@ from psyche_p2p.events import (
     Continued,
     Evaluated,
     Event,
+    FormerPoints,
     MemberChanged,
     MembersListed,
     PathsChanged,
@@ -178,7 +179,8 @@ def test_resumed_run_inherits_curve_and_contributors() -> None:
     history = history_of(Continued(6), RunFound("cd" * 32, "next", 50), history=after(10))
     standing = resume()[-1]
     assert isinstance(standing, MembersListed)
-    history_of(replace(standing, peers=(ME,), points=(2,)), history=history)
+    carried = (FormerPoints(OTHER, 5), FormerPoints(THIRD, 3))
+    history_of(replace(standing, peers=(ME,), points=(9,)), *carried, history=history)
     history_of(*round_events(6), time_ms=20_000, history=history)
     run_history = history.run_history
     assert [point.round for point in run_history.loss.points()] == [*range(7)]

@@ -17,7 +17,7 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.wire import Capabilities, Commitment, Join, Role
-from psyche_p2p.wire.records import Slot
+from psyche_p2p.wire.records import ClosedRound, Slot
 
 BLOB_BYTES = 50_000
 TOKENS_PER_S = 1000
@@ -85,3 +85,8 @@ def _commit(
         payload_hash=BlobHash(hash_bytes(b"payload " + name)),
         tokens_per_s=0 if salt == b"targets" else TOKENS_PER_S,
     )
+
+
+def list_excluded(closed: ClosedRound) -> tuple[int, ...]:
+    """Return the indices of the updates that stand-in filters exclude: one in eight."""
+    return tuple(i for i, blob in enumerate(closed.accepted) if blob.blob_hash[0] % 8 == 0)

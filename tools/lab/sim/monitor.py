@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,13 +17,23 @@ from psyche_p2p.coordinator import (
     seed_message,
 )
 from psyche_p2p.coordinator.audits import find_audit, is_suspect
+from psyche_p2p.coordinator.credit.payouts import Statement
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
-from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Role, Vote, VoteStep
-from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, JuryVerdict
-from psyche_p2p.wire.records import Member
+from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase, Proposal, Role, Vote, VoteStep
+from psyche_p2p.wire.commands import (
+    CloseEpoch,
+    CloseRound,
+    EjectForCommitments,
+    EjectForVotes,
+    Exclude,
+    JuryVerdict,
+    OwnerCommand,
+)
+from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus
 
 _MAX_JURORS = 32
+_OVERPAID = "no statement pays more than was earned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +43,40 @@ class Violation:
     time_ms: int
     rule: str
     details: str
+
+
+@dataclass
+class Earnings:
+    """An upper bound on what each peer has earned, from the blocks and without the ledger."""
+
+    unvested: dict[tuple[int, PeerId, int, bool], int] = field(default_factory=dict)
+    """Points by epoch, peer, round, and whether they are for training or for witnessing."""
+    vested: list[Counter[PeerId]] = field(default_factory=lambda: [Counter()])
+    """The vested points at the start of each epoch."""
+    paid: Counter[PeerId] = field(default_factory=Counter)
+
+    def credit(self, before: State, command: CloseRound, after: State) -> None:
+        opened, rules = before.open_rounds[0], before.rules
+        slots = {slot.trainer: slot for slot in opened.slots}
+        for blob in after.closed_rounds[-1].accepted:
+            tokens = (blob.batch.end - blob.batch.start) * rules.sequence_length
+            points = tokens * rules.active_parameters[slots[blob.trainer].tier] // 10**6
+            self.unvested[before.epoch, blob.trainer, opened.round, True] = points
+        for witnessing in command.witnessings:
+            key = before.epoch, opened.committee[witnessing.witness], opened.round, False
+            self.unvested[key] = int.from_bytes(witnessing.held, "little").bit_count()
+
+    def exclude(self, epoch: int, closed: ClosedRound, places: Iterable[int]) -> None:
+        for place in places:
+            self.unvested.pop((epoch, closed.accepted[place].trainer, closed.round, True), None)
+
+    def forfeit(self, peer: PeerId) -> None:
+        self.unvested = {key: points for key, points in self.unvested.items() if key[1] != peer}
+
+    def vest(self, through_epoch: int) -> None:
+        self.vested.append(self.vested[-1].copy())
+        for key in [key for key in self.unvested if key[0] <= through_epoch]:
+            self.vested[-1][key[1]] += self.unvested.pop(key)
 
 
 @dataclass
@@ -53,6 +98,12 @@ class Monitor:
     """Peers convicted of a failed audit or a false accusation."""
     diverged: list[PeerId] = field(default_factory=list)
     """Honest peers, once per detected divergence of their weights."""
+    knows_exclusions: bool = False
+    """True if nothing can keep the log from learning of every excluded update."""
+    earnings: Earnings = field(default_factory=Earnings)
+    _statements: dict[BlobHash, Statement] = field(default_factory=dict)
+    _budget: int | None = None
+    """The tokens of the last amendment in the log."""
     _votes: dict[tuple[PeerId, Height, int, VoteStep | None], object] = field(default_factory=dict)
     _committee_sizes: dict[Height, int] = field(default_factory=dict)
     _caught: dict[PeerId, dict[PeerId, Height]] = field(default_factory=dict)
@@ -107,12 +158,56 @@ class Monitor:
         """Record that an honest peer holds two conflicting votes of `offender`."""
         self._caught.setdefault(witness, {}).setdefault(offender, height)
 
+    def on_statement(self, statement: Statement) -> None:
+        """Check a payout statement against the points that vested in its epochs."""
+        self._statements[statement.to_payout().statement_hash] = statement
+        vested, shares = self.earnings.vested, statement.shares
+        points = Counter({share.peer: share.points for share in shares})
+        total, amount = sum(points.values()), int(statement.amount)
+        if excess := points - (vested[statement.until_epoch] - vested[statement.since_epoch]):
+            self.report(_OVERPAID, f"{dict(excess)} too many points")
+        if sum(int(share.amount) for share in shares) != amount or any(
+            (int(share.amount) - 1) * total >= amount * share.points for share in shares
+        ):
+            self.report(_OVERPAID, f"{amount} is divided as {shares}")
+
+    def _follow_credit(self, before: State, command: object, after: State) -> None:
+        earnings = self.earnings
+        if isinstance(command, CloseRound):
+            earnings.credit(before, command, after)
+            closed = after.closed_rounds[-1]
+            places = duties.list_excluded(closed) if self.knows_exclusions else ()
+            earnings.exclude(before.epoch, closed, places)
+        elif isinstance(command, Exclude):
+            (closed,) = (
+                old for old in before.closed_rounds if old.round == command.exclusion.round
+            )
+            if command.exclusion.places != duties.list_excluded(closed):
+                self.report("only excluded updates lose their points", f"round {closed.round}")
+            earnings.exclude(before.epoch, closed, command.exclusion.places)
+        elif isinstance(command, CloseEpoch):
+            is_over = after.phase is Phase.FINISHED
+            earnings.vest(before.epoch - (0 if is_over else before.rules.vesting_epochs))
+            if is_over and after.trained_tokens < (self._budget or 0):
+                self.report("an amended budget is trained", f"{after.trained_tokens} tokens")
+        elif isinstance(command, OwnerCommand) and (amendment := command.order.amendment):
+            self._budget = amendment.total_tokens
+        elif isinstance(command, OwnerCommand) and (payout := command.order.payout):
+            shares = self._statements[payout.statement_hash].shares
+            earnings.paid.update({share.peer: share.points for share in shares})
+            if excess := earnings.paid - earnings.vested[payout.until_epoch]:
+                self.report(_OVERPAID, f"{dict(excess)} points are paid twice")
+
     def _check_new_block(self, before: State, block: Block, after: State) -> None:
         message = seed_message(self.run_id, block.height, before.seed)
         is_signed = self.verify(block.proposer, SEED_CONTEXT, message, block.seed_signature)
         if not is_signed or block.seed != next_seed(before.seed, block.seed_signature):
             self.report("the seed is bound to its height", f"height {block.height}")
+        for member in after.members:
+            if member.status is MemberStatus.EJECTED:
+                self.earnings.forfeit(member.peer)
         for command in map(decode_command, block.commands):
+            self._follow_credit(before, command, after)
             if isinstance(command, CloseRound):
                 self._check_accepted(before, command, after)
                 self._check_named(before, command)
@@ -135,9 +230,7 @@ class Monitor:
         """
         opened = before.open_rounds
         committee = opened[0].committee if opened else before.closing_committee
-        paid = {
-            account.peer for account in before.accounts if account.points or account.epoch_points
-        }
+        paid = {account.peer for account in before.accounts if account.earned_points}
         nonvoters = [
             member
             for member in before.active_members
@@ -194,6 +287,8 @@ class Monitor:
         if fault in self.honest and not is_outvoted:
             self.report("no honest peer is found guilty", f"{fault}, judged for {command.peer}")
         self.judged.add(fault)
+        if fault == command.peer:
+            self.earnings.forfeit(fault)
 
     def _check_evidence(self, block: Block, after: State) -> None:
         """Check that a proposer ejects every peer that it already had evidence against."""
@@ -221,7 +316,7 @@ class Monitor:
             self.report("no honest peer is ejected", str(peer))
 
     def _check_points(self, state: State) -> None:
-        kept = sum(account.points + account.epoch_points for account in state.accounts)
+        kept = sum(account.earned_points for account in state.accounts)
         if state.points_issued != kept + state.points_forfeited:
             self.report("points are conserved", f"height {state.height}")
 

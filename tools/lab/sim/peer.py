@@ -47,6 +47,7 @@ from psyche_p2p.member.inputs import (
     ParametersRecounted,
     TargetsMade,
     TimerFired,
+    UpdatesExcluded,
     UpdateTrained,
     WorkRepeated,
 )
@@ -431,7 +432,11 @@ class SimPeer:
         if self._corrupt_from is not None:
             wrong = range(self._corrupt_from, applied + 1)
             roots |= {index: duties.false_roots(roots[index]) for index in roots if index in wrong}
-        self.handle(ParametersChanged(applied, roots))
+        for closed in self.state.closed_rounds if self.world.schedule.orders and count else ():
+            if self.is_online and (places := duties.list_excluded(closed)):
+                self.handle(UpdatesExcluded(closed.round, places))
+        if self.is_online:
+            self.handle(ParametersChanged(applied, roots))
 
     def _later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
         """Call after a delay, unless the peer has stopped by then."""

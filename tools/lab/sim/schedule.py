@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import accumulate
 
 from lab.attacks.catalogue import SIMULATED, Attack
 from lab.sim.duties import TOKENS_PER_S
@@ -56,6 +57,18 @@ class Fault:
     """Number of effects that a peer still performs before it crashes."""
 
 
+class OrderKind(Enum):
+    """An action of the run's owner, or of a peer that poses as it."""
+
+    AMEND = "amend"
+    """The budget shrinks or, more often, grows a little, and the learning rate halves."""
+    PAY = "pay"
+    REPEAT = "repeat"
+    """All earlier orders are sent again, and the last payout is signed anew."""
+    FORGE = "forge"
+    """A peer that is not the owner orders a far larger budget."""
+
+
 @dataclass(frozen=True, slots=True)
 class Schedule:
     """The complete, deterministic specification of a simulated run."""
@@ -86,6 +99,9 @@ class Schedule:
     """The speeds that peers state, if these are not the true ones."""
     samples: int = 0
     """The global batch; by default two samples a peer."""
+    orders: tuple[tuple[int, OrderKind], ...] = ()
+    """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
+    vesting_epochs: int = 1
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -125,6 +141,7 @@ _STATEMENT_SHARE = 0.25
 _AUDITED_SHARE = 0.5
 _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
+_OWNED_SHARE = 0.25
 _SPEEDS = (200, 600, 1000, 4000)
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
@@ -155,7 +172,18 @@ def random_schedule(
     present = _with_presence(distilling, random.Random(f"presence {seed}"))
     stating = _with_statements(present, random.Random(f"statements {seed}"))
     audited = _with_audits(stating, random.Random(f"audits {seed}"))
-    return _with_speeds(audited, random.Random(f"speeds {seed}"))
+    owned = _with_orders(audited, random.Random(f"orders {seed}"))
+    return _with_speeds(owned, random.Random(f"speeds {seed}"))
+
+
+def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Give a quarter of the runs an owner that amends, which ends epochs, and pays."""
+    if rng.random() >= _OWNED_SHARE:
+        return schedule
+    kinds = [OrderKind.AMEND, *rng.choices(list(OrderKind), (2, 2, 2, 1), k=rng.randint(3, 10))]
+    times_ms = accumulate(rng.randint(1, 1500) for _ in kinds)
+    orders = tuple(zip(times_ms, kinds, strict=True))
+    return replace(schedule, orders=orders, vesting_epochs=rng.randint(0, 1))
 
 
 def _with_speeds(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -28,6 +28,7 @@ def describe(schedule: Schedule) -> str:
         f"peer {index} attacks: {', '.join(attack.value for attack in attacks)}"
         for index, attacks in schedule.byzantine
     ]
+    lines += [f"order at {at_ms} ms: {kind.value}" for at_ms, kind in schedule.orders]
     lines += [str(fault) for fault in schedule.faults]
     return "\n".join(lines)
 

@@ -26,7 +26,15 @@ from psyche_p2p.wire import (
     open_envelope,
 )
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
-from psyche_p2p.wire.messages import Recount, Refusal, Verdict, WarmupDone, Withdraw
+from psyche_p2p.wire.messages import (
+    Exclusion,
+    OwnerOrder,
+    Recount,
+    Refusal,
+    Verdict,
+    WarmupDone,
+    Withdraw,
+)
 
 ENVELOPE_OVERHEAD_BYTES = 144
 """Version, run id, kind, sender, signature and field tags around what is signed."""
@@ -38,6 +46,8 @@ _KINDS: dict[type[Any], Kind] = {
     WarmupDone: Kind.WARM,
     Join: Kind.JOIN,
     Refusal: Kind.REFUSAL,
+    Exclusion: Kind.EXCLUSION,
+    OwnerOrder: Kind.OWNER_ORDER,
     Recount: Kind.RECOUNT,
     Verdict: Kind.VERDICT,
     Withdraw: Kind.WITHDRAW,

@@ -11,6 +11,7 @@ from lab.sim import duties
 from lab.sim.byzantine import ByzantinePeer
 from lab.sim.monitor import Monitor, Violation
 from lab.sim.network import EventLoop, Network, size_bytes
+from lab.sim.owner import OWNER_INDEX, SimOwner
 from lab.sim.peer import Disk, SimPeer
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.signing import CountedKeys, Notary, make_identity
@@ -108,6 +109,8 @@ class World:
             if index not in schedule.byzantine_indices
         )
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
+        is_faultless = schedule.is_calm and not schedule.byzantine
+        self.monitor.knows_exclusions = is_faultless and bool(schedule.orders)
         founders = keys[: schedule.founders]
         joins = [
             duties.make_join(START_MS, schedule.tier_of(index), schedule.claimed_speed_of(index))
@@ -122,7 +125,13 @@ class World:
             peer.start()
         for fault in self.schedule.faults:
             self.loop.call_at(fault.at_ms, self._strike, fault)
+        keys = self._make_keys(make_identity(OWNER_INDEX), self.run_id, self.genesis.genesis)
+        owner = SimOwner(self, keys)
+        for at_ms, kind in self.schedule.orders:
+            self.loop.call_at(at_ms, owner.act, kind)
         self.loop.run(limit_ms)
+        if logs := [peer.disk.states for peer in self._honest()]:
+            owner.draw_up_statement(max(logs, key=len))
         for violation in self.monitor.violations:
             self.trace.add(violation.time_ms, 0, Mark.VIOLATION, violation.rule)
         return self._summarise()
@@ -301,9 +310,14 @@ class World:
 def make_config(schedule: Schedule) -> RunConfig:
     """Configure a run with short rounds for the schedule's peers."""
     batch = schedule.samples or max(4, _SAMPLES_PER_PEER * schedule.peers)
+    owner = make_identity(OWNER_INDEX).peer_id if schedule.orders else ""
     values = {
-        "run": {"name": "simulated", "total_tokens": schedule.rounds * batch * 128},
-        "members": {"waiting_for_members_extra_s": 0.1, "open": True},
+        "run": {"name": "simulated", "total_tokens": schedule.rounds * batch * 128, "owner": owner},
+        "members": {
+            "waiting_for_members_extra_s": 0.1,
+            "open": True,
+            "vesting_epochs": schedule.vesting_epochs,
+        },
         "rounds": {
             "epoch_s": schedule.epoch_s,
             "warmup_s": 2.5,

@@ -1,0 +1,163 @@
+"""`psyche-peer run payout`: make, verify and mark as paid a statement of members' shares."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import click
+
+from psyche_p2p.cli.inspection.log import verify_log
+from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.run.target import RunTarget, run_target_options
+from psyche_p2p.cli.terminal import Sheet, print_sheets
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.credit.payouts import Statement, VestingHistory, get_paid_epoch
+from psyche_p2p.coordinator.log_format import BrokenLog
+from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
+from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.ids import EpochIndex
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.sync.light_client import Names, find_names, require_begun
+from psyche_p2p.node.sync.orders import apply_queued
+from psyche_p2p.wire import open_envelope
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+
+_RECEIPT = "receipt"
+_MAX_BYTES = 16 << 20
+_ASK_AGAIN = "do not pay by it; make one from the log: psyche-peer run payout --amount N"
+
+
+class InvalidStatement(RemoteError):
+    """A payout statement that does not follow from the block log."""
+
+    exit_code = ExitCode.INVALID
+
+
+@click.command(epilog="Example: psyche-peer run payout --amount 100.00 --out statement.json")
+@click.option("--amount", metavar="N", help="Make a statement for this amount: 100 or 99.50.")
+@click.option("--out", type=PATH, metavar="FILE", help="With --amount: write the statement here.")
+@click.option("--verify", type=PATH, metavar="FILE", help="Recompute this statement from the log.")
+@click.option(
+    "--paid", type=PATH, metavar="FILE", help="Verify this statement and log it as paid (owner)."
+)
+@click.option("--log", type=PATH, metavar="FILE", help="Read this copy of the run's block log.")
+@run_target_options
+def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: Any) -> None:
+    """Divide an amount among a run's members, by their vested points that are not paid yet.
+
+    The statement follows from the block log, which is verified from genesis: that in --home, or in
+    --log, or from the peers at --bootstrap. No money moves, and a statement proves no payment.
+
+    Exit codes: 7: no points have vested, the key is not the owner's, or the statement is paid
+    already. 11: the log is invalid, or the statement does not follow from it.
+    """
+    path = verify or paid
+    if (amount, verify, paid).count(None) != 2 or (args["out"] and path):
+        raise click.UsageError("give one of --amount (with or without --out), --verify and --paid")
+    target, history = RunTarget(args), VestingHistory()
+    try:
+        state, names = _replay(target, args["log"], history)
+    except BrokenLog as broken:
+        raise InvalidStatement(broken.cause, broken.cure) from broken
+    if path is None:
+        statement = history.make_statement(state, amount or "", get_paid_epoch(state), state.epoch)
+        status = "not paid yet"
+        if args["out"]:
+            _write(args["out"], asdict(statement))
+    else:
+        statement, status = _verify(path, state, history)
+    if paid is not None:
+        order = OwnerOrder(
+            OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout()
+        )
+        signed, is_queued = target.submit(lambda _config, _state: order)
+        _write(paid, asdict(statement) | {_RECEIPT: signed.raw.hex()})
+        status = "signed as paid, in this file and home only" if is_queued else "logged as paid"
+    if args["as_json"]:
+        click.echo(json.dumps({"statement": asdict(statement), "status": status}))
+        return
+    rows = ((s.peer, names.get(s.peer, ""), f"{s.points:,}", s.amount) for s in statement.shares)
+    columns = ("peer", "name", ">points", ">amount")
+    print_sheets([Sheet(f"shares of {statement.amount}", columns, tuple(rows))], sys.stdout)
+    click.echo(
+        f"for the points that vested from epoch {statement.since_epoch} to "
+        f"{statement.until_epoch}, by the verified log up to block {statement.height}: {status}"
+    )
+
+
+def _replay(target: RunTarget, log: Path | None, history: VestingHistory) -> tuple[State, Names]:
+    """Verify the run's log from genesis. In a home, its queued orders count too."""
+    names: Names = {}
+
+    def on_state(state: State) -> None:
+        history.on_state(state)
+        names.update(find_names(state))
+
+    async def fetch() -> State:
+        async with target.visit(None) as client:
+            return await client.look(on_state) or await require_begun(client)
+
+    if log is not None:
+        return verify_log(log, on_state)[1], names
+    if (folder := target.find_folder()) is None:
+        return asyncio.run(fetch()), names
+    with copied_log(folder.log) as copy:
+        return apply_queued(folder, verify_log(copy.path, on_state)[1]), names
+
+
+def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statement, str]:
+    """Recompute the statement in a file, and return it with its payment status."""
+    try:
+        with path.open("rb") as file:
+            stated = json.loads(file.read(_MAX_BYTES))
+        receipt = bytes.fromhex(stated.pop(_RECEIPT, ""))
+        since, until = (EpochIndex(int(stated[key])) for key in ("since_epoch", "until_epoch"))
+        if (stated["run_id"], stated["genesis"]) != (state.run_id.hex(), state.genesis.hex()):
+            cure = "give its run's log with --home, --log or --bootstrap"
+            raise InvalidStatement(f"{path} is a statement of another run", cure)
+        statement = history.make_statement(state, stated["amount"], since, until)
+    except OSError as error:
+        raise storage_error("cannot read", path, error) from error
+    except (
+        ValueError,
+        LookupError,
+        TypeError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+    ) as error:
+        raise InvalidStatement(f"{path} is not a payout statement", _ASK_AGAIN) from error
+    except (ConfigError, Rejected) as error:
+        raise InvalidStatement(
+            f"{path} does not fit this log: {error.cause}", _ASK_AGAIN
+        ) from error
+    expected = json.loads(statement.to_json())
+    if wrong := sorted(key for key in {*stated, *expected} if stated.get(key) != expected.get(key)):
+        raise InvalidStatement(f"{path} differs from the log in {wrong[0]!r:.40}", _ASK_AGAIN)
+    if statement.to_payout() in state.payouts:
+        return statement, "PAID ALREADY, says the owner"
+    if statement.since_epoch != (paid := get_paid_epoch(state)):
+        cause = f"{path} begins at epoch {statement.since_epoch}"
+        raise InvalidStatement(f"{cause}, and the run is paid up to epoch {paid}", _ASK_AGAIN)
+    if receipt and not _is_owners_receipt(receipt, statement, state):
+        raise InvalidStatement(f"the receipt in {path} is not the owner's for it", _ASK_AGAIN)
+    return statement, "PAID ALREADY, says the owner's receipt" if receipt else "not paid yet"
+
+
+def _is_owners_receipt(receipt: bytes, statement: Statement, state: State) -> bool:
+    try:
+        signed = open_envelope(receipt, state.run_id)
+    except WireError:
+        return False
+    is_order = signed.sender == state.rules.owner and isinstance(signed.message, OwnerOrder)
+    return is_order and signed.message.payout == statement.to_payout()
+
+
+def _write(path: Path, values: dict[str, Any]) -> None:
+    write_atomically(path, (json.dumps(values, indent=2) + "\n").encode())

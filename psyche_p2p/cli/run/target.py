@@ -1,0 +1,132 @@
+"""The run that `run amend` and `run payout` act on: live, or stopped in a peer's home."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from psyche_p2p.cli.network import bootstrap_option, find_run, run_option
+from psyche_p2p.cli.options import PATH, with_options
+from psyche_p2p.cli.run.control import (
+    json_option,
+    load_owner_key,
+    open_bookmarks,
+    run_home_option,
+    wait_option,
+)
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.coordinator import State
+from psyche_p2p.errors import Unavailable
+from psyche_p2p.identity import Identity
+from psyche_p2p.node.options import OWNER_KEY, RUN_FILE
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.sync.light_client import (
+    Bookmarks,
+    LightClient,
+    give_order,
+    require_begun,
+    require_owner,
+    visit,
+)
+from psyche_p2p.node.sync.orders import (
+    find_original,
+    queue_order,
+    read_local_state,
+    sign_order,
+)
+from psyche_p2p.wire import Envelope
+from psyche_p2p.wire.messages import OwnerOrder
+
+run_target_options = with_options(
+    click.argument("directory", metavar="[RUN_DIR]", type=PATH, required=False),
+    click.option(
+        "--key",
+        "key_path",
+        type=PATH,
+        metavar="FILE",
+        help="The key of the run's owner.  [default: RUN_DIR/owner.key]",
+    ),
+    bootstrap_option,
+    run_option,
+    wait_option,
+    run_home_option,
+    json_option,
+)
+
+
+class RunTarget:
+    """The run that an owner's command is about, and the way by which an order reaches it."""
+
+    def __init__(self, args: dict[str, Any]) -> None:
+        path: Path | None = args["directory"]
+        self._args = args
+        self._home = Home(args["home"].expanduser())
+        self._run_file = path / RUN_FILE if path and path.is_dir() else path
+
+    def load_key(self) -> Identity:
+        if self._args["key_path"] is None and self._run_file is not None:
+            return load_owner_key(self._run_file.with_name(OWNER_KEY))
+        if self._args["key_path"] is None:
+            raise click.UsageError("give the run's directory, or its owner's key with --key")
+        return load_owner_key(self._args["key_path"])
+
+    def find_folder(self) -> RunFolder | None:
+        """Return this home's directory of the run, unless --bootstrap names other peers."""
+        if self._args["bootstrap"]:
+            return None
+        if (run := self._name_run()) is None:
+            return self._home.newest_run()
+        known = self._home.known_runs()
+        return next((folder for folder in known if run.startswith(folder.root.name)), None)
+
+    def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> tuple[Envelope, bool]:
+        """Sign an order, and have the log decide it; queue it if the run's peer here is stopped.
+
+        Returns:
+            The signed order, and True if it is only queued.
+        """
+        key, folder, home = self.load_key(), self.find_folder(), self._home
+        if folder is None or (home.runner() is not None and folder == home.newest_run()):
+            return asyncio.run(self._gossip(key, make)), False
+        config, state = read_log_head(folder.log).config, read_local_state(folder)
+        require_owner(config, key)
+        envelope = sign_order(state, key, make(config, state))
+        queue_order(folder, envelope)
+        return envelope, True
+
+    @asynccontextmanager
+    async def visit(self, bookmarks: Bookmarks | None) -> AsyncIterator[LightClient]:
+        """Open a light client for the run; without bookmarks it verifies the log from genesis."""
+        home = self._args["home"]
+        try:
+            found = await asyncio.to_thread(
+                find_run, self._args["bootstrap"], self._name_run(), home
+            )
+        except Unavailable as error:
+            raise Unavailable(
+                f"this run has not begun in {str(home)!r}, and {error.cause}",
+                "give its peer's --home, or --bootstrap; until it begins, run.toml can be edited",
+            ) from error
+        async with visit(*found, SystemClock(), bookmarks) as client:
+            yield client
+
+    async def _gossip(
+        self, key: Identity, make: Callable[[RunConfig, State], OwnerOrder]
+    ) -> Envelope:
+        async with self.visit(open_bookmarks(self._args["home"])) as client:
+            order = make(client.config, await require_begun(client))
+            return (await give_order(client, key, order, self._args["wait_s"])).envelope
+
+    def _name_run(self) -> str | None:
+        """Return the name or id of the run, if the command line implies one."""
+        named: str | None = self._args["run"]
+        if self._run_file is None or named:
+            return named
+        return run_id(find_original(load_run_config(self._run_file), self._home)).hex()

@@ -1,0 +1,1 @@
+"""Credit that can be paid: no points for excluded updates, and payout statements."""

@@ -1,0 +1,107 @@
+"""`psyche-peer run payout`: statements are recomputed from the log, and paid only once."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.wire import Phase
+from tests.support.cli import shell
+from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
+from tests.support.coordinator.world import param_roots
+from tests.unit.cli.test_run_continue import write_taken
+
+
+@pytest.fixture
+def finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
+    """A finished run, with its statement in statement.json and its log in copy.log."""
+    monkeypatch.chdir(tmp_path)
+    run = StoppedRun.create(tmp_path, Phase.FINISHED, 6)
+    assert run.call("payout", "--amount", "100.01", "--out", "statement.json") == ExitCode.OK
+    shutil.copy(Home(run.home).locate_run(run_id(CONFIG)).log, "copy.log")
+    return run
+
+
+def verify_elsewhere(name: str = "statement.json") -> int:
+    return shell.run("run", "payout", "--verify", name, "--log", "copy.log", "--home", "none")
+
+
+def edit(change: Callable[[dict[str, Any]], object]) -> None:
+    stated = json.loads(Path("statement.json").read_text())
+    change(stated)
+    Path("statement.json").write_text(json.dumps(stated))
+
+
+def test_statement_adds_up_and_is_paid_once(
+    finished: StoppedRun, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shares = json.loads(Path("statement.json").read_text())["shares"]
+    assert sum(Decimal(share["amount"]) for share in shares) == Decimal("100.01")
+    assert verify_elsewhere() == ExitCode.OK
+    assert capsys.readouterr().out.endswith("not paid yet\n")
+    assert finished.call("payout", "--amount", 7, "--out", "second.json") == ExitCode.OK
+    assert finished.call("payout", "--paid", "statement.json") == ExitCode.OK
+    assert verify_elsewhere() == ExitCode.OK
+    assert capsys.readouterr().out.endswith("PAID ALREADY, says the owner's receipt\n")
+    assert finished.call("payout", "--paid", "statement.json") == ExitCode.REJECTED
+    assert finished.call("payout", "--paid", "second.json") == ExitCode.INVALID
+    assert finished.call("payout", "--amount", 7) == ExitCode.REJECTED
+    assert len(capsys.readouterr().err.splitlines()) == 3
+    receipt = json.loads(Path("statement.json").read_text())["receipt"]
+    shutil.copy("second.json", "statement.json")
+    edit(lambda stated: stated.update(receipt=receipt))
+    assert verify_elsewhere() == ExitCode.INVALID
+
+
+FORGERIES: dict[str, Callable[[dict[str, Any]], object]] = {
+    "differs from the log in 'shares'": lambda stated: stated["shares"][0].update(amount="99.00"),
+    "differs from the log in 'block_hash'": lambda stated: stated.update(block_hash="00"),
+    "of another run": lambda stated: stated.update(genesis="00"),
+    "does not fit this log": lambda stated: stated.update(until_epoch=9),
+    "is not a payout statement": lambda stated: stated.update(amount=[]),
+}
+
+
+@pytest.mark.parametrize("message", FORGERIES)
+def test_forged_statement_is_refused_in_one_line(
+    finished: StoppedRun, capsys: pytest.CaptureFixture[str], message: str
+) -> None:
+    edit(FORGERIES[message])
+    assert verify_elsewhere() == ExitCode.INVALID
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert finished.call("payout", "--paid", "statement.json") == ExitCode.INVALID
+    assert not list(finished.home.rglob("*.order"))
+
+
+def test_points_and_what_was_paid_survive_run_continue(
+    finished: StoppedRun, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def resume(name: str) -> list[dict[str, Any]]:
+        """Finish a run that continues this one, and return the shares of its statement."""
+        options = ("--tokens", 8 * ROUND, "--out", name, "--home", finished.home)
+        assert shell.run("run", "continue", taken, *options) == ExitCode.OK
+        config = load_run_config(tmp_path / name / "run.toml")
+        stub = {"param_root": param_roots(0)[-1].hex(), "tier_roots": ()}  # as in test geneses
+        config = config.model_copy(update={"resume": config.resume.model_copy(update=stub)})
+        again = StoppedRun.create(tmp_path / name, Phase.FINISHED, 8, config)
+        capsys.readouterr()
+        assert again.call("payout", "--amount", 1, "--json") == ExitCode.OK
+        return list(json.loads(capsys.readouterr().out)["statement"]["shares"])
+
+    taken = write_taken(tmp_path / "model", config=CONFIG, rounds=6)
+    first = json.loads(Path("statement.json").read_text())["shares"]
+    unpaid = resume("unpaid")
+    assert finished.call("payout", "--paid", "statement.json") == ExitCode.OK
+    paid = resume("paid")
+    carried = [old["points"] - new["points"] for old, new in zip(unpaid, paid, strict=True)]
+    assert carried == [share["points"] for share in first]
