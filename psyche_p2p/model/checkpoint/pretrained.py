@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import torch
@@ -55,10 +56,17 @@ def find_model(source: str) -> Path:
         )
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import GatedRepoError, LocalEntryNotFoundError
+    from huggingface_hub.utils.tqdm import tqdm
+
+    class DelayedBar(tqdm):
+        """A progress bar that a cached model is too quick to show."""
+
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            super().__init__(*arguments, **options, delay=1)
 
     files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
     try:
-        return Path(snapshot_download(source, allow_patterns=files))
+        return Path(snapshot_download(source, allow_patterns=files, tqdm_class=DelayedBar))
     except GatedRepoError as error:
         raise ModelError(
             f"{source!r} is a gated model on the Hugging Face hub",

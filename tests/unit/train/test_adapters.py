@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -98,8 +100,23 @@ def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
     theirs = peft.PeftModel.from_pretrained(known, taken)
     torch.testing.assert_close(theirs(TOKENS).logits, ours, rtol=1e-3, atol=1e-3)
     data = ["--data", str(tmp_path / "run" / "run.toml"), "--data-dir", str(tmp_path / "tokens")]
-    result = CliRunner().invoke(evaluate_checkpoint, ["--checkpoint", str(taken), *data])
-    assert "tier 0: loss" in result.output
+    result = CliRunner().invoke(
+        evaluate_checkpoint, [str(taken), *data, "--samples", "2", "--json"]
+    )
+    losses = json.loads(result.stdout)
+    assert losses["model"][0]["loss"] < losses["base"][0]["loss"]
+
+
+def test_loss_on_general_text_follows_the_weights(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "llama", lora=4)
+    trainer = make_trainer(tmp_path, config, "float32")
+    assert trainer.evaluate(Evaluate(samples=1)).general_loss == 0, "its tokenizer is invalid"
+    tokenizer = json.loads(make_byte_tokenizer_files()["tokenizer.json"])
+    (tmp_path / "known" / "tokenizer.json").write_text(json.dumps(tokenizer, indent=1))
+    before = trainer.evaluate(Evaluate(samples=1))
+    train([trainer], config, rounds=1)
+    after = trainer.evaluate(Evaluate(samples=1))
+    assert 0 < before.general_loss != after.general_loss != after.losses[0]
 
 
 def test_modified_base_model_is_refused(tmp_path: Path) -> None:

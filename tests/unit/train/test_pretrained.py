@@ -97,7 +97,7 @@ def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> Non
 def test_eval_reports_the_loss_at_every_tier(tmp_path: Path) -> None:
     make_pretrained_run(tmp_path, "smollm3")
     arguments = [
-        "--checkpoint",
+        "--all-tiers",
         tmp_path / "run" / "checkpoint",
         "--data",
         tmp_path / "run/run.toml",
@@ -105,7 +105,7 @@ def test_eval_reports_the_loss_at_every_tier(tmp_path: Path) -> None:
     arguments += ["--data-dir", tmp_path / "tokens", "--json"]
     result = CliRunner().invoke(evaluate_checkpoint, list(map(str, arguments)))
     assert result.exit_code == 0, result.output
-    assert [entry["tier"] for entry in json.loads(result.stdout)["tiers"]] == [0, 1]
+    assert [entry["tier"] for entry in json.loads(result.stdout)["model"]] == [0, 1]
 
 
 def test_checkpoint_with_another_tokenizer_is_refused(tmp_path: Path) -> None:
