@@ -14,6 +14,7 @@ from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import get_logger, is_json
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
+from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
@@ -75,6 +76,8 @@ def _describe(
     if not is_founder:
         return
     more = f"--tokens {2 * max(trained.tokens, history.run.total_tokens if history.run else 0)}"
+    if (home := trained.home.parents[1]) != DEFAULT_HOME.expanduser():
+        more += f" --home {_quote(home)}"
     if trained.is_finished:
         source = _quote(written.get(ADAPTER_FOLDER) or model or trained.newest)
         again = _quote(Path(f"{out}-longer"))
