@@ -49,7 +49,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     with_eos_token,
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
-from psyche_p2p.node.options import CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
+from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
 from psyche_p2p.runs.defaults import (
     RunSpec,
     choose_chat_length,
@@ -58,7 +58,7 @@ from psyche_p2p.runs.defaults import (
 )
 from psyche_p2p.runs.folder import (
     add_owner,
-    link_base,
+    link_beside,
     make_run_folder,
     pin_initial_weights,
     require_free_name,
@@ -238,7 +238,7 @@ def _write_run(
     config = add_owner(config, out)
     run_file = write_run_file(out, config)
     if lora_base is not None:
-        link_base(out, lora_base.folder)
+        link_beside(out, BASE_FOLDER, lora_base.folder)
     return CreatedRun(config, run_file, root, manifest.digest, draft.summary)
 
 

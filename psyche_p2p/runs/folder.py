@@ -10,7 +10,7 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.node.options import BASE_FOLDER, OWNER_KEY, RUN_FILE
+from psyche_p2p.node.options import OWNER_KEY, RUN_FILE
 
 _PREFACE = """\
 # The values of this run that differ from the defaults; `psyche-peer run show FILE` lists all.
@@ -40,12 +40,12 @@ def write_run_file(folder: Path, config: RunConfig) -> Path:
     return path
 
 
-def link_base(folder: Path, model: Path) -> None:
-    """Link the LoRA base model beside the run file, where `start` finds and shares it."""
+def link_beside(folder: Path, name: str, source: Path) -> None:
+    """Link a model, dataset or key beside the run file, where `start` finds it by this name."""
     try:
-        (folder / BASE_FOLDER).symlink_to(model.resolve())
+        (folder / name).symlink_to(source.resolve())
     except OSError as error:
-        raise storage_error("cannot create", folder / BASE_FOLDER, error) from error
+        raise storage_error("cannot create", folder / name, error) from error
 
 
 def add_owner(config: RunConfig, folder: Path) -> RunConfig:

@@ -18,9 +18,18 @@ from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.node.options import (
+    ADAPTER_FOLDER,
+    BASE_FOLDER,
+    CHECKPOINT_FOLDER,
+    MODEL_FOLDER,
+    OWNER_KEY,
+    RUN_FILE,
+    TOKENS_FOLDER,
+)
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.sync.orders import read_local_state
-from psyche_p2p.runs.folder import make_run_folder, write_run_file
+from psyche_p2p.runs.folder import link_beside, make_run_folder, write_run_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +42,8 @@ class ResumedRun:
     """The earlier run, and the block and round of the checkpoint."""
     has_log: bool
     """True if the earlier run's log was found: members, points and amendments carry over."""
+    is_linked: bool
+    """True if the checkpoint is a run directory's result, whose files the new one links to."""
 
 
 def resume_from_checkpoint(
@@ -67,7 +78,14 @@ def resume_from_checkpoint(
     state, carried = _replay_earlier_run(checkpoint, origin, home)
     config = _make_config(origin, state, carried, total_tokens, name)
     make_run_folder(out)
-    return ResumedRun(config, write_run_file(out, config), origin, has_log=state is not None)
+    earlier = checkpoint.absolute().parent
+    is_linked = checkpoint.name in (MODEL_FOLDER, ADAPTER_FOLDER) and (earlier / RUN_FILE).exists()
+    if is_linked:
+        link_beside(out, CHECKPOINT_FOLDER, checkpoint)
+        for part in (TOKENS_FOLDER, BASE_FOLDER, OWNER_KEY):
+            if (earlier / part).exists():
+                link_beside(out, part, earlier / part)
+    return ResumedRun(config, write_run_file(out, config), origin, state is not None, is_linked)
 
 
 def _require_origin(checkpoint: Checkpoint) -> CheckpointOrigin:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import MembersConfig, run_id
 from psyche_p2p.model.checkpoint.peft import read_base_name
+from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.resume import resume_from_checkpoint
 
 
@@ -67,6 +69,9 @@ def continue_run(
     )
     for line in _describe_members(origin.config.members, config.members, has_log=run.has_log):
         click.echo(line)
+    if run.is_linked and (config.data.provider != "tokens" or (out / TOKENS_FOLDER).exists()):
+        click.echo(f"begin it with: psyche-peer start {shlex.quote(str(out))}")
+        return
     flags = f" --base {read_base_name(folder)}" if config.model.lora.rank else ""
     flags += " --data-dir TOKENS" if config.data.provider == "tokens" else ""
     if config.data.serve_to_peers:

@@ -62,7 +62,7 @@ def find_model(source: str) -> Path:
         """A progress bar that a cached model is too quick to show."""
 
         def __init__(self, *arguments: Any, **options: Any) -> None:
-            super().__init__(*arguments, **options, delay=1)
+            super().__init__(*arguments, **options, delay=1)  # type: ignore[no-untyped-call]
 
     files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
     try:

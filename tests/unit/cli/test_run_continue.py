@@ -88,6 +88,18 @@ def test_run_continues_at_the_checkpoints_round_and_sample(
     )
 
 
+def test_result_of_a_run_directory_continues_with_a_plain_start(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    taken, again = write_taken(tmp_path / "model"), tmp_path / "again"
+    for name in ("run.toml", "owner.key", "tokens"):
+        (tmp_path / name).touch()
+    assert run(taken, "--out", again) == ExitCode.OK
+    assert capsys.readouterr().out.endswith(f"psyche-peer start {again}\n")
+    links = {path.name: path.resolve().name for path in again.iterdir() if path.is_symlink()}
+    assert links == {"checkpoint": "model", "owner.key": "owner.key", "tokens": "tokens"}
+
+
 @pytest.mark.parametrize("key", ["allowlist", "denylist"])
 def test_bans_and_invitations_carry_over(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str

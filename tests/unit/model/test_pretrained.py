@@ -297,9 +297,14 @@ def test_cached_model_is_used_if_the_hub_lacks_the_newest_files(
         web.close()
 
 
-@pytest.mark.parametrize("name", ["someone/a-model", "not a name"])
-def test_missing_model_gives_a_one_line_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [("someone/a-model", "the hub download failed"), ("not a name", "neither a local directory")],
+)
+def test_missing_model_gives_a_one_line_error(
+    name: str, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(ModelError, match="is not a local directory, and the hub") as caught:
+    with pytest.raises(ModelError, match=cause) as caught:
         find_model(name)
     assert "\n" not in str(caught.value)
