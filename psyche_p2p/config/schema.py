@@ -222,6 +222,8 @@ class CommitteeConfig(Section):
     """The fraction of optimizer windows that another trainer re-executes to detect forged updates.
     That takes as long as training them, and twice as long for work in bf16.
     """
+    rollback_rounds: Annotated[int, Field(ge=0, le=4096)] = 256
+    """How far a rollback can reach back. Every peer keeps all updates of so many rounds."""
 
 
 class PretrainedConfig(Section):

@@ -82,8 +82,12 @@ def _lengthen(usual_round_ms: int) -> int:
 
 
 def open_rounds(state: State, stretch: int) -> State:
-    """Open rounds of this stretch until the pipeline is full or the whole budget is in flight."""
-    while len(state.open_rounds) <= state.rules.pipeline_depth and count_unassigned(state):
+    """Open rounds of this stretch until the pipeline is full or the whole budget is in flight.
+
+    A rollback advances with the rounds, so it gets more of them, on spare samples.
+    """
+    depth = state.rules.pipeline_depth
+    while len(state.open_rounds) <= depth and (count_unassigned(state) or state.rollbacks):
         if stretch > state.stretch:  # otherwise slow trainers would miss the first larger rounds
             state = replace(state, usual_round_ms=_lengthen(state.usual_round_ms))
         state = _open_round(state, stretch)
@@ -118,6 +122,8 @@ def _schedule_round(state: State, slots: Sequence[Slot]) -> int:
     """Return the learning rate bits of the next round, which has these slots."""
     start = count_committed(state)
     samples = range(start, start + count_budgeted(slots))
+    if not samples:  # it only carries a rollback
+        return 0
     return compute_learning_rate_bits(
         state.rules, samples, state.next_round, state.cold_since_round
     )

@@ -24,6 +24,7 @@ from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_me
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_account, require_rising
+from psyche_p2p.coordinator.state.rollbacks import mark_audited, order_rollback
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
@@ -334,13 +335,14 @@ def _pass(state: State, audit: Audit, rounds: int) -> State:
         has_passed_probation=account.has_passed_probation or audit.is_trial,
         proven_permille=max(account.proven_permille, audit.share_permille),
     )
-    return replace(state, accounts=state.accounts.updated({audit.peer: passed}))
+    state = replace(state, accounts=state.accounts.updated({audit.peer: passed}))
+    return mark_audited(state, audit.peer, audit.first_round + rounds)
 
 
 def convict(state: State, peer: PeerId) -> State:
     """Record a failed audit in the principal's account: a new delegate is no fresh start.
 
-    Hardware may fail once, so only the second conviction ejects.
+    Hardware may fail once, so only the second conviction ejects. Both roll its work back.
     """
     account = require_account(state, state.principal_of(peer))
     others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
@@ -348,7 +350,8 @@ def convict(state: State, peer: PeerId) -> State:
     if account.failed_round is not None:
         return eject(state, peer)
     failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
-    return _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
+    state = _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
+    return order_rollback(state, list_keys(state, account.peer))
 
 
 def _demote(state: State, peer: PeerId) -> State:

@@ -27,6 +27,7 @@ AnyCommand: TypeAlias = (
     | wire.CloseRound
     | wire.Exclude
     | wire.CloseEpoch
+    | wire.ConfirmRollback
     | wire.EjectForVotes
     | wire.EjectForCommitments
     | wire.JuryVerdict
@@ -44,6 +45,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.CLOSE_ROUND: wire.CloseRound,
     CommandKind.EXCLUDE: wire.Exclude,
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
+    CommandKind.CONFIRM_ROLLBACK: wire.ConfirmRollback,
     CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
     CommandKind.JURY_VERDICT: wire.JuryVerdict,

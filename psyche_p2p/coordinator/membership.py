@@ -23,6 +23,7 @@ from psyche_p2p.coordinator.state.require import (
     require_other_voter,
     require_phase,
 )
+from psyche_p2p.coordinator.state.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.rules import (
     JOIN_LIFE_MS,
     Rules,
@@ -155,7 +156,7 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
 
 
 def eject(state: State, peer: PeerId) -> State:
-    """Ban a convicted peer permanently, and forfeit its unvested points.
+    """Ban a convicted peer permanently, forfeit its unvested points, and roll its work back.
 
     A member answers for its delegates, or it could misbehave with one key after another. Unknown
     keys are not banned: their statements count for nothing, and their bans would fill the ledger.
@@ -164,7 +165,8 @@ def eject(state: State, peer: PeerId) -> State:
     if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
     require_other_voter(state, peer)
-    return _ban_keys(state, list_keys(state, state.principal_of(peer)))
+    keys = list_keys(state, state.principal_of(peer))
+    return order_rollback(_ban_keys(state, keys), keys)
 
 
 def ban(state: State, peer: PeerId) -> State:
@@ -296,7 +298,7 @@ def prune_accounts(state: State) -> State:
 
 
 def _has_history(account: Account) -> bool:
-    has_worked = account.earned_points
+    has_worked = account.earned_points or account.worked_round
     is_known = account.is_banned or account.is_invited or account.false_accusations
     is_related = account.principal is not None or account.delegate_count
     return bool(has_worked or is_known or is_related or account.failed_round is not None)

@@ -18,6 +18,7 @@ from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import MAX_CLOSED_ROUNDS, list_expected
 from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rollbacks import is_next_step, make_confirmations
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
 from psyche_p2p.errors import Rejected
@@ -33,6 +34,7 @@ from psyche_p2p.wire.messages import (
     Recount,
     Refusal,
     Revocation,
+    RollbackStep,
     Verdict,
     WarmupDone,
     Withdraw,
@@ -80,6 +82,7 @@ class Statements:
     attestations: tuple[Signed, ...] = ()
     recounts: tuple[Signed, ...] = ()
     exclusions: tuple[Signed, ...] = ()
+    rollback_steps: tuple[Signed, ...] = ()
     refusals: tuple[Signed, ...] = ()
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
@@ -126,6 +129,7 @@ class Mempool:
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._recounts: dict[PeerId, Signed] = {}
         self._exclusions: dict[tuple[PeerId, RoundIndex], Signed] = {}
+        self._steps: dict[PeerId, Signed] = {}
         self._refusals: dict[PeerId, dict[Refusal, Signed]] = {}
         self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
         """Keyed by judge and audit: each judge has one verdict."""
@@ -156,7 +160,8 @@ class Mempool:
         """True if a statement should get a block without waiting for a round to close."""
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
         excluded = make_exclusions(self._state, self._exclusions.values())
-        return bool(is_any) or self._is_settled or any(excluded)
+        confirmed = make_confirmations(self._state, self._steps.values())
+        return bool(is_any or confirmed) or self._is_settled or any(excluded)
 
     @property
     def has_joins(self) -> bool:
@@ -175,6 +180,7 @@ class Mempool:
             attestations=tuple(self._attestations.values()),
             recounts=tuple(self._recounts.values()),
             exclusions=tuple(self._exclusions.values()),
+            rollback_steps=tuple(self._steps.values()),
             refusals=tuple(
                 signed for stored in self._refusals.values() for signed in stored.values()
             ),
@@ -194,6 +200,18 @@ class Mempool:
                 return self._take_refusal(envelope, message)
             case Verdict():
                 return self._take_verdict(envelope, message)
+            case Exclusion():
+                return self._take_exclusion(as_signed(envelope))
+            case RollbackStep():
+                return self._take_step(envelope, message)
+            case Revocation():
+                return self._take_revocation(as_signed(envelope))
+            case _:
+                return self._take_replacing(envelope)
+
+    def _take_replacing(self, envelope: Envelope) -> bool:
+        """Store a statement of a kind of which only a sender's latest counts."""
+        match envelope.message:
             case Join():
                 return self._may_join(envelope) and self._take_latest(self._joins, envelope)
             case WarmupDone():
@@ -202,12 +220,8 @@ class Mempool:
                 return self._may_leave(envelope) and self._take_latest(self._withdrawals, envelope)
             case Recount():
                 return self._may_recount(envelope) and self._take_latest(self._recounts, envelope)
-            case Exclusion():
-                return self._take_exclusion(as_signed(envelope))
             case OwnerOrder():
                 return self._may_order(envelope) and self._take_latest(self._orders, envelope)
-            case Revocation():
-                return self._take_revocation(as_signed(envelope))
             case _:
                 return False
 
@@ -285,6 +299,7 @@ class Mempool:
         self._warm = {k: v for k, v in self._warm.items() if v.message.epoch >= state.epoch}
         self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
         self._exclusions = {k: v for k, v in self._exclusions.items() if self._may_exclude(*k)}
+        self._steps = {k: v for k, v in self._steps.items() if is_next_step(state, v.message)}
         self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
         self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
         self._refusals = {
@@ -391,8 +406,19 @@ class Mempool:
 
     def _may_recount(self, envelope: Envelope) -> bool:
         """Return True for a voter's recount of this epoch."""
-        voters = self._state.rules.authorities or [voter.peer for voter in self._state.voters]
-        return envelope.sender in voters and bool(envelope.message.epoch == self._state.epoch)
+        return self._is_voter(envelope.sender) and envelope.message.epoch == self._state.epoch
+
+    def _is_voter(self, peer: PeerId) -> bool:
+        return peer in (self._state.rules.authorities or [v.peer for v in self._state.voters])
+
+    def _take_step(self, envelope: Envelope, step: RollbackStep) -> bool:
+        """Keep the statement in which a voter holds the most rounds of a rollback's next step."""
+        known = self._steps.get(envelope.sender)
+        is_new = known is None or len(step.held) > len(known.message.held)
+        if not is_new or not self._is_voter(envelope.sender) or not is_next_step(self._state, step):
+            return False
+        self._steps[envelope.sender] = as_signed(envelope)
+        return True
 
     def _take_exclusion(self, signed: Signed) -> bool:
         key = signed.sender, signed.message.round

@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.coordinator.credit.payouts import mark_paid
-from psyche_p2p.coordinator.membership import ban, invite, with_applicants
+from psyche_p2p.coordinator.membership import ban, invite, list_keys, with_applicants
 from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
+from psyche_p2p.coordinator.state.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.wire.commands import OwnerCommand
@@ -38,6 +39,10 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return _resume(state)
         case OwnerAction.BAN, str(peer):
             return ban(state, peer)
+        case OwnerAction.BAN_AND_ROLL_BACK, str(peer):
+            account = state.find_account(peer)
+            banned = state if account is not None and account.is_banned else ban(state, peer)
+            return order_rollback(banned, list_keys(state, peer))
         case OwnerAction.INVITE, str(peer):
             return invite(state, peer)
         case OwnerAction.AMEND, None if order.amendment:

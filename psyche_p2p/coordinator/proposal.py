@@ -35,6 +35,7 @@ from psyche_p2p.coordinator.rounds import (
     require_closable,
 )
 from psyche_p2p.coordinator.state.replicated import State, state_root
+from psyche_p2p.coordinator.state.rollbacks import make_confirmations
 from psyche_p2p.coordinator.state.rules import (
     MAX_CONTRIBUTIONS,
     MAX_TRANSFER_PERCENT,
@@ -187,6 +188,7 @@ def _signatures(
 
 def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
     """Yield the commands that get a block at once: proofs, juries, orders and withdrawals."""
+    yield from make_confirmations(state, statements.rollback_steps)
     yield from statements.evidence
     yield from make_judgements(state, statements.verdicts)
     orders = [order for order in statements.orders if order.sender == state.rules.owner]

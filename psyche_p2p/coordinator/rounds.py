@@ -43,6 +43,7 @@ from psyche_p2p.coordinator.state.require import (
     require_phase,
     require_rising,
 )
+from psyche_p2p.coordinator.state.rollbacks import settle_rollbacks
 from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
@@ -71,7 +72,8 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
     opened, result = require_closable(state, command, verify)
     credited = _credit(state, opened, result)
     present = _drop_missing(_note_presence(credited, opened, result))
-    settled = draw_audits(_settle(_eject_equivocators(present, result), opened, result))
+    closed = settle_rollbacks(_settle(present, opened, result))
+    settled = draw_audits(_eject_equivocators(closed, result))
     continued = _continue(settled, choose_stretch(state, result.transfer_percent))
     return draw_trials(continued)
 

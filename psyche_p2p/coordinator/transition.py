@@ -33,6 +33,7 @@ from psyche_p2p.coordinator.misconduct import (
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.rounds import apply_close_round
 from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
+from psyche_p2p.coordinator.state.rollbacks import apply_confirm_rollback
 from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import SEED_CONTEXT
@@ -55,6 +56,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.CloseRound: apply_close_round,
     wire.Exclude: apply_exclude,
     wire.CloseEpoch: apply_close_epoch,
+    wire.ConfirmRollback: apply_confirm_rollback,
     wire.EjectForVotes: apply_eject_for_votes,
     wire.EjectForCommitments: apply_eject_for_commitments,
     wire.JuryVerdict: apply_jury_verdict,

@@ -17,7 +17,8 @@ from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment
-from psyche_p2p.wire.records import Audit, OpenRound, Slot
+from psyche_p2p.wire.messages import RollbackStep
+from psyche_p2p.wire.records import Audit, ClosedRound, OpenRound, Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,16 @@ class FetchTargets:
     signed: Signed
     is_needed: bool
     """True if one of our batches waits for them; otherwise they are only validated."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchPastRounds:
+    """Fetch the accepted updates that a step of a rollback needs: `PastRoundsFetched`."""
+
+    step: RollbackStep
+    rounds: tuple[ClosedRound, ...]
+    head_round: RoundIndex
+    """They are kept as long as the updates of this round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +203,7 @@ Effect: TypeAlias = (
     | AppendBlock
     | FetchUpdate
     | FetchTargets
+    | FetchPastRounds
     | ForgetRounds
     | Train
     | MakeTargets

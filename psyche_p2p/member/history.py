@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields
+from itertools import islice
 from typing import Any
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.rollbacks import find_audited_round, find_oldest_needed
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
@@ -29,10 +31,37 @@ class AgreedRoots:
     """The sample after the last one that these parameters have been trained on."""
     tokens: int
     """The tokens of the budget that these parameters have been trained on."""
+    audited_round: RoundIndex
+    """All work before this round precedes a clean audit of its trainer, or was rolled back."""
     certified: int
     """The number of roots, smallest model first, that more than f voters signed."""
     accounts: Ledger
     """The points that peers had earned by that block."""
+
+
+@dataclass(frozen=True, slots=True)
+class RevertedUpdate:
+    """A trainer's update in a past round, which leaves the weights."""
+
+    trainer: PeerId
+    closed: ClosedRound
+    later_rate_bits: tuple[int, ...]
+    """The learning rates of the rounds whose weight decay has shrunk it since."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RevertingRound(ClosedRound):
+    """A closed round with what its rollback steps refer to, so that it outlives pruning."""
+
+    reverted: tuple[RevertedUpdate, ...] = ()
+
+
+def list_reverted(closed: ClosedRound) -> tuple[RevertedUpdate, ...]:
+    """Return the past updates that leave the weights with a round of a `RoundHistory`."""
+    if not closed.rollback_steps:
+        return ()
+    assert isinstance(closed, _RevertingRound), "only the history knows the past rounds"
+    return closed.reverted
 
 
 class RoundHistory:
@@ -41,9 +70,11 @@ class RoundHistory:
     def __init__(self) -> None:
         self._rounds: dict[RoundIndex, ClosedRound] = {}
         self._agreed: dict[RoundIndex, AgreedRoots] = {}
-        self._progress: dict[RoundIndex, tuple[int, int]] = {}
-        """`first_sample` and `tokens` of `AgreedRoots`, by number of closed rounds."""
+        self._progress: dict[RoundIndex, tuple[int, int, RoundIndex]] = {}
+        """`first_sample`, `tokens` and `audited_round` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
+        self._unreverted: tuple[int, ...] = ()
+        """The first round that a rollback had to leave in the weights, if any."""
         self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
@@ -64,9 +95,9 @@ class RoundHistory:
             state.closed_count,
             state.rules.reset_interval_rounds,
         )
-        if state.closed_rounds:
-            closed = state.closed_rounds[-1]
-            self._rounds[closed.round] = closed
+        for closed in state.closed_rounds[-1:]:
+            if closed.round not in self._rounds:
+                self._add(closed)
         self._note_progress(state)
         if not self._agreed:
             self.start_round = state.param_round
@@ -137,9 +168,34 @@ class RoundHistory:
         """Return True if all trainers reset their optimizer state at this round."""
         return index % self._reset_interval_rounds == 0 or self.is_new_epoch(index)
 
-    def forget_before(self, first: RoundIndex) -> None:
-        """Prune the rounds before `first`, which will not be applied again."""
+    def list_worked(self, trainer: PeerId, indices: Iterable[int]) -> tuple[ClosedRound, ...]:
+        """Return those of these rounds that accepted an update of the trainer."""
+        rounds = (self._rounds[RoundIndex(index)] for index in indices)
+        return tuple(
+            closed for closed in rounds if any(blob.trainer == trainer for blob in closed.accepted)
+        )
+
+    def forget_before(self, first: RoundIndex) -> RoundIndex:
+        """Prune the rounds before `first` that no rollback can need; return the first one kept."""
+        if self._previous is not None:
+            first = min(first, find_oldest_needed(self._previous))
         self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
+        return first
+
+    def _add(self, closed: ClosedRound) -> None:
+        self._rounds[closed.round] = closed
+        if not closed.rollback_steps:
+            return
+        reverted = []
+        for step in closed.rollback_steps:
+            lost = (i for i in range(step.first_round, step.end_round) if i not in step.held)
+            self._unreverted = tuple(sorted((*self._unreverted, *islice(lost, 1)))[:1])
+            for past in self.list_worked(step.peer, step.held):
+                since = (self._rounds[RoundIndex(i + 1)] for i in range(past.round, closed.round))
+                rates = tuple(later.learning_rate_bits for later in since if later.accepted)
+                reverted.append(RevertedUpdate(step.peer, past, rates))
+        values = {field.name: getattr(closed, field.name) for field in fields(closed)}
+        self._rounds[closed.round] = _RevertingRound(**values, reverted=tuple(reverted))
 
     def _note_names(self, state: State) -> None:
         for member in state.members:
@@ -149,9 +205,10 @@ class RoundHistory:
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
-        earlier, _ = next(reversed(self._progress.values()), (state.rules.first_sample, 0))
+        earlier, *_ = next(reversed(self._progress.values()), (state.rules.first_sample,))
         ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
-        self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens
+        audited = RoundIndex(min([find_audited_round(state), *self._unreverted]))
+        self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens, audited
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
         _keep_last(self._progress)
         _keep_last(self._epochs)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
+from psyche_p2p.wire.messages import RollbackStep
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -83,6 +84,14 @@ class WorkRepeated:
 
 
 @dataclass(frozen=True, slots=True)
+class PastRoundsFetched:
+    """The updates that a step of a rollback needs are here, but for those of `missing` rounds."""
+
+    step: RollbackStep
+    missing: frozenset[RoundIndex]
+
+
+@dataclass(frozen=True, slots=True)
 class ParametersChanged:
     """The number of rounds applied to the local weights, and their roots after recent rounds.
 
@@ -145,6 +154,7 @@ Input: TypeAlias = (
     | BlobHeld
     | BlobRefused
     | BlobMissing
+    | PastRoundsFetched
     | UpdateTrained
     | TargetsMade
     | WorkRepeated

@@ -55,6 +55,7 @@ from psyche_p2p.member.inputs import (
     MessageReceived,
     ParametersChanged,
     ParametersRecounted,
+    PastRoundsFetched,
     Speed,
     TargetsMade,
     TimerFired,
@@ -64,6 +65,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
+from psyche_p2p.member.rollbacks import RollbackDuties
 from psyche_p2p.member.rounds import Rounds
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
@@ -148,6 +150,7 @@ class Member:
             actions,
         )
         self._audits = AuditDuties(self._me, self.mempool, actions)
+        self._rollbacks = RollbackDuties(self._me, history, actions)
         self._membership = Membership(self._me, join, config.clock_offset_ms, self._own, actions)
         self._voting = Voting(self._me, self._run, core, self.mempool, actions)
 
@@ -219,7 +222,7 @@ class Member:
             case TimerFired():
                 self._actions.fire()
                 self._follow(self._voting.on_time())
-            case BlobHeld() | BlobRefused() | BlobMissing():
+            case BlobHeld() | BlobRefused() | BlobMissing() | PastRoundsFetched():
                 self._on_blob(event)
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
@@ -257,7 +260,7 @@ class Member:
             self._audits.on_state(self.state)
         return True
 
-    def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
+    def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing | PastRoundsFetched) -> None:
         match event:
             case BlobHeld():
                 self._rounds.on_held(event)
@@ -265,6 +268,8 @@ class Member:
                 self._rounds.on_refused(event)
             case BlobMissing():
                 self._rounds.on_missing(event)
+            case PastRoundsFetched():
+                self._rollbacks.on_fetched(self.state, event)
 
     def _on_trainer(
         self, event: ParametersChanged | ParametersRecounted | UpdatesExcluded | Speed
@@ -342,6 +347,7 @@ class Member:
     def _update_duties(self) -> None:
         state = self.state
         self._rounds.on_state(state)
+        self._rollbacks.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)
         progress = (state.phase, state.epoch, state.closed_count)

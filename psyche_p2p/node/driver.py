@@ -18,6 +18,7 @@ from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,
     Effect,
+    FetchPastRounds,
     FetchTargets,
     FetchUpdate,
     ForgetRounds,
@@ -178,6 +179,8 @@ class Driver:
                 self._append(effect)
             case FetchUpdate() | FetchTargets():
                 self._services.contributions.start_check(effect)
+            case FetchPastRounds():
+                self._tree.start("past-rounds", self._services.contributions.fetch_past(effect))
             case ForgetRounds():
                 self._services.contributions.forget_rounds(effect)
             case AskForBlocks(peer):

@@ -74,7 +74,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         ModelError: The run needs a base model, and there is no source for it.
     """
     model, data = config.model, config.data
-    store_bytes = options.store_bytes or choose_store_bytes(model)
+    store_bytes = options.store_bytes or choose_store_bytes(config)
     if options.tier is None:
         return Footprint(store_bytes, HostPolicy((), ()))
     _require_pinned(config)

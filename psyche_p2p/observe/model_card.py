@@ -38,7 +38,7 @@ def describe_model(config: RunConfig, history: RoundHistory, param_round: RoundI
         f"Data: {_name_data(config)} (manifest `{config.data.manifest}`).",
         "",
     ]
-    return "\n".join([*lines, *(() if agreed is None else _contributors(config, agreed, history))])
+    return "\n".join([*lines, *(() if agreed is None else _describe_work(config, agreed, history))])
 
 
 def as_merged(readme: str) -> str:
@@ -63,6 +63,18 @@ def _name_data(config: RunConfig) -> str:
         return "the source of Python's standard library"
     parts = [_escape_markdown(part.name) for part in config.data.parts]
     return ", ".join(parts) or "what the run's first peer prepared"
+
+
+def _describe_work(config: RunConfig, agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:
+    if agreed.audited_round > history.start_round:
+        yield (
+            f"Work is audited up to round {agreed.audited_round:,}: each trainer has passed a "
+            "sampled audit since, or its updates were rolled back. Later rounds are unaudited."
+        )
+    else:
+        yield "No round is audited yet for all of its trainers."
+    yield ""
+    yield from _contributors(config, agreed, history)
 
 
 def _contributors(config: RunConfig, agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:

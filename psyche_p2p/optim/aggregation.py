@@ -146,6 +146,7 @@ class SignAggregator:
         fault_bound: int = 0,
         missing_samples: int = 0,
         local_steps: int = 1,
+        only: Contribution[SignSource] | None = None,
     ) -> Aggregate:
         """Filter and sum a round's updates, in one pass if none is excluded and the sums fit.
 
@@ -153,9 +154,10 @@ class SignAggregator:
             fault_bound: The round's f: that many members can exclude no update by themselves.
             missing_samples: The samples of the round's trusted slots that have no update.
             local_steps: The round's H; an update of fewer samples took one step for each.
+            only: Sum this update alone, with the filters, rows and scales of the whole round.
         """
         evidence = _Evidence(contributions, self._layouts, self._tier, observer, local_steps)
-        weighting, kept = _Weighting(contributions, missing_samples), []
+        weighting, kept = _Weighting(contributions, missing_samples, only), []
         has_room = self.layout.size * weighting.dtype.itemsize <= MAX_CACHED_SUMS
         for stripe, signs_pn in self._read(contributions):
             evidence.observe(stripe, signs_pn)
@@ -163,7 +165,7 @@ class SignAggregator:
                 kept.append((stripe, weighting.sum_stripe(stripe, signs_pn, self._tier)))
         included = _cap_untrusted(contributions, evidence.find_included(fault_bound))
         chosen = list(compress(contributions, included))
-        weighting = _Weighting(chosen, missing_samples)
+        weighting = _Weighting(chosen, missing_samples, only)
         recomputed = (
             (stripe, weighting.sum_stripe(stripe, signs_pn, self._tier))
             for stripe, signs_pn in self._read(chosen)
@@ -199,8 +201,14 @@ class SignAggregator:
 class _Weighting:
     """The weights of some updates: their exact weighted sum, and its normalization."""
 
-    def __init__(self, updates: Sequence[Contribution[SignSource]], missing_samples: int) -> None:
+    def __init__(
+        self,
+        updates: Sequence[Contribution[SignSource]],
+        missing_samples: int,
+        only: Contribution[SignSource] | None,
+    ) -> None:
         self._updates = updates
+        self._summed = [only is None or update is only for update in updates]
         self._trusted = _group_by_member(updates)
         self._samples = sum(update.weight for update in updates)
         self._assigned = self._samples + missing_samples
@@ -213,7 +221,7 @@ class _Weighting:
         """Return the weighted sum of a stripe's signs on the parameters of `tier`."""
         layout = stripe.largest
         sums_n = np.zeros(layout.size, self.dtype)
-        for weight, signs_n in zip(self._weights, signs_pn, strict=True):
+        for weight, signs_n in compress(zip(self._weights, signs_pn, strict=True), self._summed):
             sums_n += signs_n if weight == 1 else np.multiply(signs_n, weight, dtype=self.dtype)
         if len(self._trusted) >= MIN_CONTRIBUTORS:
             for name in layout.shapes.keys() & TOKEN_TENSORS:

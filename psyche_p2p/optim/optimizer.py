@@ -260,9 +260,8 @@ class SignMuon:
             self.reputation.on_round(
                 round_index, observation.gains, observation.drifts, trusted, signs_a_rate
             )
-        decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
-        if decay and contributions:
-            self._masters.mul_(float(np.float32(1) - decay))
+        if self._config.weight_decay and contributions:
+            self._masters.mul_(self._compute_decay(learning_rate))
         self._aggregator.apply(
             self._masters, aggregate, self._compute_step_size(learning_rate, stretch)
         )
@@ -284,7 +283,36 @@ class SignMuon:
             self._masters, aggregate, -self._compute_step_size(learning_rate, stretch)
         )
         if contributions:
-            self._masters.div_(1 - learning_rate * self._config.weight_decay)
+            self._masters.div_(self._compute_decay(learning_rate))
+
+    @torch.no_grad()
+    def add_share(
+        self,
+        place: int,
+        later_rates: Sequence[float],
+        contributions: Sequence[Contribution[SignSource]],
+        learning_rate: float,
+        stretch: int,
+        fault_bound: int,
+        missing_samples: int,
+        *,
+        sign: int,
+    ) -> None:
+        """Add `sign` times what the update at `place` of a past round still moves the masters.
+
+        That is its term of the round's sum, after the weight decay at `later_rates`. Outer momentum
+        needs no correction, since a trainer's residual holds only its own steps.
+        """
+        aggregate = self._aggregator.aggregate(
+            contributions,
+            fault_bound=fault_bound,
+            missing_samples=missing_samples,
+            local_steps=self._config.local_steps * stretch,
+            only=contributions[place],
+        )
+        left = math.prod(map(self._compute_decay, later_rates))
+        step_size = self._compute_step_size(learning_rate, stretch)
+        self._aggregator.apply(self._masters, aggregate, sign * left * step_size)
 
     def state_dict(self) -> OptimizerState:
         """Return a copy of the state for `load_state_dict`."""
@@ -335,6 +363,11 @@ class SignMuon:
         """The residual that gives a sign; signs that move nothing are not worth their bytes."""
         step_size = self._compute_step_size(self._learning_rate, self._stretch)
         return step_size / 2 / self._compute_share(self._stretch) or math.inf
+
+    def _compute_decay(self, learning_rate: float) -> float:
+        """Return the factor by which a round's weight decay shrinks the masters."""
+        decay = np.float32(learning_rate) * np.float32(self._config.weight_decay)
+        return float(np.float32(1) - decay)
 
     def _compute_share(self, stretch: int) -> float:
         """Return 1 - mu: the fraction of the residual that a round publishes."""

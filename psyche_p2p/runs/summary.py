@@ -130,7 +130,7 @@ def _show_gb(size_bytes: int) -> str:
 def _describe_disk(config: RunConfig) -> str:
     checkpoints_gb = 4 * config.checkpoint.keep * count_parameters(config.model) / 1e9
     return (
-        f"up to {round_off(choose_store_bytes(config.model) / 1e9)} GB of updates and weights "
+        f"up to {round_off(choose_store_bytes(config) / 1e9)} GB of updates and weights "
         f"(--store-gb), and {round_off(checkpoints_gb)} GB of checkpoints"
     )
 

@@ -10,6 +10,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -29,7 +30,7 @@ from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Tier
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.inference import evaluate
@@ -393,21 +394,40 @@ class Trainer:
 
 
 def apply_round(state: TrainingState, settled: Apply) -> tuple[bool, ...]:
-    """Apply a closed round to the master weights, and return which updates were included."""
-    return state.optimizer.apply(
-        settled.round,
-        _open_contributions(state.store, settled),
-        learning_rate_from_bits(settled.learning_rate_bits),
-        settled.stretch,
-        settled.fault_bound,
-        settled.missing_samples,
-    )
+    """Apply a closed round and its rollback to the masters; return which updates were included."""
+    reverts = _open_reverts(state, settled)  # a missing blob must leave the weights unchanged
+    included = state.optimizer.apply(settled.round, *_open_round(state.store, settled))
+    for revert in reverts:
+        revert(sign=-1)
+    return included
 
 
 def undo_round(state: TrainingState, settled: Apply) -> None:
     """Revert the last applied round on the master weights, up to rounding error."""
-    state.optimizer.undo(
-        _open_contributions(state.store, settled),
+    for revert in _open_reverts(state, settled):
+        revert(sign=1)
+    state.optimizer.undo(*_open_round(state.store, settled))
+
+
+def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
+    """Bind `SignMuon.add_share` to each past update that a round takes back."""
+    reverts = []
+    for revert in settled.reverts:
+        blobs = (BlobHash(bytes.fromhex(blob)) for blob in revert.settled.blobs)
+        headers = (read_layout(state.store.read(blob)).header for blob in blobs)
+        place = [header.producer for header in headers].index(PeerId(revert.trainer))
+        rates = [learning_rate_from_bits(bits) for bits in revert.later_rate_bits]
+        opened = _open_round(state.store, revert.settled)
+        reverts.append(partial(state.optimizer.add_share, place, rates, *opened))
+    return reverts
+
+
+def _open_round(
+    store: BlobStore, settled: Apply
+) -> tuple[list[Contribution[SignSource]], float, int, int, int]:
+    """Return the arguments with which the optimizer aggregates a round."""
+    return (
+        _open_contributions(store, settled),
         learning_rate_from_bits(settled.learning_rate_bits),
         settled.stretch,
         settled.fault_bound,

@@ -25,6 +25,7 @@ from psyche_p2p.wire.messages import (
     Join,
     OwnerOrder,
     Revocation,
+    RollbackStep,
     Verdict,
     Vote,
     Withdraw,
@@ -47,6 +48,7 @@ class CommandKind(IntEnum):
     ENTER = 11
     RECORD_VERDICT = 12
     REVOKE = 13
+    CONFIRM_ROLLBACK = 20
     EXCLUDE = 25
 
 
@@ -195,6 +197,14 @@ class Exclude:
     """Take back the points of updates that were accepted, but not aggregated."""
 
     exclusion: Exclusion
+    signatures: tuple[PeerSignature, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ConfirmRollback:
+    """Take the held rounds of a rollback's next step out of the weights, with the head round."""
+
+    step: RollbackStep
     signatures: tuple[PeerSignature, ...]
 
 

@@ -48,6 +48,7 @@ class Kind(IntEnum):
     RECOUNT = 13
     VERDICT = 14
     REVOCATION = 15
+    ROLLBACK_STEP = 20
     EXCLUSION = 25
 
 
@@ -65,6 +66,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,
     Kind.REVOCATION: messages.Revocation,
+    Kind.ROLLBACK_STEP: messages.RollbackStep,
 }
 _KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 

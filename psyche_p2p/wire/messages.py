@@ -54,6 +54,7 @@ class OwnerAction(IntEnum):
     RESUME = 2
     BAN = 3
     INVITE = 4
+    BAN_AND_ROLL_BACK = 20
     AMEND = 25
     MARK_PAID = 26
 
@@ -182,6 +183,16 @@ class Verdict:
     outcome: AuditOutcome
     skipped_rounds: int = 0
     """Of an auditor's pass: the audit's last rounds, which it did not replay."""
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackStep:
+    """Past rounds of a peer to take back, and those of which all accepted updates are held."""
+
+    peer: PeerId
+    first_round: RoundIndex
+    end_round: RoundIndex
+    held: tuple[RoundIndex, ...]
 
 
 @dataclass(frozen=True, slots=True)

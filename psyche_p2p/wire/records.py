@@ -19,9 +19,10 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Payout, Phase
+from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Payout, Phase, RollbackStep
 
 WHOLE_PERMILLE = 1000
+_FIRST_ROUND = RoundIndex(0)
 
 
 class MemberStatus(IntEnum):
@@ -110,6 +111,10 @@ class Account:
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
     is_suspect: bool = False
     """True from a conviction or unauditable work to the next clean audit: all windows are drawn."""
+    unaudited_round: RoundIndex = _FIRST_ROUND
+    """Its accepted updates from this round on follow no clean audit, and were not rolled back."""
+    worked_round: RoundIndex = _FIRST_ROUND
+    """The round after its last accepted update."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
 
@@ -194,6 +199,8 @@ class ClosedRound:
     delegations: tuple[Delegation, ...] = ()
     missing_samples: int = 0
     """The samples of trusted slots without an accepted update; the step shrinks by their share."""
+    rollback_steps: tuple[RollbackStep, ...] = ()
+    """Past updates that leave the weights after this round's are added, and those that cannot."""
     points: tuple[int, ...] = ()
     """The points of each accepted update; 0 once the log knows that it was not aggregated."""
 
@@ -201,6 +208,17 @@ class ClosedRound:
     def work(self) -> tuple[AttestedBlob, ...]:
         """The updates that their trainers may build on, and may be audited for."""
         return (*self.accepted, *self.copies, *self.probation)
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """The rounds of a peer that remain to be taken back; `end_round` is exclusive."""
+
+    peer: PeerId
+    first_round: RoundIndex
+    end_round: RoundIndex
+    ordered_round: RoundIndex
+    """It reaches `committee.rollback_rounds` back from here, and expires as many rounds later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,3 +289,6 @@ class StateRecord:
     amendments: tuple[Amendment, ...]
     """The owner's amendments, past and future, each with its epoch and sorted by it."""
     payouts: tuple[Payout, ...]
+    rollbacks: tuple[Rollback, ...]
+    rollback_steps: tuple[RollbackStep, ...]
+    """The step that is confirmed for the head round, if any."""

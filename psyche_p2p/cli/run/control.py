@@ -200,8 +200,13 @@ def resume(**args: Any) -> None:
     epilog="Example: psyche-peer run ban 12D3KooW... --key owner.key --bootstrap /ip4/..."
 )
 @click.argument("peer")
+@click.option(
+    "--rollback",
+    is_flag=True,
+    help="Also take its updates since its last clean audit out of the model, as a conviction does.",
+)
 @_owners_options
-def ban(peer: str, **args: Any) -> None:
+def ban(peer: str, rollback: bool, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
     The peer loses its voting rights, its delegates and its unvested points, and the
@@ -209,7 +214,8 @@ def ban(peer: str, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    _submit_command(OwnerAction.BAN, _parse_peer(peer), **args)
+    action = OwnerAction.BAN_AND_ROLL_BACK if rollback else OwnerAction.BAN
+    _submit_command(action, _parse_peer(peer), **args)
 
 
 @click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")
@@ -444,7 +450,7 @@ def open_bookmarks(home: Path) -> Bookmarks:
 
 def _format_result(values: Mapping[str, Any]) -> str:
     target = f" {values['peer']}" if values["peer"] else ""
-    line = f"{values['order']}{target}: in the log at height {values['height']}; "
+    line = f"{values['order'].replace('_', ' ')}{target}: in the log at height {values['height']}; "
     if values["is_pause_pending"]:
         return line + f"the run is in {values['phase']} and pauses when this epoch is settled"
     return line + f"the run is in {values['phase']}"

@@ -320,6 +320,8 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         returned_batches=(),
         amendments=(),
         payouts=(),
+        rollbacks=(),
+        rollback_steps=(),
         rules=rules,
     )
     return note_enough(state)

@@ -77,6 +77,7 @@ class Rules:
     witness_nodes: int
     authorities: tuple[PeerId, ...]
     audit_permille: int
+    rollback_rounds: int
     has_teachers: bool
     teachers: frozenset[PeerId]
     """Peers that teach with a model of their own; they train only if no other peer does."""
@@ -140,6 +141,7 @@ def rules_of(config: RunConfig) -> Rules:
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
         audit_permille=_audit_permille(config),
+        rollback_rounds=config.committee.rollback_rounds,
         has_teachers=config.distillation.enabled,
         teachers=frozenset(map(PeerId, config.distillation.teachers)),
         active_parameters=_active_parameters(config.model),

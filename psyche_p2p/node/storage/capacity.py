@@ -32,14 +32,15 @@ def estimate_update_bytes(config: RunConfig) -> int:
     return round(count_parameters(config.model) * bits / 8)
 
 
-def choose_store_bytes(model: ModelConfig) -> int:
-    """Size the store for the kept snapshots, two in transfer, and the updates since.
+def choose_store_bytes(config: RunConfig) -> int:
+    """Size the store for the kept snapshots, two in transfer, and the updates for a rollback.
 
     With more peers, or snapshots further apart, the store evicts the earliest rounds.
     """
-    updates = (KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1) * _PEERS * _MANY_STEPS_BITS / 8
+    rounds = max(KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1, config.committee.rollback_rounds)
+    updates = rounds * min(_PEERS, config.members.max_members) * _MANY_STEPS_BITS / 8
     each = (KEPT_SNAPSHOTS + 2) * _FLOAT_BYTES + updates
-    return max(_USUAL_BYTES, int(count_parameters(model) * each))
+    return max(_USUAL_BYTES, int(count_parameters(config.model) * each))
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Protocol
 
 from psyche_p2p.blobs import (
@@ -32,8 +33,9 @@ from psyche_p2p.identity import verify
 from psyche_p2p.ids import BlobHash, BlockHash, PeerId, RoundIndex, SchemaHash, Tier, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.distillation import is_student
-from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
-from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
+from psyche_p2p.member.effects import FetchPastRounds, FetchTargets, FetchUpdate, ForgetRounds
+from psyche_p2p.member.history import list_reverted
+from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input, PastRoundsFetched
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
@@ -145,13 +147,27 @@ class Contributions:
         await self._fetch(blob, likely)
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
-        """Fetch all accepted updates of a closed round."""
+        """Fetch all updates that applying a closed round takes, those of its rollback too."""
+        rounds = (closed, *(past.closed for past in list_reverted(closed)))
+        await asyncio.gather(*(self._fetch_round(needed, closed.round) for needed in rounds))
+
+    async def _fetch_round(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
         await asyncio.gather(
-            *(
-                self.fetch(update.blob_hash, closed.round, (update.trainer,))
-                for update in closed.accepted
-            )
+            *(self.fetch(blob.blob_hash, kept_for, (blob.trainer,)) for blob in closed.accepted)
         )
+
+    async def fetch_past(self, request: FetchPastRounds) -> None:
+        """Fetch past rounds' updates for as long as a round may last, and report the missing."""
+        missing = {closed.round for closed in request.rounds}
+
+        async def fetch_round(closed: ClosedRound) -> None:
+            with suppress(Unavailable, StorageError, BlobError, asyncio.TimeoutError):
+                fetching = self._fetch_round(closed, request.head_round)
+                await asyncio.wait_for(fetching, self._config.rounds.max_round_train_s)
+                missing.remove(closed.round)
+
+        await asyncio.gather(*map(fetch_round, request.rounds))
+        self._dispatch(PastRoundsFetched(request.step, frozenset(missing)))
 
     async def fetch_teacher_targets(self, update: BlobHash, round_index: RoundIndex) -> None:
         """Fetch the teacher targets that an update was trained on, or raise Unavailable."""

@@ -193,8 +193,7 @@ class WitnessedRounds:
         """Release the updates of old rounds, and ignore all other effects."""
         if isinstance(effect, ApplyRounds):
             first = RoundIndex(max(0, self._history.closed_count - _WITNESSED_ROUNDS))
-            self._history.forget_before(first)
-            self._contributions.forget_before(first)
+            self._contributions.forget_before(self._history.forget_before(first))
 
     async def drain(self) -> None:
         """Return at once: a witness queues no jobs."""

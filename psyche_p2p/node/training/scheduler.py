@@ -622,8 +622,7 @@ class TrainerScheduler:
         if oldest is not None:
             # an audit needs one more: others may have begun that round without the one before
             first = RoundIndex(max(0, oldest - 1))
-            self._history.forget_before(first)
-            self._contributions.forget_before(first)
+            self._contributions.forget_before(self._history.forget_before(first))
         return made.seconds
 
     def _may_replace_last(self, tier: Tier) -> bool:

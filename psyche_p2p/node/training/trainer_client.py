@@ -9,6 +9,7 @@ from asyncio.subprocess import Process
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from typing import Any
 
 from typing_extensions import Self
@@ -22,6 +23,7 @@ from psyche_p2p.errors import (
     local_error,
 )
 from psyche_p2p.log import Activity, activity, get_logger
+from psyche_p2p.member.history import list_reverted
 from psyche_p2p.train.ipc.messages import (
     COMMAND_OF_RESPONSE,
     Apply,
@@ -30,6 +32,7 @@ from psyche_p2p.train.ipc.messages import (
     Failed,
     Progress,
     Ready,
+    Revert,
     Setup,
     Train,
     Warned,
@@ -377,6 +380,14 @@ class TrainerClient:
 
 def make_apply(closed: ClosedRound) -> Apply:
     """Build the `Apply` command for a closed round, whose updates must be in the store."""
+    reverts = tuple(
+        Revert(_describe_round(past.closed), past.trainer, past.later_rate_bits)
+        for past in list_reverted(closed)
+    )
+    return replace(_describe_round(closed), reverts=reverts)
+
+
+def _describe_round(closed: ClosedRound) -> Apply:
     return Apply(
         closed.round,
         tuple(update.blob_hash.hex() for update in closed.accepted),

@@ -127,10 +127,21 @@ class Apply:
     """Each delegate among the trainers, with its principal."""
     missing_samples: int = 0
     """The samples of trusted slots without an accepted update, which stay in the total weight."""
+    reverts: tuple[Revert, ...] = ()
+    """Past updates to subtract afterwards, in this order; their rounds are in the store too."""
 
     def principal_of(self, trainer: PeerId | None) -> PeerId | None:
         """Return the name under which a trainer is reported, so a new delegate clears no record."""
         return next((PeerId(member) for key, member in self.principals if key == trainer), trainer)
+
+
+@dataclass(frozen=True, slots=True)
+class Revert:
+    """A trainer's update in a past round, and the learning rates that have decayed it since."""
+
+    settled: Apply
+    trainer: str
+    later_rate_bits: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_RECOUNT: _ClassVar[Kind]
     KIND_VERDICT: _ClassVar[Kind]
     KIND_REVOCATION: _ClassVar[Kind]
+    KIND_ROLLBACK_STEP: _ClassVar[Kind]
     KIND_EXCLUSION: _ClassVar[Kind]
 KIND_UNSPECIFIED: Kind
 KIND_COMMITMENT: Kind
@@ -34,6 +35,7 @@ KIND_REFUSAL: Kind
 KIND_RECOUNT: Kind
 KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
+KIND_ROLLBACK_STEP: Kind
 KIND_EXCLUSION: Kind
 
 class SignedEnvelope(_message.Message):

@@ -23,6 +23,7 @@ from psyche_p2p.events import (
     Invited,
     MemberChanged,
     PhaseEntered,
+    RolledBack,
     RootAgreed,
     RoundClosed,
 )
@@ -50,9 +51,11 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> Non
         members={
             "init_min_members": 2,
             "vesting_epochs": 0,
+            "min_members": 1,
             "allowlist": [FIRST.peer_id, SECOND.peer_id],
             "denylist": [BLOCKED.peer_id],
         },
+        committee={"audit_fraction": 0.0},
         checkpoint={"every_rounds": 3, "keep": 2},
     )
     run_file = write_run_file(config, tmp_path / "run.toml")
@@ -79,6 +82,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> Non
             gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
             assert gone.peer != client.daemon.peer_id
             await second.task  # type: ignore[misc]
+        await _roll_back(first, address)
         first.stop.set()
         await first.task  # type: ignore[misc]
     await _amend_while_stopped(tmp_path, config)
@@ -179,6 +183,15 @@ async def _invite_the_blocked(client: LightClient, home: Path, address: Multiadd
         await give_order(client, OWNER, _order(OwnerAction.INVITE, peer), 1.0)
     async with living(home, BLOCKED, bootstrap=(address,)) as welcome:
         await welcome.until(PhaseEntered)
+
+
+async def _roll_back(first: LivingPeer, address: Multiaddr) -> None:
+    """Ban the peer that has left, in a run that was too small for a jury."""
+    async with visit((address,), None, CLOCK) as client:
+        await give_order(client, OWNER, _order(OwnerAction.BAN_AND_ROLL_BACK, SECOND.peer_id), 60.0)
+    last = await first.until(RolledBack, lambda event: not event.left)
+    assert (last.peer, last.missing) == (SECOND.peer_id, 0)
+    await first.until(RootAgreed, lambda event: event.param_round > last.round)
 
 
 async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> int:

@@ -211,20 +211,23 @@ def test_fewer_snapshots_of_a_large_model_are_kept(tmp_path: Path) -> None:
 
 
 def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
-    assert choose_store_bytes(CONFIG.model) == 16 << 30
+    assert choose_store_bytes(CONFIG) == 16 << 30
     large = CONFIG.model.model_copy(update={"hidden_size": 4096, "num_layers": 32})
     count = sum(math.prod(shape) for shape in parameter_shapes(large).values())
-    assert choose_store_bytes(large) > 4 * 4 * count > 16 << 30
+    assert choose_store_bytes(CONFIG.model_copy(update={"model": large})) > 16 * count > 16 << 30
 
 
-def test_store_has_room_for_sixteen_peers_updates_between_snapshots() -> None:
+@pytest.mark.parametrize(("rollback_rounds", "kept"), [(0, 2 * SNAPSHOT_ROUNDS), (256, 256)])
+def test_store_has_room_for_sixteen_peers_updates(rollback_rounds: int, kept: int) -> None:
     """For Llama 3.2 3B, at the 0.71 bits per parameter of 8 local steps."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
     update, snapshot = 0.285e9, 12.9e9
-    needed = 3 * snapshot + 2 * SNAPSHOT_ROUNDS * 16 * update
-    assert needed < choose_store_bytes(large) < 1.25 * needed
+    needed = 3 * snapshot + kept * 16 * update
+    committee = CONFIG.committee.model_copy(update={"rollback_rounds": rollback_rounds})
+    config = CONFIG.model_copy(update={"model": large, "committee": committee})
+    assert needed < choose_store_bytes(config) < 1.25 * needed
 
 
 def test_a_store_leaves_a_quarter_of_the_disk_to_others(

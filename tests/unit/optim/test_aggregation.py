@@ -472,3 +472,18 @@ def test_gpu_chunks_of_a_billion_parameters_need_little_memory() -> None:
     parts = list(cut(10**9, torch.device("cuda")))
     assert sum(part.stop - part.start for part in parts) == 10**9
     assert max(part.stop - part.start for part in parts) * 5 < 350e6
+
+
+def test_one_updates_share_keeps_the_rounds_scale_rows_and_exclusions() -> None:
+    """So a rollback subtracts nothing that was never added."""
+    *others, last = (drop(update, EMBEDDED) for update in make_contributions([0] * 4, seed=0))
+    (dense,) = make_contributions([0], seed=1, share=0.95)
+    contributions = weigh([*others, add_up_signs(last, EMBEDDED), dense], 5, 3, 2, 4, 1)
+    aggregator, shares = SignAggregator(MODEL, Tier(0)), []
+    for update in contributions:
+        shares.append(torch.zeros(aggregator.layout.size))
+        aggregator.apply(shares[-1], aggregator.aggregate(contributions, only=update), UNIT)
+    torch.testing.assert_close(sum(shares), apply(contributions))
+    assert not shares[4].any(), "it was excluded"
+    assert not shares[3][EMBEDDED].any(), "one member does not move a token's row"
+    assert set(shares[0].nonzero().flatten().tolist()) <= set(others[0].signs.positions.tolist())

@@ -26,15 +26,23 @@ MAX_TIER = Tier(2)
 
 
 @lru_cache(maxsize=4096)
-def stub_param_roots(rounds: int, count: int = MAX_TIER + 1) -> tuple[ParamRoot, ...]:
+def stub_param_roots(
+    rounds: int, count: int = MAX_TIER + 1, reverted: int = 0
+) -> tuple[ParamRoot, ...]:
     """Return the roots that every honest peer reaches after `rounds` rounds.
 
-    `count` is the number of roots, starting at the smallest tier.
+    `count` is the number of roots, starting at the smallest tier. `reverted` is the sum of
+    `weigh_reverted` over the updates that were taken back.
     """
     return tuple(
-        ParamRoot(hash_bytes(b"parameters %d at place %d" % (rounds, place)))
+        ParamRoot(hash_bytes(b"parameters %d less %d at place %d" % (rounds, reverted, place)))
         for place in range(count)
     )
+
+
+def weigh_reverted(blob: BlobHash, decays: int) -> int:
+    """Return a number that stands for subtracting an update after so many rounds of decay."""
+    return int.from_bytes(blob[:8], "little") * (decays + 1)
 
 
 def count_roots(tier: int | None) -> int:

@@ -104,6 +104,17 @@ class Monitor:
     _statements: dict[BlobHash, Statement] = field(default_factory=dict)
     _budget: int | None = None
     """The tokens of the last amendment in the log."""
+    keepers: dict[int, set[PeerId]] = field(default_factory=dict)
+    """Per past round, the peers that have fetched its updates for a rollback."""
+    reverted: set[tuple[PeerId, int]] = field(default_factory=set)
+    """The accepted updates, by trainer and round, that were taken back."""
+    unreverted: set[tuple[PeerId, int]] = field(default_factory=set)
+    """The accepted updates of which the log says that they could not be taken back."""
+    _liable: set[tuple[PeerId, int]] = field(default_factory=set)
+    """The accepted updates that a conviction or a ban must take back."""
+    _accepted: list[dict[PeerId, BlobHash]] = field(default_factory=list)
+    _weights: list[int] = field(default_factory=lambda: [0])
+    """By rounds applied, the sum of `weigh_reverted` that every honest peer must reach."""
     _votes: dict[tuple[PeerId, Height, int, VoteStep | None], object] = field(default_factory=dict)
     _committee_sizes: dict[Height, int] = field(default_factory=dict)
     _caught: dict[PeerId, dict[PeerId, Height]] = field(default_factory=dict)
@@ -141,6 +152,11 @@ class Monitor:
             self._check_new_block(before, block, after)
             if (before.param_round, before.param_roots) != (after.param_round, after.param_roots):
                 self._check_roots(before, after)
+
+    def on_weights(self, peer: PeerId, rounds: int, reverted: int) -> None:
+        """Check that a peer has taken back exactly the updates that the log names."""
+        if reverted != self._weights[rounds]:
+            self.report("one root", f"{peer} has other weights after {rounds} rounds")
 
     def on_decided(self, decided: DecidedBlock) -> None:
         """Check that a certificate has a quorum of distinct signers."""
@@ -217,10 +233,39 @@ class Monitor:
                 self._check_judged(before, command)
         for peer in filter(partial(is_suspect, after), self.honest):
             self.report("no honest peer is a suspect", f"{peer} at height {block.height}")
+        self._check_rollbacks(before, after)
         self._check_evidence(block, after)
         self._check_points(after)
         if self.is_calm:
             self._check_fairness(before, after)
+
+    def _check_rollbacks(self, before: State, after: State) -> None:
+        """Check that a run ends with all liable updates taken back, or named as not."""
+        if after.closed_count > before.closed_count:
+            closed = after.closed_rounds[-1]
+            self._accepted.append({blob.trainer: blob.blob_hash for blob in closed.accepted})
+            self._weights.append(self._weights[-1])
+            for step in closed.rollback_steps:
+                for index in range(step.first_round, min(step.end_round, len(self._accepted))):
+                    if step.peer in self._accepted[index]:
+                        self._check_reverted(step.peer, index, is_held=index in step.held)
+        left = self._liable - self.reverted - self.unreverted
+        if after.phase is Phase.FINISHED and left:
+            self.report("convicted work is rolled back", str(min(left)))
+
+    def _check_reverted(self, peer: PeerId, index: int, *, is_held: bool) -> None:
+        if (peer, index) in self.reverted | self.unreverted:
+            self.report("an update is rolled back once", f"round {index}, {peer}")
+        if peer in self.honest and peer not in self.judged:
+            self.report("no honest work is rolled back", f"round {index}, {peer}")
+        if not is_held:
+            self.unreverted.add((peer, index))
+            return
+        if not self.keepers.get(index, set()) & self.honest:
+            self.report("rolled back work is held", f"round {index}, {peer}")
+        self.reverted.add((peer, index))
+        decays = sum(map(bool, self._accepted[index + 1 :]))
+        self._weights[-1] += duties.weigh_reverted(self._accepted[index][peer], decays)
 
     def _check_roots(self, before: State, after: State) -> None:
         """Check that each tier's root is the honest one, unless attackers are a quorum of holders.
@@ -236,7 +281,9 @@ class Monitor:
             for member in before.active_members
             if not member.has_voting_rights and member.peer in paid
         ]
-        for place, honest in enumerate(duties.stub_param_roots(after.param_round)):
+        reverted = self._weights[after.param_round]
+        roots = duties.stub_param_roots(after.param_round, reverted=reverted)
+        for place, honest in enumerate(roots):
             able = _holders(before.vouchers, place)
             if not able and any(before.param_roots[place]):
                 able = _holders(nonvoters, place)
@@ -289,6 +336,9 @@ class Monitor:
         self.judged.add(fault)
         if fault == command.peer:
             self.earnings.forfeit(fault)
+        if command.is_failed:
+            since = range(command.first_round, len(self._accepted))
+            self._liable |= {(fault, index) for index in since if fault in self._accepted[index]}
 
     def _check_evidence(self, block: Block, after: State) -> None:
         """Check that a proposer ejects every peer that it already had evidence against."""

@@ -1,4 +1,4 @@
-"""The simulated owner of a run, which amends it and pays its members."""
+"""The simulated owner of a run, which amends it, bans attackers and pays members."""
 
 from __future__ import annotations
 
@@ -39,6 +39,10 @@ class SimOwner:
             tokens = max(1, rules.total_tokens + (now_ms % 5 - 1) * round_tokens)
             amendment = Amendment(None, tokens, rules.schedule.learning_rate / 2)
             self._send(self._keys, OwnerOrder(OwnerAction.AMEND, nonce, amendment=amendment))
+        elif kind is OrderKind.BAN:
+            attackers = [peer.keys.peer for peer in world.peers if not peer.is_honest]
+            for peer in attackers[now_ms % 2 :][:1] or attackers:
+                self._send(self._keys, OwnerOrder(OwnerAction.BAN_AND_ROLL_BACK, nonce, peer))
         elif kind is OrderKind.FORGE:
             amendment = Amendment(total_tokens=1000 * rules.total_tokens)
             self._send(world.peers[0].keys, OwnerOrder(OwnerAction.AMEND, nonce, None, amendment))

@@ -43,6 +43,8 @@ class FaultKind(Enum):
     """The network splits in two for a while."""
     STORM = "storm"
     """Most messages are lost for a while."""
+    EVICT = "evict"
+    """All peers lose the closed rounds' updates, unless they have fetched them for a rollback."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,8 @@ class OrderKind(Enum):
     """All earlier orders are sent again, and the last payout is signed anew."""
     FORGE = "forge"
     """A peer that is not the owner orders a far larger budget."""
+    BAN = "ban"
+    """A Byzantine peer is banned, and its work rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +106,7 @@ class Schedule:
     orders: tuple[tuple[int, OrderKind], ...] = ()
     """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
     vesting_epochs: int = 1
+    rollback_rounds: int = 256
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -180,7 +185,7 @@ def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
     """Give a quarter of the runs an owner that amends, which ends epochs, and pays."""
     if rng.random() >= _OWNED_SHARE:
         return schedule
-    kinds = [OrderKind.AMEND, *rng.choices(list(OrderKind), (2, 2, 2, 1), k=rng.randint(3, 10))]
+    kinds = [OrderKind.AMEND, *rng.choices(list(OrderKind), (2, 2, 2, 1, 0), k=rng.randint(3, 10))]
     times_ms = accumulate(rng.randint(1, 1500) for _ in kinds)
     orders = tuple(zip(times_ms, kinds, strict=True))
     return replace(schedule, orders=orders, vesting_epochs=rng.randint(0, 1))

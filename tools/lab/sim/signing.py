@@ -31,6 +31,7 @@ from psyche_p2p.wire.messages import (
     OwnerOrder,
     Recount,
     Refusal,
+    RollbackStep,
     Verdict,
     WarmupDone,
     Withdraw,
@@ -49,6 +50,7 @@ _KINDS: dict[type[Any], Kind] = {
     Exclusion: Kind.EXCLUSION,
     OwnerOrder: Kind.OWNER_ORDER,
     Recount: Kind.RECOUNT,
+    RollbackStep: Kind.ROLLBACK_STEP,
     Verdict: Kind.VERDICT,
     Withdraw: Kind.WITHDRAW,
 }

@@ -80,6 +80,8 @@ class World:
         self.notary = Notary(self.run_id, schedule.has_real_signatures)
         self.unavailable: set[BlobHash] = set()
         self.bad_targets: set[BlobHash] = set()
+        self.evicted_before = 0
+        """The updates of earlier rounds are gone, unless they were fetched for a rollback."""
         self.false_work: set[tuple[PeerId, int]] = set()
         """The (peer, round) pairs whose update would fail an audit."""
         self.unauditable_work: set[tuple[PeerId, int]] = set()
@@ -247,6 +249,8 @@ class World:
             case FaultKind.CORRUPT:
                 for index in fault.peers:
                     self.peers[index].corrupt()
+            case FaultKind.EVICT:
+                self.evicted_before = max(peer.state.closed_count for peer in self.peers)
         self.loop.call_at(ends_ms, self._end, fault)
 
     def _end(self, fault: Fault) -> None:
@@ -339,7 +343,10 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "data": {"sequence_length": 128},
         "optimizer": {"reset_interval_rounds": schedule.reset_interval_rounds},
-        "committee": {"audit_fraction": schedule.audit_fraction},
+        "committee": {
+            "audit_fraction": schedule.audit_fraction,
+            "rollback_rounds": schedule.rollback_rounds,
+        },
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
     }
     return check_run_config(values, "simulation")

@@ -15,7 +15,7 @@ from pathlib import Path
 from lab.attacks.catalogue import Attack, set_attack
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Audited, UpdateExcluded
+from psyche_p2p.events import Audited, RollbackOrdered, RolledBack, UpdateExcluded
 from psyche_p2p.ids import PeerId
 from psyche_p2p.localnet.peer import Peer
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS, TIERS
@@ -55,7 +55,7 @@ def test_invalid_contributions_are_reported_and_refused(tmp_path: Path) -> None:
         network.require_equal_roots(besides=[culprit])
 
 
-def test_peer_that_replays_old_updates_is_ejected(tmp_path: Path) -> None:
+def test_peer_that_replays_old_updates_is_ejected_and_rolled_back(tmp_path: Path) -> None:
     """Even though it skips the rounds at which audits start."""
     settings = (*AUDITED, "members.init_min_members=5")  # a jury needs all five to be voters
     with Network(tmp_path, (0, 0, 0, 1, 1), settings, {4: faulty_peer()}) as network:
@@ -65,6 +65,12 @@ def test_peer_that_replays_old_updates_is_ejected(tmp_path: Path) -> None:
         assert culprit.exit_code == ExitCode.REJECTED
         network.until_accused(honest, culprit, "re-executed its work from round")
         network.until_changed(honest, culprit, "ejected")
+        network.kill(honest[-1])
+        network.until("all is taken back", partial(is_rolled_back, network, honest[0]))
+        last = network.noted(honest[0], RolledBack)[-1].round
+        network.start_again(honest[-1])
+        joiner = network.join(1)
+        network.until("it has the weights", lambda: max(joiner.tally.roots, default=0) > last + 1)
         network.until_back(*honest)
         for peer in honest:
             found = network.noted(peer, Audited)
@@ -73,6 +79,15 @@ def test_peer_that_replays_old_updates_is_ejected(tmp_path: Path) -> None:
             }
             assert all(not network.accusations(peer, other) for other in honest)
         network.require_equal_roots(besides=[culprit])
+
+
+def is_rolled_back(network: Network, peer: Peer) -> bool:
+    """Return whether the rollbacks that a peer has seen ordered are done; none may miss a round."""
+    steps = network.noted(peer, RolledBack)
+    assert not any(step.missing for step in steps)
+    done = sum(step.end_round - step.first_round for step in steps)
+    ordered = network.noted(peer, RollbackOrdered)
+    return 0 < done == sum(event.end_round - event.first_round for event in ordered)
 
 
 def test_failed_audit_among_three_peers_excludes_updates_without_ejection(tmp_path: Path) -> None:
