@@ -47,6 +47,7 @@ nav:
       - concepts/tiers.md
       - concepts/consensus.md
       - concepts/audits.md
+      - concepts/rollback.md
       - concepts/threat-model.md
       - concepts/related-work.md
       - concepts/glossary.md
