@@ -1,9 +1,11 @@
-"""The allowlist of pretrained models: each tested family, its config.json keys and its tensors.
+"""The allowlist of pretrained models: each tested family and its config.json keys.
 
 `model.pretrained.config` is written by a run's founder and ends up in `transformers` and in every
 checkpoint. There a key can name code, a hub repository or an allocation of any size, so only the
 keys below pass, each with a type and bounds. The tensors follow from these keys, which ties the
 memory that `transformers` allocates to the parameter count that a joining peer is shown.
+
+Of a multimodal model only the text tower is imported, so a run never has a nested configuration.
 """
 
 from __future__ import annotations
@@ -11,16 +13,20 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
+from itertools import chain
 from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 from typing_extensions import TypedDict
 
+from psyche_p2p.config import family_tensors
+from psyche_p2p.config.family_tensors import Sizes, Tensors
+
 Values = Mapping[str, Any]
 """The content of a config.json."""
-_Tensors = Iterator[tuple[str, tuple[int, ...]]]
-_LAYER = "model.layers.*"
+MAX_EXPERTS = 1 << 15  # of all layers: a peer lists or builds each before it trains
+_FULL = "full_attention"
 _ANY_OBJECT = TypeAdapter(dict[str, Any])
 
 
@@ -47,7 +53,8 @@ def _list(item: Any, longest: int) -> Any:
     return Annotated[list[item], Field(max_length=longest)]
 
 
-_Layers = _Heads = _integer(1, 1024)
+_Layers = _Heads = _Experts = _integer(1, 1024)
+_Head = _integer(2, 1024)
 _Width = _integer(8, 1 << 22)
 _Positions = _integer(1, 1 << 20)
 _TokenId = _integer(-1, 1 << 24)
@@ -94,115 +101,54 @@ _GPT2_SIZES = dict(zip(_SIZES, ("n_embd", "n_layer", "n_head", "n_positions"), s
 _DECODER = _COMMON | _SIZES | {"attention_dropout": _Fraction}
 _GROUPED = _DECODER | _rotary(_Rope) | {"num_key_value_heads": _Heads | None}
 _LLAMA_LIKE = _GROUPED | {
-    "head_dim": _integer(2, 1024) | None,
+    "head_dim": _Head | None,
     "hidden_act": _Activation,
     "rms_norm_eps": _Epsilon,
 }
 _SLIDING = {"use_sliding_window": bool, "sliding_window": _Window, "layer_types": _LayerTypes}
 _QWEN = _LLAMA_LIKE | _SLIDING | {"max_window_layers": _integer(0, 1024)}
+_ROUTED = {"num_experts": _Experts, "num_experts_per_tok": _Experts}
+_GEMMA = _GROUPED | {
+    "head_dim": _Head,
+    "hidden_activation": _Activation,
+    "rms_norm_eps": _Epsilon,
+    "attention_bias": bool,
+    "layer_types": _LayerTypes,
+    "sliding_window": _integer(2, 1 << 20),
+}
+_PartialRope = _rope(Literal["default", "proportional"], partial_rotary_factor=_Fraction)
+_Sections = Annotated[list[Annotated[int, Field(ge=0, le=512)]], Field(min_length=3, max_length=3)]
+_QWEN3_5 = (
+    _LLAMA_LIKE
+    | _rotary(
+        _rope(
+            _RopeKinds,
+            partial_rotary_factor=_Fraction,
+            mrope_section=_Sections,
+            mrope_interleaved=bool,
+        )
+    )
+    | dict.fromkeys(("head_dim", "linear_key_head_dim", "linear_value_head_dim"), _Head)
+    | dict.fromkeys(("linear_num_key_heads", "linear_num_value_heads"), _Heads)
+    | {
+        "attention_bias": bool,
+        "partial_rotary_factor": _Fraction,
+        "linear_conv_kernel_dim": _integer(1, 64),
+        "layer_types": _list(Literal["full_attention", "linear_attention"], 1024) | None,
+        "full_attention_interval": _Layers,
+    }
+)
+_QWEN3_5_DEFAULTS = {
+    "head_dim": 256,
+    "attention_bias": False,
+    "linear_conv_kernel_dim": 4,
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
+    "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32,
+    "full_attention_interval": 4,
+}
 _PER_LAYER = ("layer_types", "no_rope_layers")
-
-
-@dataclass(frozen=True, slots=True)
-class _Sizes:
-    """The dimensions that determine a family's tensor shapes."""
-
-    hidden: int
-    ffn: int
-    head: int
-    queries: int
-    keys: int
-    values: Values
-
-
-def _module(name: str, *weight: int, bias: int = 0) -> _Tensors:
-    yield f"{name}.weight", weight
-    if bias:
-        yield f"{name}.bias", (bias,)
-
-
-def _norms(width: int, *names: str, bias: bool = False) -> _Tensors:
-    for name in names:
-        yield from _module(name, width, bias=width * bias)
-
-
-def _linear(name: str, rows: int, columns: int, bias: bool = False) -> _Tensors:
-    return _module(f"{_LAYER}.{name}", rows, columns, bias=rows * bias)
-
-
-def _attention(sizes: _Sizes, bias: bool, output_bias: bool) -> _Tensors:
-    for name, rows in (("q", sizes.queries), ("k", sizes.keys), ("v", sizes.keys)):
-        yield from _linear(f"self_attn.{name}_proj", rows, sizes.hidden, bias)
-    yield from _linear("self_attn.o_proj", sizes.hidden, sizes.queries, output_bias)
-
-
-_INPUT_NORM, _ATTENTION_NORM = f"{_LAYER}.input_layernorm", f"{_LAYER}.post_attention_layernorm"
-_FFN_NORMS = (f"{_LAYER}.pre_feedforward_layernorm", f"{_LAYER}.post_feedforward_layernorm")
-_QUERY_NORM, _KEY_NORM = f"{_LAYER}.self_attn.q_norm", f"{_LAYER}.self_attn.k_norm"
-_LLAMA_NORMS = (_INPUT_NORM, _ATTENTION_NORM, "model.norm")
-
-
-def _llama(sizes: _Sizes, norms: tuple[str, ...] = _LLAMA_NORMS) -> _Tensors:
-    bias, ffn_bias = (sizes.values.get(key, False) for key in ("attention_bias", "mlp_bias"))
-    yield from _attention(sizes, bias or sizes.values["model_type"] == "qwen2", bias)
-    yield from _linear("mlp.gate_proj", sizes.ffn, sizes.hidden, ffn_bias)
-    yield from _linear("mlp.up_proj", sizes.ffn, sizes.hidden, ffn_bias)
-    yield from _linear("mlp.down_proj", sizes.hidden, sizes.ffn, ffn_bias)
-    yield from _norms(sizes.hidden, *norms)
-
-
-def _qwen3(sizes: _Sizes) -> _Tensors:
-    yield from _llama(sizes)
-    yield from _norms(sizes.head, _QUERY_NORM, _KEY_NORM)
-
-
-def _gemma3(sizes: _Sizes) -> _Tensors:
-    yield from _qwen3(sizes)
-    yield from _norms(sizes.hidden, *_FFN_NORMS)
-
-
-def _olmo2(sizes: _Sizes) -> _Tensors:
-    yield from _llama(sizes, (_ATTENTION_NORM, _FFN_NORMS[1], "model.norm"))
-    yield from _norms(sizes.queries, _QUERY_NORM)
-    yield from _norms(sizes.keys, _KEY_NORM)
-
-
-def _phi3(sizes: _Sizes) -> _Tensors:
-    yield from _linear("self_attn.qkv_proj", sizes.queries + 2 * sizes.keys, sizes.hidden)
-    yield from _linear("self_attn.o_proj", sizes.hidden, sizes.queries)
-    yield from _linear("mlp.gate_up_proj", 2 * sizes.ffn, sizes.hidden)
-    yield from _linear("mlp.down_proj", sizes.hidden, sizes.ffn)
-    yield from _norms(sizes.hidden, *_LLAMA_NORMS)
-
-
-def _starcoder2(sizes: _Sizes) -> _Tensors:
-    bias = sizes.values["use_bias"]
-    yield from _attention(sizes, bias, bias)
-    yield from _linear("mlp.c_fc", sizes.ffn, sizes.hidden, bias)
-    yield from _linear("mlp.c_proj", sizes.hidden, sizes.ffn, bias)
-    yield from _norms(sizes.hidden, *_LLAMA_NORMS, bias=True)
-
-
-def _gpt_neox(sizes: _Sizes) -> _Tensors:
-    hidden, bias = sizes.hidden, sizes.values["attention_bias"]
-    yield from _linear("attention.query_key_value", 3 * hidden, hidden, bias)
-    yield from _linear("attention.dense", hidden, hidden, bias)
-    yield from _linear("mlp.dense_h_to_4h", sizes.ffn, hidden, bias=True)
-    yield from _linear("mlp.dense_4h_to_h", hidden, sizes.ffn, bias=True)
-    yield from _norms(hidden, _INPUT_NORM, _ATTENTION_NORM, "model.final_layer_norm", bias=True)
-
-
-def _gpt2(sizes: _Sizes) -> _Tensors:
-    hidden = sizes.hidden
-    for name, inputs, outputs in (  # Conv1D stores its matrix transposed
-        ("attn.c_attn", hidden, 3 * hidden),
-        ("attn.c_proj", hidden, hidden),
-        ("mlp.c_fc", hidden, sizes.ffn),
-        ("mlp.c_proj", sizes.ffn, hidden),
-    ):
-        yield from _module(f"{_LAYER}.{name}", inputs, outputs, bias=outputs)
-    yield from _module("model.wpe", sizes.values["n_positions"], hidden)
-    yield from _norms(hidden, f"{_LAYER}.ln_1", f"{_LAYER}.ln_2", "model.ln_f", bias=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,52 +156,53 @@ class Family:
     """One `model_type` of transformers."""
 
     model_class: str
-    tensors: Callable[[_Sizes], _Tensors]
-    """Yields all tensors but the embedding and the LM head, under this project's names."""
+    tensors: Callable[[Sizes], Tensors]
     keys: Mapping[str, Any]
     """The allowed keys and their types."""
     defaults: Values = field(default_factory=dict)
     """The values that transformers assumes for absent keys, where tensors depend on them."""
     aliases: Mapping[str, str] = field(default_factory=dict)
-    """The family's own names for the keys of `_SIZES`."""
+    """The family's own names for keys that most families share."""
+    needs_lora: bool = False
+    """True if full fine-tuning is unsupported: nothing here balances or steps stacked experts, or
+    Gemma 4's per-layer embeddings and FFN widths.
+    """
 
 
 FAMILIES = {
     "llama": Family(
         "LlamaForCausalLM",
-        _llama,
+        family_tensors.list_llama,
         _LLAMA_LIKE | {"attention_bias": bool, "mlp_bias": bool, "pretraining_tp": _integer(1, 64)},
         {"hidden_act": "silu", "rms_norm_eps": 1e-6, "initializer_range": 0.02},
     ),
     "mistral": Family(
         "MistralForCausalLM",
-        _llama,
+        family_tensors.list_llama,
         _LLAMA_LIKE | {"sliding_window": _Window},
         {"num_key_value_heads": 8},
     ),
-    "qwen2": Family("Qwen2ForCausalLM", _llama, _QWEN, {"num_key_value_heads": 32}),
+    "qwen2": Family(
+        "Qwen2ForCausalLM", family_tensors.list_llama, _QWEN, {"num_key_value_heads": 32}
+    ),
     "qwen3": Family(
         "Qwen3ForCausalLM",
-        _qwen3,
+        family_tensors.list_qwen3,
         _QWEN | {"attention_bias": bool},
         {"num_key_value_heads": 32, "head_dim": 128},
     ),
-    "olmo2": Family("Olmo2ForCausalLM", _olmo2, _LLAMA_LIKE | {"attention_bias": bool}),
+    "olmo2": Family(
+        "Olmo2ForCausalLM", family_tensors.list_olmo, _LLAMA_LIKE | {"attention_bias": bool}
+    ),
     "gemma3_text": Family(
         "Gemma3ForCausalLM",
-        _gemma3,
-        _GROUPED
+        family_tensors.list_gemma3,
+        _GEMMA
         | {
-            "head_dim": _integer(2, 1024),
-            "hidden_activation": _Activation,
-            "rms_norm_eps": _Epsilon,
-            "attention_bias": bool,
             "query_pre_attn_scalar": _integer(1, 1 << 16),
             "rope_parameters": json_object({"full_attention": _Rope, "sliding_attention": _Rope})
             | None,
             "rope_local_base_freq": _Theta,
-            "layer_types": _LayerTypes,
-            "sliding_window": _integer(2, 1 << 20),
             "sliding_window_pattern": _Layers,
             "_sliding_window_pattern": _Layers,
             "final_logit_softcapping": None,
@@ -266,7 +213,7 @@ FAMILIES = {
     ),
     "smollm3": Family(
         "SmolLM3ForCausalLM",
-        _llama,
+        family_tensors.list_llama,
         _LLAMA_LIKE
         | _SLIDING
         | {
@@ -279,7 +226,7 @@ FAMILIES = {
     ),
     "phi3": Family(
         "Phi3ForCausalLM",
-        _phi3,
+        family_tensors.list_phi3,
         _GROUPED
         | _rotary(
             _rope(
@@ -301,7 +248,7 @@ FAMILIES = {
     ),
     "starcoder2": Family(
         "Starcoder2ForCausalLM",
-        _starcoder2,
+        family_tensors.list_starcoder2,
         _GROUPED
         | {
             "hidden_act": _Activation,
@@ -315,7 +262,7 @@ FAMILIES = {
     ),
     "gpt_neox": Family(
         "GPTNeoXForCausalLM",
-        _gpt_neox,
+        family_tensors.list_gpt_neox,
         _DECODER
         | _rotary(_rope(_RopeKinds, partial_rotary_factor=_Fraction))
         | {
@@ -332,7 +279,7 @@ FAMILIES = {
     ),
     "gpt2": Family(
         "GPT2LMHeadModel",
-        _gpt2,
+        family_tensors.list_gpt2,
         _COMMON
         | {alias: _SIZES[key] for key, alias in _GPT2_SIZES.items()}
         | dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), _Fraction)
@@ -347,7 +294,107 @@ FAMILIES = {
         {"tie_word_embeddings": True},
         _GPT2_SIZES,
     ),
+    "ministral3": Family(
+        "Ministral3ForCausalLM",
+        family_tensors.list_llama,
+        _LLAMA_LIKE
+        | _rotary(
+            _rope(
+                _RopeKinds,
+                mscale=_Factor,
+                mscale_all_dim=_Factor,
+                llama_4_scaling_beta=_Fraction,
+                max_position_embeddings=_Positions,
+            )
+        )
+        | {"head_dim": _Head, "sliding_window": _Window},
+        {"num_key_value_heads": 8, "head_dim": 128},
+    ),
+    "qwen3_5_text": Family(
+        "Qwen3_5ForCausalLM",
+        family_tensors.list_qwen3_5,
+        _QWEN3_5,
+        _QWEN3_5_DEFAULTS | {"num_key_value_heads": 4},
+    ),
+    "qwen3_5_moe_text": Family(
+        "Qwen3_5MoeForCausalLM",
+        family_tensors.list_qwen3_5,
+        _QWEN3_5
+        | _ROUTED
+        | dict.fromkeys(("moe_intermediate_size", "shared_expert_intermediate_size"), _Width),
+        _QWEN3_5_DEFAULTS
+        | {"num_key_value_heads": 2, "num_experts": 256, "num_experts_per_tok": 8}
+        | {"moe_intermediate_size": 512, "shared_expert_intermediate_size": 512},
+        needs_lora=True,
+    ),
+    "qwen3_moe": Family(
+        "Qwen3MoeForCausalLM",
+        family_tensors.list_qwen3,
+        _LLAMA_LIKE
+        | _ROUTED
+        | {"attention_bias": bool, "norm_topk_prob": bool, "moe_intermediate_size": _Width}
+        | {"use_sliding_window": bool, "sliding_window": _Window},
+        {"num_key_value_heads": 4, "num_experts": 128, "num_experts_per_tok": 8}
+        | {"moe_intermediate_size": 768},
+        needs_lora=True,
+    ),
+    "mixtral": Family(
+        "MixtralForCausalLM",
+        family_tensors.list_llama,
+        _LLAMA_LIKE
+        | {
+            "sliding_window": _Window,
+            "num_local_experts": _Experts,
+            "num_experts_per_tok": _Experts,
+        },
+        {"num_key_value_heads": 8, "num_local_experts": 8, "num_experts_per_tok": 2},
+        {"num_experts": "num_local_experts"},
+        needs_lora=True,
+    ),
+    "olmoe": Family(
+        "OlmoeForCausalLM",
+        family_tensors.list_olmo,
+        {key: kind for key, kind in _LLAMA_LIKE.items() if key != "head_dim"}
+        | _ROUTED
+        | {"attention_bias": bool, "norm_topk_prob": bool, "clip_qkv": _Factor | None},
+        {"num_experts": 64, "num_experts_per_tok": 8},
+        needs_lora=True,
+    ),
+    "gemma4_text": Family(
+        "Gemma4ForCausalLM",
+        family_tensors.list_gemma4,
+        _GEMMA
+        | dict.fromkeys(("attention_k_eq_v", "use_double_wide_mlp", "enable_moe_block"), bool)
+        | dict.fromkeys(("num_experts", "top_k_experts"), _Experts | None)
+        | {
+            "rope_parameters": json_object({_FULL: _PartialRope, "sliding_attention": _PartialRope})
+            | None,
+            "final_logit_softcapping": _Factor | None,
+            "use_bidirectional_attention": Literal["vision"] | None,
+            "global_head_dim": _Head,
+            "num_global_key_value_heads": _Heads | None,
+            "num_kv_shared_layers": _integer(0, 1023),
+            "vocab_size_per_layer_input": _integer(2, 1 << 24),
+            "hidden_size_per_layer_input": _integer(0, 1 << 16),
+            "moe_intermediate_size": _Width | None,
+        },
+        dict.fromkeys(("attention_k_eq_v", "use_double_wide_mlp", "enable_moe_block"), False)
+        | {"num_key_value_heads": 4, "head_dim": 256, "global_head_dim": 512}
+        | {"vocab_size_per_layer_input": 262144, "hidden_size_per_layer_input": 256}
+        | {"num_kv_shared_layers": 0, "full_attention_interval": 6, "tie_word_embeddings": True},
+        {"num_experts_per_tok": "top_k_experts"},
+        needs_lora=True,
+    ),
 }
+MULTIMODAL: Mapping[str, Values] = {
+    "gemma3": {"model_type": "gemma3_text", "vocab_size": 262208}
+    | {"num_attention_heads": 8, "max_position_embeddings": 131072},
+    "gemma4": {"model_type": "gemma4_text"},
+    "mistral3": {"model_type": "mistral"},
+    "qwen3_5": {"model_type": "qwen3_5_text"},
+    "qwen3_5_moe": {"model_type": "qwen3_5_moe_text"},
+}
+"""The multimodal models, each with the keys that its published `text_config` may leave out."""
 
 _INERT = frozenset(
     """
@@ -358,6 +405,8 @@ _INERT = frozenset(
     summary_use_proj predict_special_tokens n_ctx pretraining_tp max_window_layers
     num_key_value_heads attention_probs_dropout_prob hidden_dropout_prob activation_function
     layer_norm_epsilon scale_attn_weights attention_softmax_in_fp32 scale_attention_softmax_in_fp32
+    router_aux_loss_coef router_jitter_noise output_router_logits mamba_ssm_dtype
+    mtp_num_hidden_layers mtp_use_dedicated_embeddings
     """.split()  # noqa: SIM905
 )
 """Keys of published models that do not affect the loss of a family that does not list them."""
@@ -366,6 +415,10 @@ _NEUTRAL: Mapping[str, tuple[Any, ...]] = {
     **dict.fromkeys(("rope_interleaved", "add_cross_attention", "n_special"), (False,)),
     **dict.fromkeys(("partial_rotary_factor", "full_attn_mod", "interpolate_factor"), (1,)),
     "attn_implementation": ("eager", "sdpa", "flash_attention_2"),
+    "attn_output_gate": (True,),
+    "output_gate_type": ("silu", "swish"),
+    "decoder_sparse_step": (1,),
+    "mlp_only_layers": ([],),
     "mlp_type": ("default",),
     "norm_type": ("layer_norm",),
 }
@@ -377,6 +430,27 @@ def is_inert(key: str, value: Any) -> bool:
     return value is None or key in _INERT or value in _NEUTRAL.get(key, ())
 
 
+def is_multimodal(published: Values) -> bool:
+    """Return whether a config.json is that of a supported multimodal model."""
+    return str(published.get("model_type")) in MULTIMODAL and isinstance(
+        published.get("text_config"), dict
+    )
+
+
+def keeps_towers(published: Values) -> bool:
+    """Return whether transformers loads the whole multimodal model even to generate text."""
+    return is_multimodal(published) and not published["model_type"].startswith("qwen")
+
+
+def take_text_config(published: Values) -> dict[str, Any]:
+    """Return the config.json of a multimodal model's text tower; any other model's unchanged."""
+    if not is_multimodal(published):
+        return dict(published)
+    outer = ("tie_word_embeddings", "eos_token_id", "quantization_config")
+    shared = {key: published[key] for key in outer if published.get(key) is not None}
+    return {**MULTIMODAL[published["model_type"]], **published["text_config"], **shared}
+
+
 def import_pretrained(published: Values) -> str:
     """Return `model.pretrained.config` for a published config.json, without its inert keys.
 
@@ -386,11 +460,37 @@ def import_pretrained(published: Values) -> str:
     family = _find_family(published)
     kept = {
         key: value
-        for key, value in published.items()
+        for key, value in _respell(published, family).items()
         if key in family.keys or not is_inert(key, value)
     }
     text = json.dumps(kept | {"architectures": [family.model_class]})
     return json.dumps(parse_pretrained(text), sort_keys=True)
+
+
+def _respell(published: Values, family: Family) -> Values:
+    """Give keys that transformers renames on saving their published names again."""
+    values = dict(published)
+    if "num_experts" in family.keys and "num_local_experts" in values:
+        values["num_experts"] = values.pop("num_local_experts")
+    match values:
+        case {
+            "model_type": "gemma4_text",
+            "per_layer_config": dict(own),
+            "layer_types": list(kinds),
+        }:
+            first: Any = next(iter(own.values()), {})
+            full = [layer for layer, kind in enumerate(kinds) if kind == _FULL]
+            expected = {str(layer): first for layer in full if first}
+            stated = {layer.lstrip("0") or "0": sizes for layer, sizes in own.items()}
+            is_known = isinstance(first, dict) and first.keys() <= {
+                "head_dim",
+                "num_key_value_heads",
+            }
+            if is_known and stated == expected:
+                values["per_layer_config"] = None
+                values["global_head_dim"] = first.get("head_dim", values.get("head_dim"))
+                values["num_global_key_value_heads"] = first.get("num_key_value_heads")
+    return values
 
 
 def parse_pretrained(text: str) -> dict[str, Any]:
@@ -422,7 +522,8 @@ def parse_pretrained(text: str) -> dict[str, Any]:
 def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Return the keys of a run's `[model]` and its tensor list for a validated config.json.
 
-    A plain Llama runs in this project's own decoder, which is faster, and lists no tensors.
+    A plain Llama runs in this project's own decoder, which is faster, and lists no tensors. A
+    tensor that only some layers have lists their indices in place of the `*`.
 
     Args:
         values: The result of `parse_pretrained`.
@@ -432,6 +533,7 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
     hidden, heads, head = values["hidden_size"], values["num_attention_heads"], values["head_dim"]
     if values["model_type"] == "gpt2":
         ffn_width = values.get("n_inner") or 4 * hidden
+    ffn_width = values.get("shared_expert_intermediate_size", ffn_width)
     model = {
         "architecture": "transformers",
         "vocab_size": values["vocab_size"],
@@ -451,30 +553,49 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
             "architecture": "llama",
             "init_std": values["initializer_range"],
         }, ()
-    sizes = _Sizes(
-        hidden, ffn_width, head, heads * head, values["num_key_value_heads"] * head, values
-    )
-    tensors = dict(FAMILIES[values["model_type"]].tensors(sizes))
-    tensors["model.embed_tokens.weight"] = (values["vocab_size"], hidden)
-    if not model["tie_word_embeddings"]:
-        tensors["lm_head.weight"] = (values["vocab_size"], hidden)
-    return model, tuple(" ".join([name, *map(str, tensors[name])]) for name in sorted(tensors))
+    widths = (hidden, ffn_width, head, heads * head, values["num_key_value_heads"] * head)
+    layers = range(values["num_hidden_layers"])
+    tensors: dict[tuple[str, tuple[int, ...]], list[str]] = {}
+    for layer in layers:
+        for tensor in _find_family(values).tensors(Sizes(*widths, values, layer)):
+            tensors.setdefault(tensor, []).append(str(layer))
+    ends = ("model.embed_tokens.weight", "lm_head.weight")[: 2 - model["tie_word_embeddings"]]
+    lines = [f"{name} {values['vocab_size']} {hidden}" for name in ends]
+    for (name, shape), indices in tensors.items():
+        pattern = name if len(indices) == len(layers) else name.replace("*", ",".join(indices))
+        lines.append(" ".join([pattern, *map(str, shape)]))
+    return model, tuple(sorted(lines))
 
 
 def keep_first_layers(text: str, layers: int) -> str:
-    """Return `model.pretrained.config` of the same model cut off after `layers` decoder layers."""
+    """Return `model.pretrained.config` of the same model cut off after `layers` decoder layers.
+
+    If its kinds of layers have different tensors, the cut is after the next full attention.
+    """
     values = parse_pretrained(text)
+    full = _resolve(values)
+    if "full_attention_interval" in full:
+        kinds = values["layer_types"] = full["layer_types"]
+        layers = min(len(kinds), [*kinds, _FULL].index(_FULL, layers - 1) + 1)
+    if shared := values.get("num_kv_shared_layers"):
+        values["num_kv_shared_layers"] = max(0, shared - full["num_hidden_layers"] + layers)
     values |= {key: values[key][:layers] for key in _PER_LAYER if values.get(key)}
     depth = _find_family(values).aliases.get("num_hidden_layers", "num_hidden_layers")
     return json.dumps(values | {depth: layers}, sort_keys=True)
 
 
+@lru_cache(maxsize=16)
+def resolve_pretrained(text: str) -> Values:
+    """Return `model.pretrained.config` with the sizes that transformers derives or assumes."""
+    return _resolve(parse_pretrained(text))
+
+
 def _find_family(values: Values) -> Family:
     name = values.get("model_type")
     if not isinstance(name, str) or name not in FAMILIES:
-        raise UnsupportedModel(
-            "model_type", name, f"is not a supported model family ({', '.join(FAMILIES)})"
-        )
+        known = dict.fromkeys(family.removesuffix("_text") for family in FAMILIES)
+        reason = f"is not a supported model family ({', '.join(known)})"
+        raise UnsupportedModel("model_type", name, reason)
     return FAMILIES[name]
 
 
@@ -490,10 +611,20 @@ def _resolve(values: Values) -> dict[str, Any]:
     """Fill in the sizes that transformers derives, under the keys that most families use."""
     family = _find_family(values)
     full = {**family.defaults, **values}
-    full |= {key: values[alias] for key, alias in family.aliases.items()}
+    full |= {key: full.get(alias) for key, alias in family.aliases.items()}
     heads = full["num_attention_heads"]
     full["num_key_value_heads"] = full.get("num_key_value_heads") or heads
     full["head_dim"] = full.get("head_dim") or full["hidden_size"] // heads
+    is_routed = full.get("enable_moe_block", "num_experts" in full)
+    full["num_experts"] = full.get("num_experts") if is_routed else 0
+    if "full_attention_interval" in full and full.get("layer_types") is None:
+        interval, layers = full["full_attention_interval"], full["num_hidden_layers"]
+        is_gemma = full["model_type"] == "gemma4_text"  # whose last layer is always full
+        other = "sliding_attention" if is_gemma else "linear_attention"
+        full["layer_types"] = [
+            other if depth % interval and not (is_gemma and depth == layers) else _FULL
+            for depth in range(1, layers + 1)
+        ]
     return full
 
 
@@ -516,7 +647,7 @@ def _require_consistent(values: Values) -> None:
         ),
         (
             "layer_types",
-            slides and not has_window and values["model_type"] != "gemma3_text",
+            slides and not has_window and not values["model_type"].startswith("gemma"),
             "needs use_sliding_window and sliding_window",
         ),
         *(
@@ -525,9 +656,35 @@ def _require_consistent(values: Values) -> None:
             if values.get(key) is not None
         ),
     ]
-    for key, is_broken, reason in rules:
+    for key, is_broken, reason in chain(rules, _list_family_rules(values)):
         if is_broken:
-            raise UnsupportedModel(key, values[key], reason)
+            own_key = _find_family(values).aliases.get(key, key)
+            raise UnsupportedModel(own_key, values.get(key), reason)
+
+
+def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
+    """Yield the rules of experts and of mixed layers; each is evaluated if the earlier hold."""
+    if (experts := values["num_experts"]) != 0:
+        has_width = "enable_moe_block" in values
+        for key in ("num_experts", "num_experts_per_tok", *["moe_intermediate_size"] * has_width):
+            yield key, not values.get(key), "is missing"
+        most = MAX_EXPERTS // values["num_hidden_layers"]
+        yield "num_experts", experts > most, f"must be at most {most} with so many layers"
+        yield "num_experts_per_tok", values["num_experts_per_tok"] > experts, "exceeds the experts"
+    if key_heads := values.get("linear_num_key_heads"):
+        rest = values["linear_num_value_heads"] % key_heads
+        yield "linear_num_key_heads", rest, "must divide linear_num_value_heads"
+    if values["model_type"] == "gemma4_text":
+        kinds, shared = values["layer_types"], values["num_kv_shared_layers"]
+        yield "layer_types", kinds[-1] != _FULL, f"must end with {_FULL}"
+        unshared = set(kinds[: max(0, len(kinds) - shared)])
+        yield "num_kv_shared_layers", unshared != set(kinds), "must leave a layer of each type"
+        rest = values["num_attention_heads"] % (values.get("num_global_key_value_heads") or 1)
+        yield "num_global_key_value_heads", rest, "must divide the heads"
+        yield "global_head_dim", values["global_head_dim"] % 2, "must be even"
+        is_short = values["vocab_size_per_layer_input"] < values["vocab_size"]
+        is_used = values["hidden_size_per_layer_input"]
+        yield "vocab_size_per_layer_input", is_used and is_short, "must be at least vocab_size"
 
 
 def _is_plain_llama(values: Values) -> bool:

@@ -8,7 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from psyche_p2p.config.families import UnsupportedModel, describe_pretrained, parse_pretrained
+from psyche_p2p.config.families import (
+    MAX_EXPERTS,
+    UnsupportedModel,
+    describe_pretrained,
+    parse_pretrained,
+)
 from psyche_p2p.config.schema import (
     CUSTOM_PREFIX,
     DataConfig,
@@ -21,7 +26,6 @@ from psyche_p2p.errors import ConfigError
 
 _MAX_SHOWN = 60
 _MAX_TOKENIZER_BYTES = 128 << 20
-_MAX_EXPERTS = 1 << 15  # of all layers: a peer lists their tensors before it asks for consent
 _RECREATE = "create the run again with psyche-peer run create --from"
 _FEED_FORWARD = ".mlp."
 _GATED_FFN_WEIGHTS = {f"model.layers.*.mlp.{name}_proj.weight" for name in ("gate", "up", "down")}
@@ -185,8 +189,8 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
         yield Problem("model.num_experts", count, "must be 0 unless model.architecture is llama")
     if count and model.lora.rank:
         yield Problem("model.num_experts", count, "must be 0 in a LoRA run")
-    if count * model.num_layers > _MAX_EXPERTS:
-        allowed = f"must be at most {_MAX_EXPERTS // model.num_layers} with so many layers"
+    if count * model.num_layers > MAX_EXPERTS:
+        allowed = f"must be at most {MAX_EXPERTS // model.num_layers} with so many layers"
         yield Problem("model.num_experts", count, allowed)
     if count and count < max(2, used):
         allowed = f"must be 0, or at least 2 and model.experts_per_token ({used})"

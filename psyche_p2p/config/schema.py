@@ -76,7 +76,12 @@ FilePattern = Annotated[
 MirrorAddress = Annotated[str, Field(max_length=512), AfterValidator(_require_mirror)]
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
 RootText = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
-TensorLine = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.*]{1,256}( [1-9][0-9]{0,11}){1,8}$")]
+TensorLine = Annotated[
+    str,
+    Field(
+        pattern=r"^(model\.layers\.[0-9,]{1,4096})?[A-Za-z0-9_.*]{1,256}( [1-9][0-9]{0,11}){1,8}$"
+    ),
+]
 _TOKENIZER_FILE = (
     r"(generation_config|tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json"
     r"|tokenizer\.model|merges\.txt|chat_template\.jinja"
@@ -234,8 +239,8 @@ class PretrainedConfig(Section):
     config: Annotated[str, Field(max_length=1 << 16), AfterValidator(_require_printable)] = ""
     """The allowlisted keys of the model's config.json, as JSON. Every checkpoint has them."""
     tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=1024)] = ()
-    """The name and shape of every parameter, with `*` for the layer index. Empty for models that
-    run in the built-in decoder.
+    """The name and shape of every parameter, with `*` for every layer index, or a list of some.
+    Empty for models that run in the built-in decoder.
     """
     files: Annotated[tuple[FileLine, ...], Field(strict=False, max_length=64)] = ()
     """The name, size and BLAKE3 hash of each tokenizer file. Every checkpoint has these files."""
@@ -250,6 +255,8 @@ class LoRAConfig(Section):
     """The LoRA scaling numerator: an adapter's output is multiplied by alpha / rank."""
     files: Annotated[tuple[BaseFileLine, ...], Field(strict=False, max_length=1024)] = ()
     """The name, size and BLAKE3 hash of each file of the base model, which every trainer needs."""
+    multimodal: bool = False
+    """Name the adapter's tensors as in the whole multimodal model, whose text tower is the base."""
 
 
 class ModelConfig(Section):

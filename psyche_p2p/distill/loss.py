@@ -124,7 +124,7 @@ class StudentLoss:
         kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
         loss = kind(labels_bt, targets, self.plan.weights, self._covered_share)
         hidden_btd = model.hidden(inputs_bt, view)
-        value = linear_loss(hidden_btd.flatten(0, 1), model.output_weight, loss)
+        value = linear_loss(hidden_btd.flatten(0, 1), model.output_weight, loss, model.softcap)
         self.record(self._stats_of(loss), len(tokens_bt))
         return value
 

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -110,17 +109,17 @@ def make_targets(
             hidden_btd = model.hidden(split_tokens(part_bt)[0], view)
             kept = config.kept_positions(hidden_btd.shape[1])
             # project only the kept positions: with a large vocabulary the LM head dominates
-            parts.append(_top(hidden_btd[:, -kept:], model.output_weight, config))
+            parts.append(_top(hidden_btd[:, -kept:], model, config))
     indices, logits, sums = zip(*parts, strict=True)
     return TeacherTargets(torch.cat(indices), torch.cat(logits), torch.cat(sums))
 
 
 def _top(
-    hidden_btd: Tensor, weight_vd: Tensor, config: DistillationConfig
+    hidden_btd: Tensor, model: Transformer, config: DistillationConfig
 ) -> tuple[Tensor, Tensor, Tensor]:
     indices, logits, sums = [], [], []
     for hidden_nd in torch.split(hidden_btd.flatten(0, 1), _POSITIONS_AT_ONCE):
-        logits_nv = F.linear(hidden_nd, weight_vd).float() / config.temperature
+        logits_nv = model.project(hidden_nd).float() / config.temperature
         top = logits_nv.topk(config.top_k, dim=1)
         largest_n1 = top.values[:, :1]
         order_nk = top.indices.argsort(dim=1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from psyche_p2p.config import DataConfig, LoRAConfig, ModelConfig, RunConfig, RunSection
+from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -40,6 +41,7 @@ def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
         rank=rank,
         alpha=choose_alpha(config.model, rank),
         files=describe_base(base),
+        multimodal=keeps_towers(read_values(base.folder)),
     )
     model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
     optimizer = config.optimizer.model_copy(update=LORA_OPTIMIZER)

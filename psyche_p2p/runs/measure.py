@@ -16,6 +16,7 @@ import torch
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import SampleSource
@@ -26,9 +27,9 @@ from psyche_p2p.model.nn.gradients import best_precision
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
 from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
-from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.checkpoints import count_eval_samples
 from psyche_p2p.optim.optimizer import SignMuon
@@ -185,9 +186,13 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
 
 
 def _count_multiplied(model: ModelConfig) -> int:
-    """Count the parameters in matrix multiplications, which excludes an untied embedding."""
-    looked_up = 0 if model.tie_word_embeddings else model.vocab_size * model.hidden_size
-    return count_parameters(without_adapter(model)) - looked_up
+    """Count the weights that a token is multiplied by: no embedding, and only its own experts."""
+    shapes = parameter_shapes(without_adapter(model))
+    count = sum(math.prod(shapes[name]) for name in shapes if not is_token_table(name))
+    for name in filter(is_experts, shapes):
+        chosen = resolve_pretrained(model.pretrained.config)["num_experts_per_tok"]
+        count -= (shapes[name][0] - chosen) * math.prod(shapes[name][1:])
+    return count + model.vocab_size * model.hidden_size
 
 
 def _open_state(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
 from psyche_p2p.blobs import (
@@ -129,7 +128,7 @@ def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> f
     labels_t, check = labels_bt[0, mask_t][:count], RolloutCheck()
     for first in range(0, count, _POSITIONS_AT_ONCE):
         part = slice(first, first + _POSITIONS_AT_ONCE)
-        logits_tv = F.linear(hidden_td[part], state.model.output_weight)
+        logits_tv = state.model.project(hidden_td[part])
         check.observe(logits_tv.float().log_softmax(dim=1), labels_t[part], uniforms_t[part])
     return check.mismatch
 

@@ -15,6 +15,7 @@ from psyche_p2p.ids import ParamRoot
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name, read_lora
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.lora import adapted_model
@@ -28,7 +29,7 @@ _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
     """Return name, size and hash of a base model's files, as in `model.lora.files`."""
-    names = {CONFIG_FILE, *(tensor.path.name for tensor in base.tensors.values())}
+    names = {CONFIG_FILE, *(tensor.path.name for tensor in find_tensors(base.folder).values())}
     digests = {name: digest_file(base.folder / name) for name in sorted(names)}
     return tuple(f"{name} {file.size_bytes} {file.digest.hex()}" for name, file in digests.items())
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.files import new_folder, write_atomically
+from psyche_p2p.model.checkpoint.layouts import name_in_text_tower
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, read_tensor
 from psyche_p2p.model.nn.hub import hub_offline
@@ -66,7 +67,8 @@ def write_adapter(
     with new_folder(folder, replace=True) as partial:
         text = json.dumps(_describe(config, state, base), indent=2) + "\n"
         (partial / ADAPTER_CONFIG).write_text(text)
-        named = {_PREFIX + name: tensor for name, tensor in stored.items()}
+        tower = "model.language_model." if config.lora.multimodal else "model."
+        named = {_PREFIX + name.replace("model.", tower, 1): stored[name] for name in stored}
         save_file(named, partial / _TENSORS, metadata={"format": "pt"})
         (partial / _TENSORS).chmod(0o644)  # safetensors makes it readable only by its owner
         for name, data in sanitize_settings(files).items():
@@ -83,13 +85,15 @@ def write_adapter(
 
 def _describe(config: ModelConfig, state: Mapping[str, Tensor], base: str) -> dict[str, Any]:
     layers = {name.removesuffix(_A).rpartition(".")[2] for name in state if name.endswith(_A)}
+    # the other towers of a multimodal model have layers of the same names
+    in_tower = rf"model\.(language_model\.)?layers\..*\.({'|'.join(sorted(layers))})"
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
         "base_model_name_or_path": base,
         "r": config.lora.rank,
         "lora_alpha": config.lora.alpha,
-        "target_modules": sorted(layers),
+        "target_modules": in_tower if config.lora.multimodal else sorted(layers),
         "lora_dropout": 0.0,
         "bias": "none",
         "inference_mode": True,
@@ -104,7 +108,9 @@ def read_base_name(folder: Path) -> str:
 def find_adapters(folder: Path) -> dict[str, StoredTensor]:
     """Return an adapter's tensors under their canonical names."""
     tensors = read_header(folder / _TENSORS)
-    return {name.removeprefix(_PREFIX): tensor for name, tensor in tensors.items()}
+    return {
+        name_in_text_tower(name.removeprefix(_PREFIX)): tensor for name, tensor in tensors.items()
+    }
 
 
 def read_lora(folder: Path) -> tuple[LoRAConfig, dict[str, Tensor]]:

@@ -22,7 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.config.families import keep_first_layers
+from psyche_p2p.config.families import describe_pretrained, keep_first_layers, parse_pretrained
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
@@ -100,21 +100,26 @@ def _explain_missing(source: str, error: Exception) -> ModelError:
 def take_first_layers(checkpoint: Checkpoint, layers: int = _FIRST_LAYERS) -> Checkpoint:
     """Truncate a checkpoint to its first decoder layers, for a model too large to load.
 
-    Two suffice for `require_same_loss`: all layers compute alike, and the LM head is kept.
+    That suffices for `require_same_loss`: the other layers compute alike, and the LM head is kept.
     """
     config = with_first_layers(checkpoint.config, layers)
-    tensors = {name: checkpoint.tensors[name] for name in parameter_shapes(config)}
+    tensors = {
+        name: replace(checkpoint.tensors[name], shape=shape)
+        for name, shape in parameter_shapes(config).items()
+    }
     return replace(checkpoint, config=config, tensors=tensors)
 
 
 def with_first_layers(config: ModelConfig, layers: int) -> ModelConfig:
-    """Return the config of a model that is cut off after at most so many decoder layers."""
+    """Return the config of a model that is cut off after so many layers, or the next possible."""
     if layers >= config.num_layers:
         return config
     pretrained = config.pretrained
     if pretrained.config:
         text = keep_first_layers(pretrained.config, layers)
-        pretrained = pretrained.model_copy(update={"config": text})
+        keys, tensors = describe_pretrained(parse_pretrained(text), config.intermediate_size)
+        layers = keys["num_layers"]
+        pretrained = pretrained.model_copy(update={"config": text, "tensors": tensors})
     return config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
 
 

@@ -17,11 +17,13 @@ from pathlib import Path
 from torch import Tensor
 
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.config.families import is_multimodal, take_text_config
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import MAX_TIER, ParamRoot, Tier
 from psyche_p2p.log import get_logger
+from psyche_p2p.model.checkpoint.layouts import name_in_text_tower, stack_experts
 from psyche_p2p.model.checkpoint.manifest import CheckpointManifest, read_manifest, verify_files
 from psyche_p2p.model.checkpoint.peft import find_adapters, is_adapter
 from psyche_p2p.model.checkpoint.safetensors import (
@@ -109,7 +111,10 @@ class Checkpoint:
         tier_width(self.config, tier)
 
     def _read(self, name: str, width: int) -> Tensor:
-        return read_tensor(self.tensors[name], matformer_prefix_dim(name), width)
+        is_whole = width == tier_width(self.config, self.held_tier)
+        return read_tensor(
+            self.tensors[name], None if is_whole else matformer_prefix_dim(name), width
+        )
 
 
 class LoadStrategy(Enum):
@@ -170,7 +175,16 @@ def open_checkpoint(
         return _open_whole(folder, config, tensors, verify_hashes=verify_hashes)
     values = read_values(folder)
     tensors = with_canonical_names(tensors, values)
+    if is_multimodal(values):
+        tensors = {name_in_text_tower(name): tensor for name, tensor in tensors.items()}
+        # its config.json often leaves this out, and the two levels have different defaults
+        may_be_tied = take_text_config(values).get("tie_word_embeddings", True)
+        values["tie_word_embeddings"] = may_be_tied and "lm_head.weight" not in tensors
     stored = check_config(values, folder)
+    if stored.model.pretrained.tensors:
+        tensors = stack_experts(tensors, shapes := parameter_shapes(stored.model), values)
+        if is_multimodal(values):  # without the other towers, and what only they or a drafter use
+            tensors = {name: tensor for name, tensor in tensors.items() if name in shapes}
     is_tied = stored.model.tie_word_embeddings
     for name in [name for name in tensors if is_superfluous(name, is_tied=is_tied)]:
         del tensors[name]
@@ -180,9 +194,13 @@ def open_checkpoint(
     if manifest is None:
         _log.debug("checkpoint without a manifest: contents not verified", folder=str(folder))
     elif verify_hashes:
-        needed = {tensor.path.name for tensor in tensors.values()} | {CONFIG_FILE}
+        needed = _name_files(tensors) | {CONFIG_FILE}
         verify_files(folder, manifest, needed)
     return Checkpoint(folder, config, held_tier, tensors, manifest, stored.suffix_gate)
+
+
+def _name_files(tensors: dict[str, StoredTensor]) -> set[str]:
+    return {part.path.name for tensor in tensors.values() for part in tensor.parts or (tensor,)}
 
 
 def _open_adapter(folder: Path, *, verify_hashes: bool) -> Checkpoint:
@@ -203,7 +221,7 @@ def _open_whole(
     _require_tensors(folder, config, UNIVERSAL, tensors)
     manifest = read_manifest(folder)
     if verify_hashes and manifest is not None:
-        verify_files(folder, manifest, {tensor.path.name for tensor in tensors.values()})
+        verify_files(folder, manifest, _name_files(tensors))
     return Checkpoint(folder, config, UNIVERSAL, tensors, manifest)
 
 

@@ -67,6 +67,8 @@ class StoredTensor:
     shape: tuple[int, ...]
     file: Any = field(repr=False, compare=False)
     """The library's `safe_open` handle."""
+    parts: tuple[StoredTensor, ...] = field(default=(), repr=False)
+    """If set, this tensor is not stored as one: these hold its values, in order."""
 
     @property
     def size_bytes(self) -> int:
@@ -123,8 +125,18 @@ def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int =
     Raises:
         ModelError: The tensor holds a NaN or an infinity.
     """
+    if tensor.parts:
+        is_mixed = any(part.type != tensor.type for part in tensor.parts)
+        whole = torch.empty(
+            tensor.shape, dtype=torch.float32 if is_mixed else tensor.type.torch_type
+        )
+        for place, part in zip(whole.view(len(tensor.parts), -1), tensor.parts, strict=True):
+            place.copy_(read_tensor(part).flatten())
+        return whole
     with _translating_errors(tensor.path):
         value: Tensor = tensor.file.get_tensor(tensor.name)
+    if value.shape != tensor.shape:  # of a model that is cut off after its first layers
+        value = value[tuple(map(slice, tensor.shape))].clone(memory_format=torch.contiguous_format)
     if dimension is not None and width != tensor.shape[dimension]:
         value = value.narrow(dimension, 0, width).clone(memory_format=torch.contiguous_format)
     # 100x faster than isfinite on every value
@@ -211,7 +223,8 @@ def _describe_tensor(path: Path, file: Any, name: str) -> StoredTensor:
     types = STORED_TYPES | _MASK_TYPES if name.endswith(CONSTANTS) else STORED_TYPES
     if dtype not in types:
         known = ", ".join(STORED_TYPES)
-        raise _damaged(path, f"tensor {name[:200]!r} has type {dtype!r}; known: {known}")
+        error = _damaged(path, f"tensor {name[:200]!r} has type {dtype!r}; known: {known}")
+        raise ModelError(error.cause, f"use a release that is not quantized, or {_CURE}")
     if len(shape) > _MAX_DIMENSIONS or max(shape, default=0) >= _MAX_SIZE:
         raise _damaged(path, f"tensor {name[:200]!r} has an implausible shape")
     return StoredTensor(name, path, types[dtype], shape, file)

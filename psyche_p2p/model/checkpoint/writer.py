@@ -17,6 +17,7 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import new_folder, write_atomically
 from psyche_p2p.ids import ParamRoot, Tier
+from psyche_p2p.model.checkpoint.layouts import unstack_experts
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import (
     STORED_TYPES,
@@ -82,7 +83,8 @@ def write_checkpoint(
     with new_folder(folder, replace=options.replace) as partial:
         values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
-        _write_shards(partial, with_stored_names(stored, values), options.max_shard_bytes)
+        published = unstack_experts(with_stored_names(stored, values), values)
+        _write_shards(partial, published, options.max_shard_bytes)
         files = sanitize_settings(options.tokenizer_files)
         if TOKENIZER_FILE not in files and is_byte_level(config):
             files |= make_byte_tokenizer_files()

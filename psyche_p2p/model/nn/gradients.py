@@ -124,7 +124,9 @@ def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = N
         return model.compute_loss(tokens_bt)
     inputs_bt, targets_bt = split_tokens(tokens_bt)
     hidden_btd = model.hidden(inputs_bt, view)
-    return linear_cross_entropy(hidden_btd.flatten(0, 1), model.output_weight, targets_bt.flatten())
+    return linear_cross_entropy(
+        hidden_btd.flatten(0, 1), model.output_weight, targets_bt.flatten(), model.softcap
+    )
 
 
 def accumulate_gradients(

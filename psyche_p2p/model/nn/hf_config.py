@@ -23,6 +23,7 @@ from psyche_p2p.config.families import (
     import_pretrained,
     is_inert,
     parse_pretrained,
+    take_text_config,
 )
 from psyche_p2p.config.rules import Problem, find_model_contradictions
 from psyche_p2p.errors import ModelError
@@ -148,7 +149,7 @@ def read_values(folder: Path) -> dict[str, Any]:
 
 def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
     """Validate a checkpoint's config.json, and return the model that it describes."""
-    source = str(folder / CONFIG_FILE)
+    source, values = str(folder / CONFIG_FILE), take_text_config(values)
     try:
         claimed = _optional_tier(values, "matformer_tier")
         is_ours = _ARCHITECTURE_KEY in values or values.items() >= _MOE_SETTINGS.items()
@@ -184,7 +185,7 @@ def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[
     published = without_own_keys(values)
     published.pop("intermediate_size", None)  # differs between slices
     text = import_pretrained(published)
-    is_derived = published["model_type"] == "gpt2"  # from n_inner
+    is_derived = published["model_type"] in ("gpt2", "qwen3_5_moe_text")  # from another key
     width = 0 if is_derived else _integer(values, "intermediate_size")
     keys, tensors = describe_pretrained(parse_pretrained(text), _base_width(values, width, claimed))
     max_tier = max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0)

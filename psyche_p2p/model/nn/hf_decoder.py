@@ -7,6 +7,9 @@ keys (`config/families.py`), no remote code and no hub access.
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,6 +22,7 @@ from psyche_p2p.model.nn.feed_forward import Activation, FeedForward, FfnView, P
 from psyche_p2p.model.nn.hf_config import read_pretrained, to_hugging_face
 from psyche_p2p.model.nn.hub import hub_offline
 from psyche_p2p.model.spec.hf_names import canonical_module_name
+from psyche_p2p.model.spec.lora import ROUTERS
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 
@@ -38,6 +42,11 @@ class HFDecoder(nn.Module):
         ]
         for layer, ffn in zip(layers, self._feed_forwards, strict=True):
             layer.mlp = ffn
+        for name, module in hf_model.named_modules():
+            if name.endswith(ROUTERS):
+                module.forward = partial(_in_float32, type(module).forward, weakref.proxy(module))
+            if hasattr(module, "layer_scalar"):  # Gemma 4 keeps this weight in a buffer
+                module.layer_scalar = nn.Parameter(module.layer_scalar)
         for name, part in hf_model.named_children():
             self.add_module(canonical_module_name(name, values), part)
         self._run = hf_model.forward  # shares the submodules registered above
@@ -52,6 +61,12 @@ class HFDecoder(nn.Module):
         self.select(view)
         hidden_btd: Tensor = self._run(input_ids=tokens_bt, use_cache=False).last_hidden_state
         return hidden_btd
+
+
+def _in_float32(forward: Callable[..., Any], router: object, x: Tensor) -> Any:
+    """Run a router without autocast: bf16 scores tie, and devices break ties differently."""
+    with torch.autocast(x.device.type, enabled=False):
+        return forward(router, x.float())
 
 
 class _TieredFeedForward(FeedForward):
@@ -85,6 +100,7 @@ def build_hf_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
             hf_model = auto_class.from_config(
                 AutoConfig.for_model(family, **values),
                 attn_implementation="sdpa",
+                experts_implementation="eager",
                 dtype=torch.float32,
                 trust_remote_code=False,
             )

@@ -11,7 +11,13 @@ from torch import Tensor, nn
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.nn.quantized import QuantizedLinear
 from psyche_p2p.model.nn.transformer import Transformer, empty_model, require_state
-from psyche_p2p.model.spec.lora import BasePrecision, is_adapted, without_adapter
+from psyche_p2p.model.spec.lora import (
+    BasePrecision,
+    is_adapted,
+    is_experts,
+    is_token_table,
+    without_adapter,
+)
 from psyche_p2p.model.spec.schema import parameter_shapes
 
 ReadTensor = Callable[[str], Tensor]
@@ -35,6 +41,29 @@ class LoRALinear(nn.Module):
         return out if self.bias is None else out + self.bias
 
 
+class FrozenExperts(nn.Module):
+    """The routed experts of a transformers MoE layer, each quantized by itself.
+
+    Shape suffixes: n token, d hidden, k selected expert.
+    """
+
+    def __init__(self, activate: nn.Module) -> None:
+        super().__init__()
+        self.act_fn, self.gate_up_proj, self.down_proj = activate, nn.ModuleList(), nn.ModuleList()
+
+    def forward(self, x_nd: Tensor, chosen_nk: Tensor, shares_nk: Tensor) -> Tensor:
+        chosen, out_nd = chosen_nk.flatten(), torch.zeros_like(x_nd)
+        counts = torch.bincount(chosen, minlength=len(self.down_proj)).tolist()
+        groups = torch.split(chosen.argsort(stable=True), counts)
+        for gate_up, down, places in zip(self.gate_up_proj, self.down_proj, groups, strict=True):
+            if len(places):  # a token occurs once, so that a GPU adds in a fixed order
+                rows = places // chosen_nk.shape[1]
+                gate, up = gate_up(x_nd[rows]).chunk(2, dim=-1)
+                expert_nd = down(self.act_fn(gate) * up) * shares_nk.flatten()[places, None]
+                out_nd.index_add_(0, rows, expert_nd.to(out_nd.dtype))
+        return out_nd
+
+
 def adapted_model(
     config: ModelConfig,
     adapters: Mapping[str, Tensor],
@@ -55,8 +84,14 @@ def adapted_model(
             adapted = LoRALinear(QuantizedLinear(value.float(), precision), bias, *factors)
             adapted.scale = _find_scale(config)
             model.set_submodule(path, adapted)
+        elif is_experts(name):
+            if not isinstance(layer, FrozenExperts):
+                model.set_submodule(path, layer := FrozenExperts(layer.get_submodule("act_fn")))
+            getattr(layer, kind).extend(QuantizedLinear(part.float(), precision) for part in value)
         else:
-            _freeze(layer, kind, value, precision)
+            _freeze(
+                layer, kind, value, precision if is_token_table(name) else BasePrecision.FLOAT32
+            )
     return model if read is None else model.to(device)
 
 
@@ -85,7 +120,7 @@ def _linear(weight_oi: Tensor) -> nn.Linear:
 
 def _freeze(layer: nn.Module, kind: str, value: Tensor, precision: BasePrecision) -> None:
     """Replace a parameter by a buffer; an embedding stored in bf16 still outputs float32."""
-    if value.ndim == 2 and precision is not BasePrecision.FLOAT32:
+    if precision is not BasePrecision.FLOAT32:
         value = value.to(torch.bfloat16)
         layer.register_forward_hook(lambda _layer, _inputs, out: out.float())
     else:

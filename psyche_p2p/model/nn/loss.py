@@ -48,18 +48,23 @@ class LogitsLoss(Protocol):
         """Return the unweighted losses of these positions and their gradient in the logits."""
 
 
-def linear_cross_entropy(hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor) -> Tensor:
+def linear_cross_entropy(
+    hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor, softcap: float | None = None
+) -> Tensor:
     """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED.
 
     A CPU computes no logits for the others. On a GPU, selecting them would stall the pipeline.
     """
     if targets_n.is_cpu and not (is_kept_n := targets_n != IGNORED).all():
         hidden_nd, targets_n = hidden_nd[is_kept_n], targets_n[is_kept_n]
-    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n))
+    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n), softcap)
 
 
-def linear_loss(hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss) -> Tensor:
+def linear_loss(
+    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, softcap: float | None = None
+) -> Tensor:
     """Return a loss of the logits `hidden @ weight.T`, computed chunk by chunk."""
+    loss = _SoftCapped(loss, softcap) if softcap else loss
     if not torch.is_grad_enabled():
         return _run(hidden_nd, weight_vd, loss, (False, False))[0]
     value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)  # type: ignore[no-untyped-call]
@@ -89,6 +94,20 @@ class _CrossEntropy:
         targets_n1 = self._targets_n1[part]
         losses_n = -logprobs_nv.gather(1, targets_n1).squeeze(1)
         return losses_n, _logits_gradient(logprobs_nv, targets_n1) if wants_gradient else None
+
+
+class _SoftCapped:
+    """A loss of `cap * tanh(logits / cap)`, as in Gemma (arXiv 2408.00118)."""
+
+    def __init__(self, loss: LogitsLoss, cap: float) -> None:
+        self.shares_n, self._loss, self._cap = loss.shares_n, loss, cap
+
+    def run(
+        self, logits_nv: Tensor, part: slice, wants_gradient: bool
+    ) -> tuple[Tensor, Tensor | None]:
+        tanh_nv = logits_nv.to(sum_type(logits_nv)).div_(self._cap).tanh_()
+        losses_n, grad_nv = self._loss.run(tanh_nv * self._cap, part, wants_gradient)
+        return losses_n, None if grad_nv is None else grad_nv.mul_(tanh_nv.square_().neg_().add_(1))
 
 
 def product_type(tensor: Tensor) -> torch.dtype:

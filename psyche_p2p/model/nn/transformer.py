@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import (
@@ -166,6 +167,8 @@ class Transformer(nn.Module):
         self.suffix_gate: SuffixGate | None = None
         is_ours = config.architecture != "transformers"
         self.model = Decoder(config, width) if is_ours else HFDecoder(config, width)
+        values = {} if is_ours else resolve_pretrained(config.pretrained.config)
+        self.softcap: float | None = values.get("final_logit_softcapping")
         self.lm_head = (
             None
             if config.tie_word_embeddings
@@ -189,7 +192,12 @@ class Transformer(nn.Module):
 
     def forward(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
         """Return the logits of every position; without a view, at the held tier."""
-        return F.linear(self.hidden(tokens_bt, view), self.output_weight)
+        return self.project(self.hidden(tokens_bt, view))
+
+    def project(self, hidden_nd: Tensor) -> Tensor:
+        """Return the logits of final hidden states, soft-capped if the model's are."""
+        logits_nv = F.linear(hidden_nd, self.output_weight)
+        return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
         """Return the final hidden states, before the LM head."""

@@ -1,6 +1,6 @@
 """LoRA adapter shapes and base model memory estimates, without torch.
 
-Every matrix W in the decoder layers gets two factors, A and B, and acts as W + alpha / rank * B A
+A matrix W of a decoder layer gets two factors, A and B, and acts as W + alpha / rank * B A
 (LoRA, arXiv 2106.09685). Only the factors are the run's parameters, so everything that peers send,
 hash and aggregate is small, and each peer can quantize the frozen base model to fit its memory.
 """
@@ -18,6 +18,8 @@ INSIDE_BLOCKS = ".layers."
 ADAPTER_DEVIATION = 0.08
 """Init std of A in every model; a fixed-size sign step would swamp smaller weights."""
 _WEIGHT = ".weight"
+ROUTERS = (".mlp.gate", ".mlp.shared_expert_gate", ".router.proj")
+"""The modules that score the experts of a pretrained MoE. They stay frozen and in float32."""
 Shape = tuple[int, ...]
 
 
@@ -38,7 +40,7 @@ class BasePrecision(Enum):
 
     @property
     def other_bits(self) -> int:
-        """Bits per weight outside the decoder layers, such as in the embedding."""
+        """Bits per weight of the embeddings and the LM head."""
         return 32 if self is BasePrecision.FLOAT32 else 16
 
 
@@ -66,8 +68,22 @@ def without_adapter(model: ModelConfig) -> ModelConfig:
 
 
 def is_adapted(name: str, shape: Shape) -> bool:
-    """Return True if a tensor gets a LoRA adapter, as every matrix in a decoder layer does."""
-    return INSIDE_BLOCKS in name and len(shape) == 2
+    """Return True if a tensor gets an adapter: a layer's matrices, but no router or routed expert.
+
+    An adapter for each expert would multiply the update's size, and see only a few tokens.
+    """
+    is_router = name.removesuffix(_WEIGHT).endswith(ROUTERS)
+    return INSIDE_BLOCKS in name and len(shape) == 2 and not is_router
+
+
+def is_experts(name: str) -> bool:
+    """Return True if a tensor holds a matrix of each routed expert of a layer."""
+    return name.endswith((".experts.gate_up_proj", ".experts.down_proj"))
+
+
+def is_token_table(name: str) -> bool:
+    """Return True if a tensor has a row for each token: an embedding or the LM head."""
+    return name.startswith(("model.embed_tokens", "lm_head"))
 
 
 def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, Shape]]:
@@ -92,9 +108,11 @@ def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> 
 
     Unless it is stored in float32, this includes one dequantized copy of its largest matrix.
     """
-    inside = [math.prod(shape) for name, shape in base.items() if is_adapted(name, shape)]
-    others = sum(math.prod(shape) for shape in base.values()) - sum(inside)
-    bits = sum(inside) * precision.block_bits + others * precision.other_bits
-    return round(bits / 8) + (
-        0 if precision is BasePrecision.FLOAT32 else 4 * max(inside, default=0)
-    )
+    sizes = {name: math.prod(shape) for name, shape in base.items()}
+    inside = [sizes[name] for name in base if is_adapted(name, base[name]) or is_experts(name)]
+    tables = sum(sizes[name] for name in base if is_token_table(name))
+    bits = sum(inside) * precision.block_bits + tables * precision.other_bits
+    bits += (sum(sizes.values()) - sum(inside) - tables) * 32
+    if precision is BasePrecision.FLOAT32:  # stacked experts are read in their stored dtype
+        inside = [sizes[name] // 2 for name in base if is_experts(name)]
+    return round(bits / 8) + 4 * max(inside, default=0)

@@ -10,6 +10,7 @@ import math
 from typing import NamedTuple, Protocol
 
 from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.config.families import Values, resolve_pretrained
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_bytes, without_adapter
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
@@ -36,6 +37,7 @@ _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs n
 _HEAP_SLACK = 1.15  # freed activations leave holes in the C heap
 _EXPERT_COPIES = 3  # of an expert's inputs and outputs
 _NORM_COPIES, _QUERY_COPIES, _FFN_COPIES = 3, 6, 4  # of a layer's activations that autograd keeps
+_DELTA_COPIES, _DELTA_CHUNK = 12, 64  # of a Gated DeltaNet head, which pads a sample to chunks
 _FIRST_LAYER = "model.layers.0."
 
 
@@ -122,7 +124,11 @@ def estimate_sample_bytes(
         name.startswith(_FIRST_LAYER) and name.endswith("layernorm.weight") for name in shapes
     )
     ffn = _FFN_COPIES * tier_width(model, tier)
-    layer = _NORM_COPIES * max(2, norms) * hidden + _QUERY_COPIES * query + ffn
+    attention = _QUERY_COPIES * query
+    if model.architecture == "transformers":
+        values = resolve_pretrained(model.pretrained.config)
+        attention, ffn = _adjust_for_family(values, length, attention, ffn)
+    layer = _NORM_COPIES * max(2, norms) * hidden + attention + ffn
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
     if device.type == "mps":  # torch materializes the attention matrix there
@@ -131,6 +137,30 @@ def estimate_sample_bytes(
     if recomputes:
         kept = min(kept, model.hidden_size * model.num_layers + 2 * layer)
     return round(length * kept * FLOAT_BYTES * (_HEAP_SLACK if device.type == "cpu" else 1))
+
+
+def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) -> tuple[int, int]:
+    """Correct a token's activations in attention and FFN for experts and other kinds of layers."""
+    hidden, heads = values["hidden_size"], values["num_attention_heads"]
+    if "global_head_dim" in values:
+        attention = max(attention, _QUERY_COPIES * heads * values["global_head_dim"])
+        ffn = ffn * (1 + values["use_double_wide_mlp"])
+        ffn += _FFN_COPIES * values["hidden_size_per_layer_input"] + _NORM_COPIES * hidden
+    if "linear_num_value_heads" in values:
+        key, value = values["linear_key_head_dim"], values["linear_value_head_dim"]
+        head = _DELTA_COPIES * (key + value) + 6 * _DELTA_CHUNK + key * value // 32
+        head = head * (length + -length % _DELTA_CHUNK) // length
+        gated = (_QUERY_COPIES + 2) * heads * values["head_dim"]
+        share = max(
+            0.5, values["layer_types"].count("linear_attention") / values["num_hidden_layers"]
+        )
+        attention = gated + round(share * max(0, values["linear_num_value_heads"] * head - gated))
+    if values["num_experts"]:
+        width = _FFN_COPIES * values.get("moe_intermediate_size", 0) or ffn
+        has_dense = values.keys() & {"shared_expert_intermediate_size", "enable_moe_block"}
+        routed = values["num_experts_per_tok"] * (_EXPERT_COPIES * hidden + width)
+        ffn = routed + 2 * values["num_experts"] + (ffn + hidden if has_dense else 0)
+    return attention, ffn
 
 
 def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:

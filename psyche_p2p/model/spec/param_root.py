@@ -121,8 +121,10 @@ def group_names(config: ModelConfig, tier: Tier) -> tuple[str, ...]:
 def leaf_span(config: ModelConfig, name: str, tier: Tier) -> LeafSpan | None:
     """Return the span of a tensor that `tier` adds to the next smaller tier, or None."""
     is_core = tier == config.max_tier
-    if matformer_prefix_dim(name) is None:
+    if (dimension := matformer_prefix_dim(name)) is None:
         return LeafSpan(0, 0) if is_core else None
+    if config.pretrained.tensors and not config.max_tier:  # its layers may differ in width
+        return LeafSpan(0, parameter_shapes(config)[name][dimension])
     stop = tier_width(config, tier)
     return LeafSpan(0 if is_core else tier_width(config, Tier(tier + 1)), stop)
 

@@ -24,6 +24,7 @@ from psyche_p2p.text import is_printable
 Schema = Mapping[str, str]
 Shape = tuple[int, ...]
 _FLOAT = "f64:"
+_LAYERS = "model.layers."
 _MOE_KEYS = frozenset({"num_experts", "experts_per_token"})
 _NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "pretrained", "lora"})
 
@@ -101,7 +102,7 @@ def describe_schema_difference(ours: Schema, theirs: Schema) -> str:
 
 def _shapes(config: ModelConfig, held_tier: Tier) -> Iterator[tuple[str, Shape]]:
     if config.architecture in ("transformers", "custom"):
-        yield from _listed_shapes(config, tier_width(config, held_tier))
+        yield from _listed_shapes(config, held_tier)
         return
     embedding = (config.vocab_size, config.hidden_size)
     yield "model.embed_tokens.weight", embedding
@@ -113,15 +114,20 @@ def _shapes(config: ModelConfig, held_tier: Tier) -> Iterator[tuple[str, Shape]]
             yield f"model.layers.{layer}.{name}", shape
 
 
-def _listed_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]]:
-    """Yield the shapes listed in `model.pretrained.tensors`, with the FFN cut to `width`."""
+def _listed_shapes(config: ModelConfig, tier: Tier) -> Iterator[tuple[str, Shape]]:
+    """Yield the shapes listed in `model.pretrained.tensors`, with the FFN cut to a tier."""
+    width = tier_width(config, tier)
     for line in config.pretrained.tensors:
         pattern, *numbers = line.split(" ")
         sizes, dimension = [int(number) for number in numbers], matformer_prefix_dim(pattern)
-        if dimension is not None:
+        if dimension is not None and tier != UNIVERSAL:
             sizes[dimension] = width
-        for layer in range(config.num_layers if "*" in pattern else 1):
-            yield pattern.replace("*", str(layer)), tuple(sizes)
+        if not pattern.startswith(_LAYERS):
+            yield pattern, tuple(sizes)
+            continue
+        listed, _, rest = pattern.removeprefix(_LAYERS).partition(".")
+        for layer in range(config.num_layers) if listed == "*" else listed.split(","):
+            yield f"{_LAYERS}{layer}.{rest}", tuple(sizes)
 
 
 def _block_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from psyche_p2p.blobs import MAX_BLOB_BYTES, Expectation, list_tensors
 from psyche_p2p.blobs.layout import estimate_header_bytes
 from psyche_p2p.config import ModelConfig, RunConfig, run_id
+from psyche_p2p.config.families import FAMILIES, resolve_pretrained
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import EpochIndex, RoundIndex, Tier
 from psyche_p2p.model.spec.schema import (
@@ -23,7 +24,12 @@ MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 4
 
 
 def require_possible_size(model: ModelConfig) -> None:
-    """Raise ModelError if the weights do not fit a blob, so that peers could not exchange them."""
+    """Raise ModelError if peers could not train these weights, or not exchange them in a blob."""
+    if model.architecture == "transformers" and not model.lora.rank:
+        family = resolve_pretrained(model.pretrained.config)["model_type"]
+        if FAMILIES[family].needs_lora:
+            cause = f"full fine-tuning of {family.removesuffix('_text')} models is not supported"
+            raise ModelError(cause, "train adapters: run create --lora-rank 8")
     count = count_parameters(model)
     if count > MAX_PARAMETERS:
         raise ModelError(

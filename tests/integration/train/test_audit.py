@@ -48,13 +48,20 @@ def test_bf16_rounding_passes_and_a_swapped_sample_fails(
     assert second.distance > 4 * HONEST_DISTANCE
 
 
-@pytest.mark.parametrize("precision", Precision)
+@pytest.mark.parametrize(
+    ("family", "precision"),
+    [
+        ("qwen3", Precision.FLOAT32),
+        ("qwen3", Precision.BFLOAT16),
+        ("qwen3_moe", Precision.BFLOAT16),
+    ],
+)
 def test_lora_is_reexecuted_with_the_trainers_base_precision(
-    tmp_path: Path, precision: Precision, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, family: str, precision: Precision, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if precision is Precision.BFLOAT16:
         monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
-    known = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    known = make_pretrained_run(tmp_path, family, lora=4)
     optimizer = known.optimizer.model_copy(update={"reset_interval_rounds": WINDOW})
     data = known.data.model_copy(update={"sequence_length": 128})
     short = known.model_copy(update={"optimizer": optimizer, "data": data})

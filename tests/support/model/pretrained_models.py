@@ -34,6 +34,22 @@ _LLAMA3 = {
     "high_freq_factor": 4.0,
     "original_max_position_embeddings": 32,
 }
+_DELTA_NET = {
+    "head_dim": 16,
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 8,
+    "linear_value_head_dim": 12,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+}
+_EXPERTS = {"num_experts": 6, "num_experts_per_tok": 2}
+_GEMMA4 = {
+    "head_dim": 8,
+    "global_head_dim": 16,
+    "sliding_window": 8,
+    "final_logit_softcapping": 3.0,
+    "vocab_size_per_layer_input": 256,
+}
 FAMILIES: dict[str, dict[str, Any]] = {
     "llama": {"rope_parameters": _LLAMA3, "tie_word_embeddings": True},
     "mistral": {"head_dim": 16, "sliding_window": 8},
@@ -42,6 +58,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "olmo2": {},
     "gemma3_text": {"head_dim": 16, "sliding_window": 8, "query_pre_attn_scalar": 16},
     "smollm3": {"no_rope_layer_interval": 2},
+    "ministral3": {"head_dim": 16},
+    "qwen3_5_text": _DELTA_NET,
 }
 UNTIERED_FAMILIES: dict[str, dict[str, Any]] = {
     "gpt2": {"n_inner": 64},
@@ -50,23 +68,68 @@ UNTIERED_FAMILIES: dict[str, dict[str, Any]] = {
     "starcoder2": {},
 }
 """Families whose FFN differs from Llama's, and which therefore have no tiers."""
+LORA_FAMILIES: dict[str, dict[str, Any]] = {
+    "mixtral": {"num_local_experts": 6},
+    "olmoe": _EXPERTS,
+    "qwen3_moe": _EXPERTS | {"moe_intermediate_size": 24, "norm_topk_prob": True},
+    "qwen3_5_moe_text": _DELTA_NET
+    | _EXPERTS
+    | {"moe_intermediate_size": 24, "shared_expert_intermediate_size": 40},
+    "gemma4_text": _GEMMA4
+    | {"hidden_size_per_layer_input": 0, "attention_k_eq_v": True, "num_global_key_value_heads": 1}
+    | {"enable_moe_block": True, "num_experts": 6, "top_k_experts": 2, "moe_intermediate_size": 24},
+}
+"""Families that only train adapters."""
+_VISION = dict.fromkeys(("hidden_size", "intermediate_size"), 16) | {"patch_size": 4}
+_CLIP_VISION = _VISION | {"num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 64}
+_QWEN_VISION = _VISION | {"depth": 1, "num_heads": 2, "out_hidden_size": 32}
+MULTIMODAL: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "gemma3": (FAMILIES["gemma3_text"], _CLIP_VISION),
+    "gemma4": (
+        _GEMMA4
+        | {"num_hidden_layers": 6, "layer_types": ["sliding_attention", "full_attention"] * 3}
+        | {
+            "num_kv_shared_layers": 2,
+            "use_double_wide_mlp": True,
+            "hidden_size_per_layer_input": 8,
+        },
+        _CLIP_VISION | {"num_key_value_heads": 2, "head_dim": 8, "position_embedding_size": 8},
+    ),
+    "mistral3": ({"model_type": "ministral3", "head_dim": 16}, _CLIP_VISION | {"head_dim": 8}),
+    "qwen3_5": (_DELTA_NET, _QWEN_VISION),
+    "qwen3_5_moe": (LORA_FAMILIES["qwen3_5_moe_text"], _QWEN_VISION),
+}
+"""The settings of each multimodal model's text tower and vision tower."""
 
 _HOW_TO = ROOT / "docs" / "how-to" / "create.md"
 
 
+def choose_auto_class(family: str) -> Any:
+    """Return the class of transformers that loads a whole model of this family."""
+    from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
+
+    return AutoModelForImageTextToText if family in MULTIMODAL else AutoModelForCausalLM
+
+
 def make_pretrained_model(family: str, **changes: Any) -> Any:
     """Build a model whose weights are large enough to expose a wrong computation."""
-    from transformers import AutoConfig, AutoModelForCausalLM
+    from transformers import AutoConfig
 
     torch.manual_seed(0)
-    config = AutoConfig.for_model(
-        family, **{**_SIZES, **(FAMILIES | UNTIERED_FAMILIES).get(family, {}), **changes}
-    )
-    make: Any = AutoModelForCausalLM.from_config
-    model = make(config, dtype=torch.float32).eval()
+    settings = _SIZES | (FAMILIES | UNTIERED_FAMILIES | LORA_FAMILIES).get(family, {}) | changes
+    if family in MULTIMODAL:
+        text, vision = MULTIMODAL[family]
+        settings = {"text_config": _SIZES | text | changes, "vision_config": dict(vision)}
+    elif kinds := settings.get("layer_types"):
+        settings["layer_types"] = (kinds * 9)[: settings["num_hidden_layers"]]
+    config = AutoConfig.for_model(family, **settings)
+    model = choose_auto_class(family).from_config(config, dtype=torch.float32).eval()
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.normal_(std=0.3) if parameter.ndim > 1 else parameter.add_(0.1)
+        for name, buffer in model.named_buffers():
+            if name.endswith("layer_scalar"):
+                buffer.fill_(0.8)
     return model
 
 
@@ -88,7 +151,7 @@ def make_pretrained_run(folder: Path, family: str, *, lora: int = 0) -> RunConfi
     tokens = np.frombuffer(Path(__file__).read_bytes() * 40, np.uint8)
     tokens.astype("<u2").tofile(folder / "tokens" / "text.bin")
     text = _HOW_TO.read_text().split("```toml\n")[1].split("```")[0]
-    if family in UNTIERED_FAMILIES:
+    if lora or family in UNTIERED_FAMILIES:
         text = text.replace("max_tier = 1", "max_tier = 0")
     if lora:
         text = re.sub("warmup_tokens = .*", "", text).replace("1e-4", "1e-2")

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
-from psyche_p2p.config.families import FAMILIES
+from psyche_p2p.config.families import FAMILIES, MULTIMODAL, take_text_config
 from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_config import check_config, to_hugging_face
@@ -44,25 +44,31 @@ def join(config: RunConfig) -> RunConfig:
 
 
 def test_every_allowed_family_is_tested() -> None:
-    assert FAMILIES.keys() == {*pretrained_models.FAMILIES, *pretrained_models.UNTIERED_FAMILIES}
-    assert FAMILIES.keys() == {values["model_type"] for values in PUBLISHED.values()}
+    tested = pretrained_models.FAMILIES | pretrained_models.UNTIERED_FAMILIES
+    assert FAMILIES.keys() == {*tested, *pretrained_models.LORA_FAMILIES}
+    assert FAMILIES.keys() == {
+        take_text_config(values)["model_type"] for values in PUBLISHED.values()
+    }
+    assert MULTIMODAL.keys() == pretrained_models.MULTIMODAL.keys()
 
 
 def assert_same_model(values: dict[str, Any]) -> None:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     model = check_config(values, NO_FILES).model
+    values = take_text_config(values)
     original, written = (
         AutoConfig.for_model(**json.loads(json.dumps(content)))
         for content in (values, to_hugging_face(model, Tier(0), "float32"))
     )
     for key in FAMILIES[values["model_type"]].keys:
-        assert getattr(written, key, None) == getattr(original, key, None), key
+        assert vars(written).get(key) == vars(original).get(key), key
     build: Any = AutoModelForCausalLM.from_config
     with torch.device("meta"):
         theirs = build(original)
     assert type(theirs).__name__ == written.architectures[0]
     shapes = {name: tuple(tensor.shape) for name, tensor in theirs.named_parameters()}
+    shapes |= {name: (1,) for name in theirs.state_dict() if name.endswith("layer_scalar")}
     assert with_hf_names(parameter_shapes(model), values) == shapes
 
 
@@ -82,7 +88,8 @@ def test_defaults_and_flags_give_the_tensors_of_transformers(family: str) -> Non
     assert_same_model(values)
     for key, kind in FAMILIES[family].keys.items():
         for flag in (False, True) if kind is bool else ():
-            assert_same_model(values | {key: flag})
+            experts = {"num_experts": 4, "top_k_experts": 2, "moe_intermediate_size": 8}
+            assert_same_model(values | {key: flag} | (experts if key == "enable_moe_block" else {}))
 
 
 HOSTILE: list[tuple[dict[str, Any], str]] = [
@@ -126,6 +133,33 @@ def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) ->
         to_hugging_face(config.model, Tier(0), "float32")
 
 
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("Qwen3.5-4B", {"text_config": {"auto_map": CODE}}),
+        ("Qwen3.5-4B", {"model_type": "qwen3_5"}),
+        ("Qwen3.5-4B", {"linear_conv_kernel_dim": 1 << 20}),
+        ("Qwen3.5-4B", {"linear_num_key_heads": 7}),
+        ("Qwen3-30B-A3B", {"experts_implementation": KERNEL}),
+        ("Qwen3-30B-A3B", {"num_local_experts": 1024}),
+        ("Qwen3-30B-A3B", {"num_experts": 1024}),
+        ("Qwen3-30B-A3B", {"num_experts_per_tok": 129}),
+        ("Mixtral-8x7B", {"num_experts": 1024}),
+        ("gemma-4-E2B", {"per_layer_config": {"4": {"head_dim": 1 << 30}}}),
+        ("gemma-4-E2B", {"num_kv_shared_layers": 32}),
+        ("gemma-4-E2B", {"layer_types": ["sliding_attention"] * 35}),
+        ("gemma-4-E2B", {"use_bidirectional_attention": "all"}),
+        ("gemma-4-E2B", {"vocab_size_per_layer_input": 9}),
+        ("gemma-4-26B-A4B", {"num_experts": None}),
+        ("gemma-4-26B-A4B", {"top_k_experts": None}),
+        ("gemma-4-26B-A4B", {"moe_intermediate_size": None}),
+    ],
+)
+def test_hostile_tower_or_experts_are_refused(name: str, keys: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=rf"model\.pretrained\.config\.{next(iter(keys))}\b"):
+        join(make_run(name, **keys))
+
+
 def test_allowlist_also_covers_models_that_run_in_our_own_decoder() -> None:
     config = make_run("SmolLM2-135M", auto_map=CODE)
     assert config.model.architecture == "llama"
@@ -141,6 +175,8 @@ def test_allowlist_also_covers_models_that_run_in_our_own_decoder() -> None:
         ("Qwen3-0.6B", {"head_dim": 1024}, "model.pretrained.tensors"),
         ("Qwen3-0.6B", {"tie_word_embeddings": False}, "model.tie_word_embeddings"),
         ("SmolLM2-135M", {"head_dim": 1024}, "model.architecture"),
+        ("Qwen3-30B-A3B", {"moe_intermediate_size": 1 << 22}, "model.pretrained.tensors"),
+        ("gemma-4-E2B", {"hidden_size_per_layer_input": 1 << 16}, "model.pretrained.tensors"),
         ("distilgpt2", {"n_inner": 1 << 22}, "model.intermediate_size"),
         ("distilgpt2", {"n_positions": 1 << 20}, "model.max_seq_len"),
     ],
@@ -156,6 +192,8 @@ def test_import_drops_inert_keys_and_refuses_others() -> None:
     for key, value in (("attention_bias", True), ("attn_implementation", KERNEL), ("new", 1)):
         with pytest.raises(ModelError, match=f"{key} = .* not a supported key of phi3 .* correct"):
             check_config(published | {key: value}, NO_FILES)
+    with pytest.raises(ModelError, match="quantization_config"):
+        check_config(PUBLISHED["Ministral-3-3B"] | {"quantization_config": {"bits": 4}}, NO_FILES)
 
 
 def test_validation_imports_neither_torch_nor_transformers() -> None:

@@ -219,7 +219,7 @@ def train_slightly(model: Transformer, samples: Any, steps: int) -> None:
     [
         ("gemma2", {}, '"gemma2": is not a supported model family .llama, mistral'),
         ("bert", {}, '"bert": is not a supported model family'),
-        ("mixtral", {"num_local_experts": 2}, '"mixtral": is not a supported model family'),
+        ("granitemoe", {"num_local_experts": 2}, '"granitemoe": is not a supported model family'),
         ("gemma3_text", {"final_logit_softcapping": 30.0}, "softcapping = 30.0: should be None"),
         ("qwen3", {"num_nextn_predict_layers": 1}, "layers = 1: is not a supported key of qwen3"),
     ],

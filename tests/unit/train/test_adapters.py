@@ -63,7 +63,7 @@ def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[tuple[
     return roots
 
 
-@pytest.mark.parametrize("family", ["llama", "gemma3_text"])
+@pytest.mark.parametrize("family", ["llama", "gemma3_text", "gemma4", "qwen3_moe"])
 def test_peers_with_different_base_precisions_get_the_same_adapters(
     tmp_path: Path, family: str
 ) -> None:
