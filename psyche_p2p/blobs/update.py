@@ -22,6 +22,7 @@ from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import BlobHeader, BlobKind, SignedCommitment, TensorEntry
 
 _PARAMETER_DTYPE = "float32"
+_MAX_DIMENSIONS = 5  # of a convolution
 _MAX_PARAMETERS = 1 << 40
 
 
@@ -117,7 +118,7 @@ def _read_layout(header: BlobHeader) -> VectorLayout:
     if header.tensors != list_tensors(layout.shapes):
         raise BlobError("the tensors are not float32 parameters, sorted by name, each once")
     for name, shape in layout.shapes.items():
-        if len(shape) > 2 or not all(shape):
+        if len(shape) > _MAX_DIMENSIONS or not all(shape):
             raise BlobError(f"tensor {name!r:.100} of shape {shape!r:.60} is no parameter")
     if not 0 < sum(map(math.prod, layout.shapes.values())) <= _MAX_PARAMETERS:
         raise BlobError(f"more than {_MAX_PARAMETERS} parameters, or none")

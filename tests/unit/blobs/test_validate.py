@@ -260,7 +260,7 @@ def test_absurd_counts_take_no_memory(kind: str, shape: tuple[int, ...]) -> None
         (TensorEntry("w", (2**14, 2**10), "float32"), "8192 must be"),
         (TensorEntry("w", (2**20, 2**20), "float32"), "536870912 must be"),
         (TensorEntry("w", (2**21, 2**20), "float32"), "more than 1099511627776 parameters"),
-        (TensorEntry("w", (2, 2, 2), "float32"), "is no parameter"),
+        (TensorEntry("w", (2,) * 6, "float32"), "is no parameter"),
         (TensorEntry("w", (64, 64), "float16"), "are not float32 parameters"),
     ],
 )
