@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from lab.sim.schedule import random_schedule
+from lab.sim.schedule import conviction_schedule, random_schedule
 from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
@@ -38,6 +38,13 @@ def test_invariants_hold_in_small_networks(batch: int) -> None:
     """1 to 13 peers: up to f Byzantine ones from 4 peers on, and only crashes below that."""
     for seed in range(batch, COUNT, BATCHES):
         require_no_violation(seed, None, None, LIMIT_MS)
+
+
+def test_invariants_hold_through_convictions_and_rollbacks() -> None:
+    worlds = [World(conviction_schedule(seed)) for seed in range(COUNT // BATCHES)]
+    for world in worlds:
+        assert world.run(LIMIT_MS).violations == (), f"--convictions --seed {world.schedule.seed}"
+    assert any(world.monitor.convictions and world.monitor.reverted for world in worlds)
 
 
 @pytest.mark.parametrize("seed", [9037, 9264])

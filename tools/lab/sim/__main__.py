@@ -7,6 +7,8 @@ import json
 import statistics
 import sys
 import time
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,7 @@ import click
 
 from lab.attacks.catalogue import SIMULATED
 from lab.sim.network import LinkModel
-from lab.sim.schedule import DISTILLATION_ATTACKS, Schedule, random_schedule
+from lab.sim.schedule import DISTILLATION_ATTACKS, Schedule, conviction_schedule, random_schedule
 from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
 from lab.sim.trace import Trace
@@ -62,6 +64,11 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
 @click.option(
     "--honest", callback=_indices, default="", help="With --random: Byzantine peers to make honest."
 )
+@click.option(
+    "--convictions",
+    is_flag=True,
+    help="With --random: short runs of 4 to 7 peers, aimed at convictions and rollbacks.",
+)
 @click.option("--clean-links", is_flag=True, help="With --random: links that only delay.")
 def simulate(
     peers: int | None,
@@ -76,6 +83,7 @@ def simulate(
     schedules: int,
     without: tuple[int, ...],
     honest: tuple[int, ...],
+    convictions: bool,
     clean_links: bool,
 ) -> None:
     """Simulate a run on virtual time and check every invariant at every event.
@@ -83,11 +91,16 @@ def simulate(
     The exit code is 0 if all invariants held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
+
+    def draw(seed: int) -> Schedule:
+        if convictions:
+            return conviction_schedule(seed, rounds or 4)
+        return random_schedule(seed, peers, byzantine, rounds or 4)
+
     if is_random and schedules > 1:
-        exits(_search(range(seed, seed + schedules), peers, byzantine, rounds))
+        exits(_search(range(seed, seed + schedules), draw, is_convicting=convictions))
     if is_random:
-        drawn = random_schedule(seed, peers, byzantine, rounds or 4)
-        schedule = reduce_schedule(drawn, without, honest, clean_links)
+        schedule = reduce_schedule(draw(seed), without, honest, clean_links)
     else:
         schedule = _plain_schedule(peers or 4, byzantine or 0, loss, rounds or 10, seed, latency)
     trace = Trace(is_enabled=timeline is not None)
@@ -116,21 +129,41 @@ def _plain_schedule(
     return Schedule(seed=seed, peers=peers, rounds=rounds, links=links, byzantine=cheating)
 
 
-def _search(seeds: range, peers: int | None, byzantine: int | None, rounds: int | None) -> int:
+def _search(seeds: range, draw: Callable[[int], Schedule], *, is_convicting: bool) -> int:
     """Run random schedules until one fails, then shrink it and print its replay command."""
-    printed_s = time.monotonic()
+    printed_s, counts = time.monotonic(), Counter[str]()
     for seed in seeds:
-        schedule = random_schedule(seed, peers, byzantine, rounds or 4)
-        if _fails(schedule):
+        world = World(schedule := draw(seed))
+        result = world.run(LIMIT_MS)
+        counts.update(_find_features(world, result))
+        if result.violations:
             smallest = shrink(schedule, _fails)
             click.echo(describe(smallest))
-            click.echo(f"again: {replay_command(smallest, schedule)}")
+            click.echo(f"again: {replay_command(smallest, schedule, is_convicting=is_convicting)}")
             return ExitCode.INVALID
         if time.monotonic() - printed_s > PROGRESS_S:
             printed_s = time.monotonic()
             click.echo(f"{seed - seeds.start + 1} of {len(seeds)} schedules held", err=True)
     click.echo(f"{len(seeds)} schedules, no violation")
+    for feature, count in counts.items():
+        click.echo(f"{count:8} {feature}")
     return ExitCode.OK
+
+
+def _find_features(world: World, result: Result) -> dict[str, int]:
+    """Return 1 for each thing that really happened in a run, and 0 for the others."""
+    monitor = world.monitor
+    features = {
+        "finished": result.is_finished,
+        "with a conviction": monitor.convictions,
+        "with several convictions": monitor.convictions.total() > 1,
+        "with updates rolled back": monitor.reverted,
+        "with updates that could not be rolled back": monitor.unreverted,
+        "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
+        "with a restart": any(peer.incarnation > 1 for peer in world.peers),
+        "with a payout": any(peer.state.payouts for peer in world.peers),
+    }
+    return {feature: int(bool(value)) for feature, value in features.items()}
 
 
 def _fails(schedule: Schedule) -> bool:

@@ -110,6 +110,7 @@ class Monitor:
     """The accepted updates, by trainer and round, that were taken back."""
     unreverted: set[tuple[PeerId, int]] = field(default_factory=set)
     """The accepted updates of which the log says that they could not be taken back."""
+    convictions: Counter[PeerId] = field(default_factory=Counter)
     _liable: set[tuple[PeerId, int]] = field(default_factory=set)
     """The accepted updates that a conviction or a ban must take back."""
     _accepted: list[dict[PeerId, BlobHash]] = field(default_factory=list)
@@ -337,6 +338,7 @@ class Monitor:
         if fault == command.peer:
             self.earnings.forfeit(fault)
         if command.is_failed:
+            self.convictions[fault] += 1
             since = range(command.first_round, len(self._accepted))
             self._liable |= {(fault, index) for index in since if fault in self._accepted[index]}
 

@@ -107,6 +107,8 @@ class Schedule:
     """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
     vesting_epochs: int = 1
     rollback_rounds: int = 256
+    checks_determinism: bool = True
+    """True to apply every block twice, which takes a fifth of the time."""
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -148,6 +150,9 @@ _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
 _OWNED_SHARE = 0.25
 _SPEEDS = (200, 600, 1000, 4000)
+_RARE = 0.2
+_CHEATS = (Attack.FALSE_WORK, Attack.LATE_FALSE_WORK, Attack.RUNAWAY)
+_COLLUSIONS = (Attack.FALSE_ACCUSER, Attack.FALSE_JUDGE, Attack.OBSTRUCTING_JUDGE)
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
 
@@ -179,6 +184,46 @@ def random_schedule(
     audited = _with_audits(stating, random.Random(f"audits {seed}"))
     owned = _with_orders(audited, random.Random(f"orders {seed}"))
     return _with_speeds(owned, random.Random(f"speeds {seed}"))
+
+
+def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a short schedule in which a trainer cheats, and faults strike during its rollback.
+
+    Five peers are the fewest with a jury, among seven a second attacker colludes, and among four
+    only the owner can act.
+    """
+    rng = random.Random(f"convictions {seed}")
+    count = rng.choices((4, 5, 7), (1, 7, 1))[0]
+    drawn = random_schedule(seed, count, max_faulty(count), rounds)
+    byzantine = []
+    for place, (index, others) in enumerate(drawn.byzantine):
+        cheats = rng.sample(_CHEATS, rng.randint(0, 1) if place else 1)
+        attacks = (*cheats, rng.choice(_COLLUSIONS), *(others if rng.random() < _RARE else ()))
+        byzantine.append((index, tuple(dict.fromkeys(attacks))))
+    honest = [index for index in range(count) if index not in drawn.byzantine_indices]
+    faults = [replace(fault, at_ms=fault.at_ms // 2) for fault in drawn.faults[:2]]
+    for kind in rng.choices((FaultKind.CRASH, FaultKind.EVICT), (4, 1), k=rng.randint(1, 3)):
+        peers = (rng.choice(honest),) if kind is FaultKind.CRASH else ()
+        faults.append(Fault(kind, rng.randint(1000, 4000), 5000, peers, rng.randint(0, 30)))
+    is_banned = count == 4 or rng.random() < _RARE
+    bans = [(rng.randint(1000, 3500), OrderKind.BAN)] * is_banned
+    tiers = [rng.randint(0, 2) if i in drawn.byzantine_indices else 0 for i in range(count)]
+    tiers[honest[0]] = min(tiers[index] for index in drawn.byzantine_indices)
+    return replace(
+        drawn,
+        links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
+        byzantine=tuple(byzantine),
+        faults=tuple(replace(fault, duration_ms=1 + fault.duration_ms // 10) for fault in faults),
+        orders=tuple(sorted((*drawn.orders, *bans), key=lambda order: order[0])),
+        tiers=tuple(tiers),
+        checks_determinism=rng.random() < _RARE,
+        is_distilling=False,
+        has_real_signatures=False,
+        speeds=(),
+        abstainers=(),
+        reset_interval_rounds=rng.choice((1, 1, 2)),
+        rollback_rounds=rng.choice((256, 256, 256, 2)),
+    )
 
 
 def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -180,10 +180,10 @@ class World:
 
         Large networks run it once and share the result among equal states.
         """
-        is_large = self.peer_count >= LARGE_NETWORK
-        key = (state.block_hash if is_large else id(state), block)
+        is_shared = self.peer_count >= LARGE_NETWORK or not self.schedule.checks_determinism
+        key = (state.block_hash if is_shared else id(state), block)
         known = self._applied.get(key)
-        if known is not None and (is_large or known.is_checked):
+        if known is not None and (is_shared or known.is_checked):
             return known.after
         after = apply(state, block, self.notary.verify)
         if known is not None and after != known.after:
