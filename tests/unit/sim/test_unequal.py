@@ -17,11 +17,15 @@ LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 FAST = 3000
 
 
-def play(speeds: tuple[int, ...], samples: int, *, stranger_claim: int = 0) -> World:
-    """Run 28 rounds. With a claim, the last peer is uninvited and states that as its speed."""
-    schedule = Schedule(1, len(speeds), 28, LINKS, speeds=speeds, samples=samples)
-    if stranger_claim:
-        schedule = replace(schedule, newcomers=1, claimed_speeds=(*speeds[:-1], stranger_claim))
+def play(
+    speeds: tuple[int, ...], samples: int, *, claim: int = 0, is_delegate: bool = False
+) -> World:
+    """Run 28 rounds. With a claim, the last peer joins late and states that as its speed."""
+    schedule = Schedule(
+        1, len(speeds), 28, LINKS, speeds=speeds, samples=samples, has_delegates=is_delegate
+    )
+    if claim:
+        schedule = replace(schedule, newcomers=1, claimed_speeds=(*speeds[:-1], claim))
     world = World(schedule)
     result = world.run(600_000)
     assert (result.violations, result.is_finished) == ((), True)
@@ -55,12 +59,17 @@ def test_rounds_take_the_ideal_time_and_no_peer_is_dropped(
 
 
 @pytest.mark.parametrize(("founders", "true_speed"), [(1, FAST // 4), (3, FAST), (4, FAST // 2)])
-def test_stranger_that_claims_100_times_its_speed_slows_at_most_two_rounds(
-    founders: int, true_speed: int
+@pytest.mark.parametrize("is_delegate", [False, True], ids=["stranger", "delegate"])
+def test_peer_that_claims_100_times_its_speed_slows_at_most_two_rounds(
+    founders: int, true_speed: int, is_delegate: bool
 ) -> None:
     honest = (FAST,) * founders
     usual_ms = median(list_round_ms(play(honest, 24 * founders)))
-    world = play((*honest, true_speed), 24 * founders, stranger_claim=100 * true_speed)
+    world = play(
+        (*honest, true_speed), 24 * founders, claim=100 * true_speed, is_delegate=is_delegate
+    )
+    principal = world.peers[0].state.principal_of(world.peer_id(founders))
+    assert principal == world.peer_id(0 if is_delegate else founders)
     assert world.peers[0].state.has_worked(world.peer_id(founders))
     slowed = [took_ms for took_ms in list_round_ms(world) if took_ms > 1.15 * usual_ms]
     assert len(slowed) <= 2, list_round_ms(world)

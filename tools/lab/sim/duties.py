@@ -17,6 +17,7 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.wire import Capabilities, Commitment, Join, Role
+from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.records import ClosedRound, Slot
 
 BLOB_BYTES = 50_000
@@ -55,7 +56,9 @@ def false_roots(roots: tuple[ParamRoot, ...]) -> tuple[ParamRoot, ...]:
     return tuple(ParamRoot(hash_bytes(root)) for root in roots)
 
 
-def make_join(nonce: int, tier: int | None, tokens_per_s: int = TOKENS_PER_S) -> Join:
+def make_join(
+    nonce: int, tier: int | None, tokens_per_s: int = TOKENS_PER_S, ticket: Ticket | None = None
+) -> Join:
     """Build a join request as trainer and witness, or as witness only if `tier` is None."""
     return Join(
         roles=(Role.WITNESS,) if tier is None else (Role.TRAINER, Role.WITNESS),
@@ -65,6 +68,7 @@ def make_join(nonce: int, tier: int | None, tokens_per_s: int = TOKENS_PER_S) ->
         tls_fingerprint=BlobHash(hash_bytes(b"tls")),
         schema_hash=SCHEMA,
         nonce=nonce,
+        ticket=ticket,
     )
 
 

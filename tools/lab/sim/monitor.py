@@ -54,6 +54,8 @@ class Earnings:
     vested: list[Counter[PeerId]] = field(default_factory=lambda: [Counter()])
     """The vested points at the start of each epoch."""
     paid: Counter[PeerId] = field(default_factory=Counter)
+    principals: dict[PeerId, PeerId] = field(default_factory=dict)
+    """The member that each delegate earns for."""
 
     def credit(self, before: State, command: CloseRound, after: State) -> None:
         opened, rules = before.open_rounds[0], before.rules
@@ -71,12 +73,19 @@ class Earnings:
             self.unvested.pop((epoch, closed.accepted[place].trainer, closed.round, True), None)
 
     def forfeit(self, peer: PeerId) -> None:
-        self.unvested = {key: points for key, points in self.unvested.items() if key[1] != peer}
+        self.unvested = {
+            key: points
+            for key, points in self.unvested.items()
+            if self._find_payee(key[1]) != self._find_payee(peer)
+        }
 
     def vest(self, through_epoch: int) -> None:
         self.vested.append(self.vested[-1].copy())
         for key in [key for key in self.unvested if key[0] <= through_epoch]:
-            self.vested[-1][key[1]] += self.unvested.pop(key)
+            self.vested[-1][self._find_payee(key[1])] += self.unvested.pop(key)
+
+    def _find_payee(self, peer: PeerId) -> PeerId:
+        return self.principals.get(peer, peer)
 
 
 @dataclass

@@ -188,7 +188,12 @@ class SimPeer:
             history.on_state(state)
         setting = MemberConfig(
             self.keys,
-            duties.make_join(0, world.schedule.tier_of(self.index), self._claimed_speed),
+            duties.make_join(
+                0,
+                world.schedule.tier_of(self.index),
+                self._claimed_speed,
+                world.make_ticket(self.index),
+            ),
             world.config.distillation,
             SignatureChecker(world.genesis.genesis, world.notary.verify),
             world.clock_offset_ms(self.index),

@@ -88,6 +88,8 @@ class Schedule:
     """Tier of each peer: None for a pure witness, 0 for peers beyond the tuple."""
     newcomers: int = 0
     """Number of trailing peers that join after genesis."""
+    has_delegates: bool = False
+    """True if the newcomers are delegates of the first peer, and not strangers."""
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """True if students wait for teacher targets."""

@@ -25,12 +25,14 @@ from psyche_p2p.coordinator import (
     apply,
     genesis_state,
 )
+from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, PeerId, Tier
 from psyche_p2p.member.effects import AppendBlock, Report, Stop
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Block, Envelope, Join, Phase, Proposal
 from psyche_p2p.wire.commands import Admit, Genesis
+from psyche_p2p.wire.messages import Invitation, Ticket
 
 START_MS = 1_700_000_000_000
 TRAIN_MS = 400
@@ -113,6 +115,8 @@ class World:
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
         is_faultless = schedule.is_calm and not schedule.byzantine
         self.monitor.knows_exclusions = is_faultless and bool(schedule.orders)
+        delegates = keys[schedule.founders :] if schedule.has_delegates else []
+        self.monitor.earnings.principals = {delegate.peer: keys[0].peer for delegate in delegates}
         founders = keys[: schedule.founders]
         joins = [
             duties.make_join(START_MS, schedule.tier_of(index), schedule.claimed_speed_of(index))
@@ -154,6 +158,14 @@ class World:
             peer.index for peer in peers if peer.index != source and peer.listens_to(envelope)
         ]
         self.network.send(source, targets, envelope, len(envelope.raw))
+
+    def make_ticket(self, index: int) -> Ticket | None:
+        """Return the first peer's invitation for a delegate; None for any other peer."""
+        if not self.schedule.has_delegates or index < self.schedule.founders:
+            return None
+        member, delegate = make_identity(0), make_identity(index)
+        invitation = Invitation(self.run_id, member.peer_id, delegate.peer_id, 2 * START_MS, 1)
+        return make_ticket(sign_invitation(invitation, member), delegate, delegate.peer_id)
 
     def peer_id(self, index: int) -> PeerId:
         return self.peers[index].keys.peer
@@ -320,6 +332,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         "members": {
             "waiting_for_members_extra_s": 0.1,
             "open": True,
+            "allowlist": (make_identity(0).peer_id,) if schedule.has_delegates else (),
             "vesting_epochs": schedule.vesting_epochs,
         },
         "rounds": {
