@@ -56,6 +56,7 @@ class Advertiser:
         self._record = record
         self._block: TrustedBlock | None = None
         self._has_published = False
+        self._shown: object = None
         self._advertise_on_lan = advertise_on_lan
 
     async def run(self) -> None:
@@ -90,12 +91,16 @@ class Advertiser:
         members, inviter, text = self._config.members, self._inviter, format_invite_code(code)
         self._local.dispatcher.emit(events.Invited(text, "open" if members.open else "invitation"))
         founders = 0 if block else members.init_min_members - 1
+        voucher = None
         if inviter is not None and (founders or not members.open):
             voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, founders))
+        shown = (voucher, addresses, block is None)  # a code with an older block still works
+        log, self._shown = _log.debug if shown == self._shown else _log.info, shown
+        if voucher is not None:
             secret = format_invite_code(replace(code, voucher=voucher))
-            _log.info(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
+            log(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
         elif members.open:
-            _log.info(f"others join with: psyche-peer join {text}")
+            log(f"others join with: psyche-peer join {text}")
         if self._advertise_on_lan is not None:
             token = b"" if inviter is None else inviter.lan_token
             self._advertise_on_lan(format_invite_code(replace(code, lan_token=token)))
