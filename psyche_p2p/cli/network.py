@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import click
 
+from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH, Option
 from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
@@ -85,7 +86,8 @@ def find_lan_run(home: Path) -> InviteCode:
 
 def _discover_lan_runs() -> list[str]:
     _log.info("looking for a run on this local network")
-    return asyncio.run(discover_on_lan())
+    with show_activity("looking"):
+        return asyncio.run(discover_on_lan())
 
 
 def _read_invite_code(home: Path) -> str | None:

@@ -42,7 +42,9 @@ from psyche_p2p.text import make_printable, show_count, show_duration
 QUIET_S = 3.5
 """The time without a log line after which one reports the status, if there is no live panel."""
 _TICK_S = 0.5
-_MAX_WIDTH, _MAX_MEMBERS, _BAR_WIDTH, _SPARK_WIDTH = 110, 6, 16, 24
+_MAX_WIDTH = 80
+"""A wider panel would wrap, and leave lines behind, when the window is narrowed."""
+_MAX_MEMBERS, _BAR_WIDTH, _SPARK_WIDTH = 6, 16, 24
 _SPARKS = "▁▂▃▄▅▆▇█"
 _LABELS = {"ffn_width": "FFN width"}
 _STYLES = {logging.DEBUG: "dim", logging.WARNING: "yellow", logging.ERROR: "red"}
@@ -140,7 +142,7 @@ def log_status(summary: Summary, activity: Activity | None) -> None:
         if activity.total:
             fields[activity.unit] = f"{activity.done}/{activity.total}"
         fields["seconds"] = round(time.monotonic() - activity.began_s)
-    if (run := summary.run) is not None and run.phase:
+    if (run := _find_run(summary)) is not None and run.phase:
         fields |= {"round": run.rounds, "tokens": f"{run.tokens}/{run.total_tokens}"}
         if run.seconds_left:
             fields["tokens_per_s"] = round(run.tokens_per_s)
@@ -158,7 +160,7 @@ def render_configuration(fields: dict[str, Any], width: int) -> Panel:
 
 def render_status(summary: Summary, activity: Activity | None, url: str, width: int) -> Panel:
     """Render the live panel."""
-    grid, run = _make_grid(), summary.run
+    grid, run = _make_grid(), _find_run(summary)
     grid.add_row("this peer", _render_activity(summary, activity))
     parts: list[RenderableType] = [grid]
     if run is not None and run.phase:
@@ -177,8 +179,13 @@ def render_status(summary: Summary, activity: Activity | None, url: str, width: 
     )
 
 
+def _find_run(summary: Summary) -> RunView | None:
+    """Return this process's run; until it has connected, the event log may be of another."""
+    return None if summary.peers[0].state == "starting" else summary.run
+
+
 def _describe_doing(summary: Summary, activity: Activity | None) -> str:
-    run, (own,) = summary.run, summary.peers
+    run, (own,) = _find_run(summary), summary.peers
     if activity is not None:
         return activity.what
     if run is None:
@@ -186,7 +193,7 @@ def _describe_doing(summary: Summary, activity: Activity | None) -> str:
     if run.phase != "TRAIN":
         return run.doing
     if own.state == "waiting":
-        return "waiting to enter the run"
+        return "waiting for the next epoch" if own.role == "witness" else "waiting to be given work"
     return "verifying updates" if own.role == "witness" else "waiting for the round to close"
 
 

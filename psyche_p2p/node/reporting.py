@@ -72,9 +72,8 @@ def name_model(config: RunConfig) -> str:
     """Name the run's model, with its size and its LoRA rank."""
     model = config.model
     millions = count_parameters(without_adapter(model)) / 1e6
-    text = (
-        f"{model.pretrained.name or model.architecture}, {round_off(millions)} million parameters"
-    )
+    size = f"{millions:,.0f}" if millions >= 100 else round_off(millions)
+    text = f"{model.pretrained.name or model.architecture}, {size} million parameters"
     return f"{text}, LoRA of rank {model.lora.rank}" if model.lora.rank else text
 
 

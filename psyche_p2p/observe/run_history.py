@@ -57,6 +57,8 @@ _OPEN_ROUNDS = 8
 _MAX_NOTICES = 50
 _MOST_CREDITS = 1000
 _MOST_SAMPLES = 3
+_CATCH_UP_RATIO = 3
+"""A round that seems this much faster than all members together was only learned of late."""
 _RATE_S = 60.0
 
 
@@ -247,8 +249,9 @@ class RunHistory:
     @property
     def tokens_per_s(self) -> float:
         """The run's median throughput in recent rounds; until then, what its members measured."""
-        if self._rates:
-            return median(self._rates)
+        return median(self._rates) if self._rates else self._sum_speeds()
+
+    def _sum_speeds(self) -> int:
         return 0 if self.members is None else sum(self.members.tokens_per_s)
 
     @property
@@ -350,7 +353,9 @@ class RunHistory:
         expected, opened_ms, earlier_tokens = self._opened or (-1, 0, 0)
         seconds = (time_ms - opened_ms) / 1000 if closed.round == expected else None
         if seconds:
-            self._rates.append((closed.tokens - earlier_tokens) / seconds)
+            rate = (closed.tokens - earlier_tokens) / seconds
+            if rate <= _CATCH_UP_RATIO * (self._sum_speeds() or rate):
+                self._rates.append(rate)
         self._opened = (closed.round + 1, time_ms, closed.tokens)
         self.learning_rate = closed.learning_rate
         self.rounds.append(
@@ -412,6 +417,8 @@ class PeerHistory:
 
     def __init__(self) -> None:
         self.started: Started | None = None
+        self.is_starting = True
+        """True until its current process has connected."""
         self.seen_ms = 0
         """The time of its latest event."""
         self.ended: Stopped | None = None
@@ -427,7 +434,7 @@ class PeerHistory:
         self.seen_ms = time_ms
         match event:
             case Started():
-                self.started, self.paths = event, PathsChanged((), ())
+                self.started, self.paths, self.is_starting = event, PathsChanged((), ()), False
             case PathsChanged():
                 self.paths = event
             case Continued():
@@ -452,6 +459,7 @@ class PeerHistory:
                 self.run_history.rollout_stats = event
             case DeviceMemoryMeasured():
                 self.run_history.free_bytes = event.free_bytes
+        self.is_starting |= isinstance(event, Restarted) and event.what == "node"
         self.ended = event if isinstance(event, Stopped) else None
         peer = self.started.peer if self.started is not None else PeerId("")
         self.run_history.on_event(time_ms, event, peer)

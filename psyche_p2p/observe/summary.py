@@ -243,7 +243,7 @@ def _view_peer(history: PeerHistory, now_ms: int) -> PeerView:
 def _describe_state(history: PeerHistory, now_ms: int) -> str:
     if history.ended is not None:
         return "stopped"
-    if history.started is None:
+    if history.started is None or history.is_starting:
         return "starting"
     if now_ms - history.seen_ms > _SILENT_MS:
         return "silent"

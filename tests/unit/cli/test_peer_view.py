@@ -20,7 +20,7 @@ from rich.console import Console
 
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
-from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded
+from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded, Restarted
 from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import summarize
@@ -70,6 +70,11 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
 
 def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:
     assert "3.982 at round 16  " in draw(80, Evaluated(16, 0, 3.982, 24576))
+
+
+def test_earlier_run_of_the_home_is_not_shown_while_connecting() -> None:
+    assert "a-run" in draw(80)
+    assert "a-run" not in draw(80, Restarted("node", "started again in its home"))
 
 
 @pytest.mark.parametrize("width", [40, 80])

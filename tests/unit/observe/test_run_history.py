@@ -99,6 +99,13 @@ def test_time_left_is_known_before_the_first_round_closes() -> None:
     assert history_of(*resume()).run_history.seconds_left == 100 * ROUND_TOKENS / 1000
 
 
+def test_rounds_that_a_joiner_learns_at_once_do_not_count_as_speed() -> None:
+    history = history_of(*resume())
+    for number in range(3):
+        history_of(*round_events(number), time_ms=number + 1, history=history)
+    assert history.run_history.tokens_per_s == 1000
+
+
 def test_name_that_two_peers_claim_gets_their_ids() -> None:
     impostor = replace(ALONE, peers=(OTHER,))
     names = summarize_at(history_of(impostor, history=after(1))).names
