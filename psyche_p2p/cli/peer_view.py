@@ -60,9 +60,10 @@ class PeerView(logging.Handler):
         self.dashboard_url = ""
         self._watcher = Watcher([events], SystemClock())
         self._logger = logging.getLogger(ROOT_LOGGER)
-        console = Console(stderr=True, highlight=False)
+        self._stream = sys.stderr  # which the live panel replaces with a proxy
+        console = Console(file=self._stream, highlight=False)
         is_wanted = self._logger.isEnabledFor(logging.INFO) and not is_json()
-        self._is_live = is_wanted and is_foreground(sys.stderr) and console.is_interactive
+        self._is_live = is_wanted and is_foreground(self._stream) and console.is_interactive
         self._console = console
         self._panel = ExitStack()
         self._live: Live | None = None
@@ -122,10 +123,12 @@ class PeerView(logging.Handler):
     def _draw(self, summary: Summary) -> None:
         panel = render_status(summary, current_activity(), self.dashboard_url, self._width)
         with self._drawing, suppress(OSError):
-            if self._is_asking or not is_foreground(sys.stderr):
+            if self._is_asking or not is_foreground(self._stream):
                 return
             if self._live is None:
-                live = Live(console=self._console, auto_refresh=False, transient=True)
+                live = Live(
+                    console=self._console, auto_refresh=False, transient=True, redirect_stdout=False
+                )
                 self._live = self._panel.enter_context(live)
             self._live.update(panel, refresh=True)
 

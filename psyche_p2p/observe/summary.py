@@ -113,6 +113,8 @@ class Summary:
     heldout: dict[int, list[Point]]
     first_heldout: dict[int, Point]
     """The first point of each curve, without downsampling: before training if it has no tokens."""
+    general: list[Point]
+    """The loss of a pretrained model on general text; it rises as the model forgets."""
     samples: list[Sampled]
     names: dict[PeerId, str]
     """The display name of every peer that the rest of the summary mentions."""
@@ -150,6 +152,7 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int) -> Summary:
         last_loss=None if run_history.loss.last is None else run_history.loss.last.loss,
         heldout={tier: curve.points() for tier, curve in curves},
         first_heldout={tier: curve.first for tier, curve in curves if curve.first},
+        general=run_history.general.points(),
         samples=list(run_history.samples),
         names={peer: run_history.name_of(peer) for peer in mentioned},
         expert_loads=run_history.expert_loads,

@@ -262,7 +262,8 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
 @pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
 def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events: Path) -> None:
     breakout = f"</script><!--<script>{EVIL}"
-    write(events, Evaluated(0, 0, 100.0), Evaluated(20, 0, 0.01, 30720), Invited("psyche:secret"))
+    write(events, Evaluated(0, 0, 100.0, 0, 3.0), Evaluated(20, 0, 0.01, 30720, 3.5))
+    write(events, Invited("psyche:secret"))
     write(events, Sampled(0, 0, "def ", breakout), Sampled(20, 30720, "def ", "main():"))
     write(events, MemberChanged(ME, "admitted", "epoch 1"), CheckpointWritten(20, "/home/anna"))
     write(events, Stopped("cannot write /home/anna", 5))
@@ -278,7 +279,10 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
     with Browser(tmp_path / "profile") as chromium:
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
-        assert texts("#figures dd")[0] == "0.010100.000 before training"
+        assert texts("#figures dd")[:2] == [
+            "0.010100.000 before training",
+            "3.5003.000 before training",
+        ]
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
         assert texts("#notices bdi") == ["anna"]

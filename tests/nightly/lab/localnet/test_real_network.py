@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -64,3 +67,15 @@ def require_same_logits(checkpoint: Path) -> None:
         theirs = AutoModelForCausalLM.from_pretrained(checkpoint)(tokens_bt).logits
         ours = load_model(plan_load(open_checkpoint(checkpoint)))(tokens_bt)
     torch.testing.assert_close(theirs, ours, rtol=1e-4, atol=1e-4)
+
+
+def test_default_run_learns_and_ends_with_text(tmp_path: Path) -> None:
+    """The README's demonstration; docs/benchmarks.md has its CPU time."""
+    result = tmp_path / "result.json"
+    words = ["localnet", "--keep", str(tmp_path / "net"), "--json", str(result)]
+    output = subprocess.check_output([sys.executable, "-m", "psyche_p2p.cli", *words], text=True)
+    (tmp_path / "output").write_text(output)
+    assert json.loads(result.read_text())["heldout"]["0"] <= 1.55
+    before, after = output.split("before training (")[1].split("\nafter 3")
+    assert "\N{REPLACEMENT CHARACTER}" in before
+    assert "\N{REPLACEMENT CHARACTER}" not in after
