@@ -82,7 +82,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> Non
             gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
             assert gone.peer != client.daemon.peer_id
             await second.task  # type: ignore[misc]
-        await _roll_back(first, address)
+        await _roll_back(tmp_path, first, address)
         first.stop.set()
         await first.task  # type: ignore[misc]
     await _amend_while_stopped(tmp_path, config)
@@ -185,10 +185,10 @@ async def _invite_the_blocked(client: LightClient, home: Path, address: Multiadd
         await welcome.until(PhaseEntered)
 
 
-async def _roll_back(first: LivingPeer, address: Multiaddr) -> None:
+async def _roll_back(folder: Path, first: LivingPeer, address: Multiaddr) -> None:
     """Ban the peer that has left, in a run that was too small for a jury."""
-    async with visit((address,), None, CLOCK) as client:
-        await give_order(client, OWNER, _order(OwnerAction.BAN_AND_ROLL_BACK, SECOND.peer_id), 60.0)
+    remote = ("--key", folder / "elsewhere.key", "--bootstrap", address, "--home", folder / "a")
+    await _call("run", "ban", SECOND.peer_id, "--rollback", *remote)
     last = await first.until(RolledBack, lambda event: not event.left)
     assert (last.peer, last.missing) == (SECOND.peer_id, 0)
     await first.until(RootAgreed, lambda event: event.param_round > last.round)

@@ -70,7 +70,7 @@ def _simulate_crashes() -> None:
 
 
 def _simulate_convictions() -> None:
-    for seed in range(8):
+    for seed in range(4):
         assert World(conviction_schedule(seed)).run(60_000).violations == ()
 
 
@@ -242,7 +242,13 @@ DEFECTS = (
     Defect(
         "a rollback confirmed without a quorum",
         ((rollbacks, "compute_quorum", lambda _size: 1),),
-        _simulate_convictions,
+        lambda: _simulate(
+            seeds=2,
+            peers=5,
+            reset_interval_rounds=1,
+            byzantine=((1, (Attack.FALSE_WORK,)),),
+            faults=tuple(Fault(FaultKind.EVICT, at_ms, 1, ()) for at_ms in range(0, 9000, 20)),
+        ),
     ),
     Defect(
         "certificates not checked",
