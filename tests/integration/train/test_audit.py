@@ -53,7 +53,7 @@ def test_bf16_rounding_passes_and_a_swapped_sample_fails(
     [
         ("qwen3", Precision.FLOAT32),
         ("qwen3", Precision.BFLOAT16),
-        ("qwen3_moe", Precision.BFLOAT16),
+        ("mixtral", Precision.FLOAT32),
     ],
 )
 def test_lora_is_reexecuted_with_the_trainers_base_precision(
