@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
-from psyche_p2p.coordinator.state.rules import require_supported
 from psyche_p2p.errors import Rejected, VersionError
+from psyche_p2p.member.effects import Stop
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 from tests.support.coordinator.world import World, identity, make_config
+from tests.support.member.follower import Follower, of_kind
 
 OWNER = identity(40)
 CONFIG = make_config(
@@ -122,9 +123,10 @@ def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
 
 def test_older_software_finishes_the_epoch_and_then_decides_no_block() -> None:
     world = start()
-    require_supported(amend(world, min_protocol_version=PROTOCOL_VERSION + 1).rules)
-    world.run_until(Phase.WAITING_FOR_MEMBERS)
-    with pytest.raises(VersionError, match="update psyche-p2p on this machine"):
-        require_supported(world.state.rules)
+    member = Follower(world, CONFIG, identity(1).peer_id)
+    order = sign_amendment(world, min_protocol_version=PROTOCOL_VERSION + 1)
+    assert not of_kind(Stop, [*member.follow(order), *member.follow_until(Phase.COOLDOWN)])
+    (stop,) = of_kind(Stop, member.follow_until(Phase.WAITING_FOR_MEMBERS))
+    assert isinstance(stop.error, VersionError)
     with pytest.raises(Rejected, match="update psyche-p2p"):
         world.run_until(Phase.TRAIN)

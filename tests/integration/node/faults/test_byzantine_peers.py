@@ -14,10 +14,13 @@ from pathlib import Path
 
 from lab.attacks.catalogue import Attack, set_attack
 
+from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, RollbackOrdered, RolledBack, UpdateExcluded
 from psyche_p2p.ids import PeerId
 from psyche_p2p.localnet.peer import Peer
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.sync.orders import read_local_state
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS, TIERS
 from tests.support.node.faults.faulty_peer import FLIP_SERVED
 from tests.support.node.faults.network import Network, faulty_peer, suspended
@@ -105,9 +108,24 @@ def test_failed_audit_among_three_peers_excludes_updates_without_ejection(tmp_pa
             )
 
         network.until("both exclude its updates", lambda: all(map(is_excluded, honest)))
+        assert culprit.tally.peer in list_unpaid(honest[0])
         require_places(network, network.peers)
         assert find_failed_audits(network, honest[0], culprit) == [culprit.tally.peer]
         network.require_equal_roots()
+
+
+def list_unpaid(peer: Peer) -> set[PeerId]:
+    """Return the trainers of updates whose points this peer's block log has taken back."""
+    unpaid: set[PeerId] = set()
+
+    def note(state: State) -> None:
+        for closed in state.closed_rounds:
+            credited = zip(closed.accepted, closed.points, strict=True)
+            unpaid.update(update.trainer for update, points in credited if not points)
+
+    (folder,) = Home(peer.home).known_runs()
+    read_local_state(folder, note)
+    return unpaid
 
 
 def find_window(network: Network, peer: Peer, since: int) -> int | None:
