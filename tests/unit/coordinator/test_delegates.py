@@ -169,6 +169,13 @@ def test_owner_bans_one_delegate_or_a_member_with_all_its_delegates() -> None:
     assert is_banned(order(world, OwnerAction.BAN, MEMBER.peer_id), SERVER)
 
 
+def test_member_forfeits_its_points_only_if_a_banned_delegate_is_rolled_back() -> None:
+    world = with_delegates(start_invited(), [LAPTOP, SERVER])
+    close_rounds(world, 4)
+    assert earned(order(world, OwnerAction.BAN, SERVER.peer_id), MEMBER) > 0
+    assert earned(order(world, OwnerAction.BAN_AND_ROLL_BACK, LAPTOP.peer_id), MEMBER) == 0
+
+
 def test_owner_promotes_a_delegate() -> None:
     world = with_delegates(start_invited(), [LAPTOP])
     order(world, OwnerAction.INVITE, LAPTOP.peer_id)
