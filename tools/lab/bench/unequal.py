@@ -16,6 +16,7 @@ from lab.soak.waits import list_waits
 from psyche_p2p import events
 from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.config.schema import CommitteeConfig, OptimizerConfig
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.localnet.network import LocalNetwork, train_to_end
 from psyche_p2p.localnet.peer import Peer
@@ -23,6 +24,8 @@ from psyche_p2p.localnet.plan import make_run_config
 from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15
+_WINDOW = OptimizerConfig().reset_interval_rounds
+_AUDIT_ALL = "committee.audit_fraction=1.0"
 _MARGIN = 1.05
 """A round is this much longer than the slowest machine's one sample and step."""
 
@@ -32,12 +35,20 @@ class PacedRun:
     """The figures of a finished run, in which all peers reached the same parameter roots."""
 
     round_s: float
-    slowdown: float
-    """The rounds' total time, divided by the least in which the machines could train them."""
+    unaudited_slowdown: float
+    """The first window's time, divided by the least in which the machines could train it."""
+    audited_slowdown: float
+    """The slowdown of the later rounds, in which every window is audited."""
     samples: tuple[int, ...]
     """Each machine's samples in accepted updates."""
     dropped: int
     audits: int
+
+    @property
+    def slowdown(self) -> float:
+        """The mean at the default audit fraction, which a short run draws too rarely to measure."""
+        share = CommitteeConfig().audit_fraction
+        return round((1 - share) * self.unaudited_slowdown + share * self.audited_slowdown, 3)
 
     def find_misses(self) -> Iterator[str]:
         if self.slowdown > MAX_SLOWDOWN:
@@ -59,7 +70,7 @@ def run_paced(
 ) -> list[Peer]:
     """Train on loopback with paced peers; raise LocalError on a failure or on differing roots."""
     changes = (f"rounds.global_batch_size_{end}={batch}" for end in ("start", "end"))
-    config = make_run_config(setting.make_config(), setting.plan, rounds, tuple(changes))
+    config = make_run_config(setting.make_config(), setting.plan, rounds, (*changes, _AUDIT_ALL))
     arguments = dict(enumerate(machine.pacing.peer_arguments() for machine in machines))
     return train_to_end(LocalNetwork(setting.plan, config, folder, None, arguments=arguments))
 
@@ -76,11 +87,17 @@ def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
                 by_round[made.round] += made.batch_end - made.batch_start
                 by_peer[peer.number] += made.batch_end - made.batch_start
     waits = list_waits(peer.tally for peer in peers)
-    total_s = sum(wait.seconds for wait in waits)
+
+    def compute_slowdown(*, is_audited: bool) -> float:
+        chosen = [wait for wait in waits if (wait.round > _WINDOW) is is_audited]
+        ideal_s = sum(compute_ideal_s(machines, by_round[wait.round]) for wait in chosen)
+        return round(sum(wait.seconds for wait in chosen) / ideal_s, 3)
+
     changes = (event for event in peers[0].tally.noted if isinstance(event, events.MemberChanged))
     return PacedRun(
-        round_s=total_s / len(waits),
-        slowdown=total_s / sum(compute_ideal_s(machines, by_round[wait.round]) for wait in waits),
+        round_s=sum(wait.seconds for wait in waits) / len(waits),
+        unaudited_slowdown=compute_slowdown(is_audited=False),
+        audited_slowdown=compute_slowdown(is_audited=True),
         samples=tuple(by_peer[peer.number] for peer in peers),
         dropped=sum(change.what in ("dropped", "ejected") for change in changes),
         audits=sum(
@@ -91,7 +108,7 @@ def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
 
 @click.command(epilog="Example: tools/bench unequal --mix 30:30:1 --check")
 @click.option("--mix", "mixes", multiple=True, default=("30:30:1", "30:1"), show_default=True)
-@click.option("--rounds", type=click.IntRange(2), default=100, show_default=True)
+@click.option("--rounds", type=click.IntRange(2 * _WINDOW), default=100, show_default=True)
 @click.option(
     "--sample-s",
     type=click.FloatRange(0, min_open=True),
@@ -112,7 +129,8 @@ def bench(
     """Compare the rounds of real, paced peers with the ideal, with audits on.
 
     The global batch is just large enough to give the slowest machine one sample. The ideal has no
-    audits, no communication and no idle machine.
+    audits, no communication and no idle machine. Every window is audited, and the slowdown is
+    the mean of rounds with and without audits, weighted by the default audit fraction.
     """
     stop_on_signals()
     misses = []
@@ -127,7 +145,8 @@ def bench(
             run = summarize(run_paced(setting, machines, rounds, batch, work), machines)
             details = {"mix": mix, "samples": run.samples, "audits": run.audits}
             report("unequal.round", round(run.round_s, 3), "s", **details)
-            report("unequal.slowdown", round(run.slowdown, 3), mix=mix)
+            parts = {"unaudited": run.unaudited_slowdown, "audited": run.audited_slowdown}
+            report("unequal.slowdown", run.slowdown, mix=mix, **parts)
             report("unequal.dropped", run.dropped, mix=mix)
             misses += [f"{mix}: {miss}" for miss in run.find_misses()]
     if check and misses:
