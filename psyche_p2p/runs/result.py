@@ -18,7 +18,7 @@ from psyche_p2p.data.prepare.encoders import ChatTemplate
 from psyche_p2p.errors import DataError, ResourceError, StorageError
 from psyche_p2p.files import new_folder, write_atomically
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
-from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.memory import estimate_merge_bytes
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.training.checkpoints import TrainedModel
@@ -26,8 +26,6 @@ from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
 from psyche_p2p.text import is_printable, round_off
 
 BEST_FOLDER, MODELFILE = "best", "Modelfile"
-_MERGE_BYTES = 8
-"""Memory per parameter: float32 weights, and their copy in the stored dtype."""
 _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
 
 
@@ -51,7 +49,7 @@ def export_result(trained: TrainedModel, out: Path) -> Iterator[Path]:
         if trained.base is None:
             _link(checkpoint, out / name)
         else:
-            _merge(checkpoint, trained.base, out / name)
+            _merge(checkpoint, trained.base, out / name, trained.max_memory_bytes)
         yield out / name
     if trained.config.model.pretrained.config:
         write_atomically(out / MODELFILE, make_modelfile(out / MODEL_FOLDER).encode())
@@ -98,7 +96,7 @@ def _try_link(source: Path, target: Path) -> bool:
     return True
 
 
-def _merge(adapter: Path, base_folder: Path, target: Path) -> None:
+def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> None:
     import torch  # takes seconds
 
     from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
@@ -106,7 +104,8 @@ def _merge(adapter: Path, base_folder: Path, target: Path) -> None:
     from psyche_p2p.train.devices.memory import available_bytes
 
     base = open_checkpoint(base_folder)
-    need, free = _MERGE_BYTES * count_parameters(base.config), available_bytes(torch.device("cpu"))
+    need, free = estimate_merge_bytes(base.config), available_bytes(torch.device("cpu"))
+    free = min(free, limit_bytes or free)
     if need > free:
         shutil.rmtree(target, ignore_errors=True)  # it would be older than the adapter
         raise ResourceError(

@@ -34,7 +34,9 @@ _SIGN_BYTES = 2  # per parameter: the positions of this trainer's updates that a
 _TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
 _VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
 _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
-_HEAP_SLACK = 1.15  # freed activations leave holes in the C heap
+_HEAP_SLACK, _LORA_HEAP_SLACK = 1.3, 1.55
+"""Measured: freed temporaries leave holes in the C heap, and LoRA layers have more of them."""
+_MERGE_BYTES = 8  # per parameter: float32 weights, and their copy in the stored dtype
 _EXPERT_COPIES = 3  # of an expert's inputs and outputs
 _NORM_COPIES, _QUERY_COPIES, _FFN_COPIES = 3, 6, 4  # of a layer's activations that autograd keeps
 _DELTA_COPIES, _DELTA_CHUNK = 12, 64  # of a Gated DeltaNet head, which pads a sample to chunks
@@ -113,6 +115,11 @@ def estimate_audit_bytes(
     )
 
 
+def estimate_merge_bytes(model: ModelConfig) -> int:
+    """Estimate the memory in which a peer merges its adapter, once its trainer has exited."""
+    return estimate_process_bytes(model) + _MERGE_BYTES * count_parameters(without_adapter(model))
+
+
 def estimate_sample_bytes(
     config: RunConfig, tier: Tier, device: Device = CPU, *, recomputes: bool = False
 ) -> int:
@@ -136,7 +143,8 @@ def estimate_sample_bytes(
     kept = layer * model.num_layers
     if recomputes:
         kept = min(kept, model.hidden_size * model.num_layers + 2 * layer)
-    return round(length * kept * FLOAT_BYTES * (_HEAP_SLACK if device.type == "cpu" else 1))
+    slack = _LORA_HEAP_SLACK if model.lora.rank else _HEAP_SLACK
+    return round(length * kept * FLOAT_BYTES * (slack if device.type == "cpu" else 1))
 
 
 def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) -> tuple[int, int]:

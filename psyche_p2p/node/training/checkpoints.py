@@ -81,6 +81,8 @@ class TrainedModel:
     base: Path | None
     """The base model, in a LoRA run."""
     is_finished: bool
+    max_memory_bytes: int = 0
+    """The memory that an export may take; 0 for all that is free."""
 
 
 class Checkpoints:

@@ -335,6 +335,7 @@ class ModelWorker:
             best=checkpoints.find_best(),
             base=Path(ready.base) if ready is not None and ready.base else None,
             is_finished=self._member.is_finished and found[0] == history.closed_count,
+            max_memory_bytes=model.setup.max_memory_bytes,
         )
 
     async def finish_upload(self, stop: asyncio.Event) -> None:

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.run.group import run
+from psyche_p2p.cli.start import start
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.identity import load_key
@@ -113,3 +114,9 @@ def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
     assert "\nprotocol_version = " in text
     assert "momentum" not in text
     assert "[network]" not in text
+
+
+def test_start_names_the_remedy_for_a_directory_without_a_run(tmp_path: Path) -> None:
+    result = CliRunner().invoke(start, [str(tmp_path), "--home", str(tmp_path / "home")])
+    assert "it has no run.toml; make one with: psyche-peer run create" in str(result.exception)
+    assert list(tmp_path.iterdir()) == []

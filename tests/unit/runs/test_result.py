@@ -85,15 +85,18 @@ def test_adapter_is_merged_for_ollama(
     assert find_checkpoint(str(out), prefers_adapter=True).folder == out / "adapter"
 
 
+@pytest.mark.parametrize(("free", "limit"), [(1000, 0), (1 << 40, 1000)])
 def test_adapter_stays_if_the_merge_does_not_fit_in_memory(
+    free: int,
+    limit: int,
     adapted: TrainedModel,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.devices.memory.available_bytes", lambda _: 1000)
-    conclude(adapted, tmp_path / "events", tmp_path / "out")
+    monkeypatch.setattr("psyche_p2p.train.devices.memory.available_bytes", lambda _: free)
+    conclude(replace(adapted, max_memory_bytes=limit), tmp_path / "events", tmp_path / "out")
     assert "the result is incomplete" in caplog.text
     assert f"{tmp_path}/out/adapter" in capsys.readouterr().out
     assert not (tmp_path / "out" / "model").exists()

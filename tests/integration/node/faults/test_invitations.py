@@ -51,7 +51,7 @@ def owned(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     folder = tmp_path_factory.mktemp("owned")
     config = make_config(run={"total_rounds": 100_000}, members={"open": False})
     run_file = write_run_file(folder, add_owner(config, folder))
-    words = ("start", "--run-file", str(run_file), "--threads", "1", "--micro-batch", "4")
+    words = ("start", str(run_file.parent), "--threads", "1", "--micro-batch", "4")
     with running(folder / "founder", *words) as founder:
         made = Run(folder, founder, read_until(founder, "this code admits 1 machine").split()[-1])
         read_until(founder, "phase=TRAIN")
