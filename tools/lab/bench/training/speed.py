@@ -5,8 +5,8 @@
 
 Both take turns on the same samples, one at a time, in float32 on one thread; a LoRA run is compared
 with peft. The trainer's round includes the Muon step, and encoding, applying and hashing its
-update. Neither side evaluates. With --samples, a turn has fewer samples than the run's batch, and
-the gradients' time is scaled to the batch.
+update. Neither side evaluates, and each has a warm-up turn. With --samples, a turn has fewer
+samples than the run's batch, and the gradients' time is scaled to the batch.
 """
 
 from __future__ import annotations
@@ -66,8 +66,9 @@ def bench(run: Path, samples: int | None, turns: int) -> None:
         state = open_training_state(setup)
         sides = {"trainer": _open_trainer(state), "plain": _open_plain(config, model, state)}
         seconds = {name: [0.0, 0.0] for name in sides}
-        sides["plain"](0, BatchInterval(0, 1))  # grows the heap, and allocates AdamW's state
-        for index in range(turns):
+        for take_turn in sides.values():  # a first turn grows the heap, and allocates state
+            take_turn(0, BatchInterval(0, 1))
+        for index in range(1, turns + 1):
             for name, take_turn in sides.items():
                 gradients_s, all_s = take_turn(
                     index, BatchInterval(index * count, (index + 1) * count)
