@@ -164,7 +164,7 @@ def test_lora_that_does_not_fit_names_the_precision_that_does(
 ) -> None:
     model = config.model.model_copy(update={**LLAMA_3B, "lora": LoRAConfig(rank=8)})
     adapters = config.model_copy(update={"model": model})
-    with_memory(monkeypatch, int(6e9))
+    with_memory(monkeypatch, int(8e9))
     with pytest.raises(ResourceError, match=r"; use --base-precision nf4, which needs \d\.\d GB"):
         choose_base_form(adapters, "bfloat16", CPU)
     assert choose_base_form(adapters, "auto", CPU).precision is not BasePrecision.BFLOAT16
@@ -263,7 +263,7 @@ def test_activation_estimate_covers_what_autograd_saves(
         saved.pop(tensor.untyped_storage().data_ptr(), None)
     data = config.data.model_copy(update={"sequence_length": 8})
     run = config.model_copy(update={"model": checkpoint.config, "data": data})
-    assert 1 <= estimate_sample_bytes(run, Tier(0)) / sum(saved.values()) < 2.2
+    assert 1 <= estimate_sample_bytes(run, Tier(0)) / sum(saved.values()) < 2.4  # with heap slack
 
 
 def test_memory_limit_checkpoints_activations_and_changes_no_sign(
