@@ -122,7 +122,7 @@ def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
 
 
 def test_older_software_finishes_the_epoch_and_then_decides_no_block() -> None:
-    world = start()
+    world = start(rounds=0)
     member = Follower(world, CONFIG, identity(1).peer_id)
     order = sign_amendment(world, min_protocol_version=PROTOCOL_VERSION + 1)
     assert not of_kind(Stop, [*member.follow(order), *member.follow_until(Phase.COOLDOWN)])
