@@ -34,8 +34,9 @@ from psyche_p2p.observe.dashboard import Dashboard
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
 _TRIAL_PROMPT = "def __init__(self, "
-_DEMO_EVERY_ROUNDS = 50
-"""The interval of held-out evaluations in the default run, so that it has a curve to watch."""
+_DEMO_EVERY_ROUNDS = 110
+"""The default run's evaluation interval. A shorter one gets fewer than 64 held-out samples, and
+its loss could not be compared with the benchmarks'."""
 
 
 @click.command(
