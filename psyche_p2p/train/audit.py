@@ -52,6 +52,8 @@ SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
 HONEST_DISTANCE = 3.0
 """The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
+_CHAOTIC = 0.5
+"""A pass proves nothing if our own two re-executions differ in this fraction of their signs."""
 OpenState = Callable[[BasePrecision], TrainingState]
 """Builds the model for an audit; for LoRA, with the base model in the given precision."""
 SLICE_S = 0.01
@@ -209,8 +211,9 @@ class Auditor:
         begun = optimizer.state_dict() if self._may_be_bf16 or steps > 1 else None
         count = max(1, len(published))
         unseen = _BY_CHANCE / count if self._may_be_bf16 else 0.0
-        differing = _count_differing(self._train(work, Precision.FLOAT32), published) / count
-        bf16_state, distance = None, None
+        exact_signs = self._train(work, Precision.FLOAT32)
+        differing = _count_differing(exact_signs, published) / count
+        bf16_state, distance, is_conclusive = None, None, True
         if begun is not None and differing + unseen > _EXACT:
             distance, exact = optimizer.measure_distance(published), optimizer.state_dict()
             if self._bf16_state is not None:
@@ -223,10 +226,14 @@ class Auditor:
             bf16_state = optimizer.state_dict()
             optimizer.load_state_dict(exact)
             distance /= optimizer.measure_distance(bf16_signs) + _ROUNDED * count
+            rounded = _count_differing(exact_signs, bf16_signs) - _BY_CHANCE
+            is_conclusive = differing <= SAME or rounded <= _CHAOTIC * len(exact_signs)
         optimizer.commit_update(work.round, published)
         self._bf16_state, self._doubt = bf16_state, add_doubt(self._doubt, differing, distance)
         is_fresh, is_same = update.header.is_fresh, self._doubt <= HONEST_DISTANCE
-        return Reexecuted(work.round, len(published), differing, is_fresh, is_same, 0.0, distance)
+        return Reexecuted(
+            work.round, len(published), differing, is_fresh, is_same, 0.0, distance, is_conclusive
+        )
 
     def _train(self, work: Work, precision: Precision) -> SignUpdate:
         """Compute the work's sign update, with the teacher targets that the trainer used."""

@@ -182,7 +182,7 @@ class Verdict:
     first_round: RoundIndex
     outcome: AuditOutcome
     skipped_rounds: int = 0
-    """Of an auditor's pass: the audit's last rounds, which it did not replay."""
+    """Of an auditor's pass: the audit's last rounds, which it did not replay conclusively."""
 
 
 @dataclass(frozen=True, slots=True)

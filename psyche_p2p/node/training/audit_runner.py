@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from itertools import count
+from itertools import count, takewhile
 from typing import Protocol
 
 from psyche_p2p import events
@@ -190,7 +190,15 @@ class AuditRunner:
     ) -> None:
         audit, skipped = request.audit, 0
         if outcome is AuditOutcome.PASS and not request.is_accused:
-            end = results[-1].round + 1 if results else audit.first_round
+            proven = list(takewhile(lambda result: result.is_conclusive, results))
+            if len(proven) < len(results):
+                _log.warning(
+                    "an audit is inconclusive: local steps amplify rounding too much; "
+                    "a lower learning rate or fewer local steps would help",
+                    peer=short_id(audit.peer),
+                    from_round=results[len(proven)].round,
+                )
+            end = proven[-1].round + 1 if proven else audit.first_round
             skipped = max(0, audit.first_round + audit.rounds - end)
         self._dispatch(
             events.Audited(

@@ -351,6 +351,8 @@ class Reexecuted:
     seconds: float
     distance: float | None = None
     """The update's distance from ours, in units of our bf16 error; None if bf16 is ruled out."""
+    is_conclusive: bool = True
+    """False if rounding alone changes so many signs that other data would pass as well."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,6 +99,7 @@ def test_with_16_local_steps_honest_trainers_pass_and_a_cheater_fails(
     results = AuditedRun(tmp_path, make_config(TINY, 2), (*honest, cheater)).play(3)
     for participant in honest:
         assert [result.is_same for result in results[participant]] == [True] * 3
+        assert all(result.is_conclusive for result in results[participant])
     assert [result.is_same for result in results[cheater]] == [True, True, False]
 
 

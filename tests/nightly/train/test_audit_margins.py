@@ -51,3 +51,12 @@ def test_honest_trainer_of_the_smallest_bf16_model_passes(tmp_path: Path) -> Non
         print(participant, [(r.differing, r.distance) for r in rounds])  # noqa: T201
     assert [result.is_same for result in results[BFLOAT16]] == [True, True]
     assert results[BFLOAT16][-1].distance is not None
+
+
+def test_cheat_that_chaotic_rounding_hides_is_not_vouched_for(tmp_path: Path) -> None:
+    cheater = Participant(Precision.BFLOAT16, cheats_in=3, swapped=15)
+    run = AuditedRun(tmp_path, make_config(SMALLEST_BF16, WINDOW), (cheater,), is_native=False)
+    rounds = run.play(4)[cheater]
+    print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201
+    assert rounds[0].is_conclusive
+    assert not (rounds[-1].is_same and rounds[-1].is_conclusive)

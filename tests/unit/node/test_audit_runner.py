@@ -47,6 +47,7 @@ class Harness:
         self.outcomes: list[bool | Suspended | Exception] = []
         """Outcomes of the next commands; later rounds match in one slice."""
         self.parameters: ParameterOffer | None = SNAPSHOT
+        self.chaotic_round: int | None = None
         self.round_without_targets: int | None = None
         """The round whose teacher targets are unavailable."""
         self.turns = AuditTurns(lambda: None)
@@ -75,7 +76,8 @@ class Harness:
             raise is_same
         if isinstance(is_same, Suspended):
             return is_same
-        return Reexecuted(command.work.round, 9, 0.0, False, is_same, 0.0)
+        index = command.work.round
+        return Reexecuted(index, 9, 0.0, False, is_same, 0.0, None, index != self.chaotic_round)
 
     def play(self, *requests: RepeatWork) -> list[Verdict]:
         """Run these audits, and return the results sent to the member."""
@@ -154,6 +156,14 @@ def test_audit_that_is_due_passes_the_rounds_reproduced_so_far() -> None:
         assert result.outcome is PASS
         assert [command.is_last for command in harness.commands] == [False] * (rounds - 1) + [True]
         assert result.skipped_rounds == 3 - rounds
+
+
+def test_pass_does_not_vouch_for_the_rounds_from_an_inconclusive_one_on() -> None:
+    harness = Harness()
+    harness.chaotic_round = 3
+    (result,) = harness.play(harness.about(1, rounds=3))
+    assert (result.outcome, result.skipped_rounds) == (PASS, 2)
+    assert len(harness.commands) == 3, "noise in a later round would still have failed"
 
 
 def test_judge_that_runs_out_of_time_abstains() -> None:
