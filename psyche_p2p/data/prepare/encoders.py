@@ -242,7 +242,7 @@ def render_sample(path: Path, sample: Ids) -> str:
         load_tokenizer(path),
         ["a sample; only the `trained` parts count in the loss:"],
     )
-    spans = groupby(sample.tolist(), key=lambda token: token >= 0)
+    spans = groupby(sample[:-1].tolist(), key=lambda token: token >= 0)
     for is_trained, span in islice(spans, _SAMPLE_SPANS):
         ids = [token if is_trained else ~token for token in span]
         if any(ids):  # not padding
