@@ -14,6 +14,7 @@ from psyche_p2p.cli.run.group import run
 from psyche_p2p.config import RunConfig, load_run_config
 from tests.support.paths import ROOT
 
+WEIGHT_STD = 0.3
 _SIZES: dict[str, Any] = {
     "hidden_size": 32,
     "intermediate_size": 64,
@@ -126,7 +127,10 @@ def make_pretrained_model(family: str, **changes: Any) -> Any:
     model = choose_auto_class(family).from_config(config, dtype=torch.float32).eval()
     with torch.no_grad():
         for parameter in model.parameters():
-            parameter.normal_(std=0.3) if parameter.ndim > 1 else parameter.add_(0.1)
+            parameter.normal_(std=WEIGHT_STD) if parameter.ndim > 1 else parameter.add_(0.1)
+        for name, parameter in model.named_parameters() if family.startswith("gemma4") else ():
+            if name.endswith("k_norm.weight"):  # its attention leaves the scaling to this norm
+                parameter.mul_(len(parameter) ** -0.5)
         for name, buffer in model.named_buffers():
             if name.endswith("layer_scalar"):
                 buffer.fill_(0.8)
