@@ -17,7 +17,7 @@ import json
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -119,6 +119,8 @@ class Setting:
     """With an attack, this many of the last peers carry it out."""
     knows_samples: bool = False
     """The attackers know the honest peers' secret gradient samples, and just pass that test."""
+    tamper: Callable[[Peer, Tensor, SignUpdate], SignUpdate] | None = None
+    """Changes the last peer's signs, given its last batch, before its optimizer commits to them."""
     is_last_trusted: bool = True
     pretrained: Mapping[str, Tensor] | None = None
     """The initial weights at tier 0, or with LoRA those of the base model."""
@@ -335,7 +337,11 @@ def _train(
         peer.optimizer.step(
             {name: _gradient(value) for name, value in peer.model.named_parameters()}
         )
-    return _through_bytes(peer, simulation.setting, peer.optimizer.make_update(index))
+    signs, tamper = peer.optimizer.choose_signs(), simulation.setting.tamper
+    if tamper is not None and peer is simulation.peers[-1]:
+        signs = tamper(peer, tokens_bt, signs)
+    peer.optimizer.commit_update(index, signs)
+    return _through_bytes(peer, simulation.setting, signs)
 
 
 def _student_loss(

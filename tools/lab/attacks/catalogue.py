@@ -102,6 +102,8 @@ class Attack(Enum):
     """Trains on samples that were assigned to no peer."""
     WRONG_TOKENS = "wrong-tokens"
     """Trains on its batch with 10% of the tokens replaced at random."""
+    BACKDOOR = "backdoor"
+    """Trains on its batch with a trigger and a target written into every sample."""
     SMALLER_TIER = "smaller-tier"
     """Submits only the signs that fall into the next smaller tier."""
     LATE_POISONING = "late-poisoning"

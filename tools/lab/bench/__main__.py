@@ -9,6 +9,7 @@ from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
     "adapters": "LoRA fine-tuning by three peers against peft and AdamW on one machine.",
+    "backdoor": "A backdoor on a real network, before and after conviction and rollback.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Time to compute, encode, decode and apply a sign update.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
@@ -28,6 +29,7 @@ BENCHMARKS = {
 }
 _MODULES = {
     "generate": "training.generate",
+    "backdoor": "attacks.backdoor",
     "bulk": "transfer.bulk",
     "filters": "attacks.filters",
     "plan": "training.plan",

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from lab.attacks.backdoor import plant
 from lab.attacks.catalogue import Attack, read_attack
 from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.trainer.patch import Wrapper, wrap
@@ -18,7 +19,7 @@ from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.ids import BatchInterval, RunId
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train import teacher
+from psyche_p2p.train import audit, teacher
 from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.trainer import Trainer
@@ -31,29 +32,31 @@ class TamperedSamples:
     """A sample source that applies the peer's current data attack."""
 
     def __init__(self, samples: SampleSource, home: Path, vocab_size: int) -> None:
-        self._samples = samples
+        self.original = samples
         self._home = home
         self._vocab_size = vocab_size
 
     @property
     def manifest(self) -> Manifest:
-        return self._samples.manifest
+        return self.original.manifest
 
     @property
     def heldout_count(self) -> int:
-        return self._samples.heldout_count
+        return self.original.heldout_count
 
     def heldout_samples(self, start: int, count: int) -> Samples:
-        return self._samples.heldout_samples(start, count)
+        return self.original.heldout_samples(start, count)
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         attack = read_attack(self._home)
         if attack is Attack.OTHER_TEXT:
             batch = BatchInterval(batch.start + _ELSEWHERE, batch.end + _ELSEWHERE)
-        tokens = self._samples.train_samples(batch)
+        tokens = self.original.train_samples(batch)
+        rng = np.random.default_rng(batch.start)
+        if attack is Attack.BACKDOOR:
+            return plant(tokens, rng)
         if attack is not Attack.WRONG_TOKENS:
             return tokens
-        rng = np.random.default_rng(batch.start)
         are_wrong = rng.random(tokens.shape) < _WRONG_SHARE
         return np.where(are_wrong, rng.integers(self._vocab_size, size=tokens.shape), tokens)
 
@@ -79,6 +82,12 @@ def _open_tampered_state(home: Path, original: Wrapper, *args: Any) -> TrainingS
     return replace(state, samples=TamperedSamples(state.samples, home, vocab_size))
 
 
+def _open_for_audit(original: Wrapper, state: TrainingState, *args: Any) -> Any:
+    """Audit others on the true samples: false accusations are another attack."""
+    assert isinstance(state.samples, TamperedSamples)
+    return original(replace(state, samples=state.samples.original), *args)
+
+
 def _derive_uniforms(home: Path, original: Wrapper, run_id: RunId, index: int, *args: Any) -> Any:
     return original(run_id, index + (read_attack(home) is Attack.RESAMPLED_ROLLOUTS), *args)
 
@@ -86,5 +95,6 @@ def _derive_uniforms(home: Path, original: Wrapper, run_id: RunId, index: int, *
 def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
     wrap(train, "open_training_state", partial(_open_tampered_state, home))
+    wrap(audit, "open_beside", _open_for_audit)
     wrap(Trainer, "seal", partial(_seal_poisoned, home))
     wrap(teacher, "derive_uniforms", partial(_derive_uniforms, home))

@@ -134,7 +134,7 @@ def run_trial(
     loss, moved = outcome["heldout"]["tier0"], 0.0
     if model == "pretrained":
         name = aggregation.TOKEN_TENSORS[0]
-        change = simulation.peers[0].optimizer.masters[name] - _pretrain()[name]
+        change = simulation.peers[0].optimizer.masters[name] - pretrain()[name]
         moved = round(float(change[_UNUSED_TOKENS].abs().max()), 4)
     cost = round(loss - _train_honestly(model, peers, rounds, seed), 4)
     about = {"attack": attack.value, "model": model, "seed": seed, "off": off}
@@ -172,7 +172,8 @@ def _train_honestly(model: str, peers: int, rounds: int, seed: int) -> float:
 
 
 @cache
-def _pretrain() -> Mapping[str, Tensor]:
+def pretrain() -> Mapping[str, Tensor]:
+    """Return the weights of the small model after 200k tokens of the built-in corpus."""
     setting = replace(make_setting("scratch", 1, 400, seed=99), samples_per_step=16)
     return simulate(setting)[1].peers[0].optimizer.masters
 
@@ -205,7 +206,7 @@ def make_setting(model: str, peers: int, rounds: int, seed: int) -> Setting:
         seed=seed,
         samples_per_step=_SAMPLES,
         batches_a_step=peers,
-        pretrained=None if is_new else _pretrain(),
+        pretrained=None if is_new else pretrain(),
     )
 
 
