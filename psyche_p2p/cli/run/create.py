@@ -145,6 +145,7 @@ def create(as_json: bool, **options: Any) -> None:
     """
     request = _Request(**options)
     _require_consistent(request)
+    click.echo(f"creating {request.out}", err=True)
     with show_activity("starting") as relabel:
         run = _create_run(request, _show_through(relabel))
     if as_json:

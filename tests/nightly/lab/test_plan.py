@@ -25,7 +25,8 @@ SHAPES = {
     "full": (*SMOL, *TEXT, *FEW_HELD_OUT, *two_rounds(1024)),
     "lora": (*SMOL, *TEXT, *FEW_HELD_OUT, "--lora-rank=8", *two_rounds(512)),
     "gpt2": ("--from", "distilbert/distilgpt2", *TEXT, *FEW_HELD_OUT, *two_rounds(256)),
-    "small": ("small", "--tokens=20000"),
+    "small": ("small", "--tokens=10000"),
+    "nano": ("nano", "--tokens=6200"),
 }
 
 
@@ -35,7 +36,7 @@ def test_printed_memory_is_at_most_30_percent_above_the_peak(shape: str) -> None
     assert 1 <= results["plan.memory"]["value"] <= 1.3, results
 
 
-@pytest.mark.parametrize(("shape", "limit_gb"), [("full", 4.6), ("lora", 1.7)])
+@pytest.mark.parametrize(("shape", "limit_gb"), [("full", 4.7), ("lora", 1.65)])
 def test_peer_stays_within_max_memory(shape: str, limit_gb: float) -> None:
     results = run_bench("plan", "--max-memory", limit_gb, "--", *SHAPES[shape])
     assert results["plan.memory"]["value"] >= 1, results

@@ -71,16 +71,15 @@ def bench(options: tuple[str, ...], max_memory: float | None, keep: Path | None)
 def create_run(options: Sequence[str], out: Path) -> tuple[dict[str, Any], float]:
     """Call `run create`; return what it states, and the longest time between two of its lines."""
     command = [*PSYCHE_PEER, "run", "create", *options, "--out", str(out), "--json"]
-    moments_s = [time.monotonic()]
+    moments_s, stated = [time.monotonic()], ""
     with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
-        assert process.stdout is not None
-        for line in process.stderr or ():
+        for line in process.stdout or ():
             moments_s.append(time.monotonic())
             sys.stderr.write(line)
-        moments_s.append(time.monotonic())
-        stated = process.stdout.read()
+            stated = line if line.startswith("{") else stated
+    moments_s.append(time.monotonic())
     if process.returncode:
         raise LocalError("run create failed", "see its message above")
     return json.loads(stated), max(after - before for before, after in pairwise(moments_s))
