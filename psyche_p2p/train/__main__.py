@@ -25,7 +25,7 @@ from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.data_parallel import start_workers
-from psyche_p2p.train.devices.memory import share_one_heap
+from psyche_p2p.train.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.train.devices.select import find_unused_gpu
 from psyche_p2p.train.dispatcher import CommandDispatcher
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
@@ -83,6 +83,8 @@ def _begin(
             setup, stack, pipe.send, _exit_on_worker_loss(pipe)
         )  # they load while we do
         state = open_training_state(setup, trainable)
+        if state.recomputes and state.device.type == "cpu":
+            unmap_freed_tensors()
         gradients = None if workers is None else workers.join(state, pipe.send, stack)
         trainer = Trainer(state, pipe.send, gradients)
     except PsycheError as error:

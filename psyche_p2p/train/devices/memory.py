@@ -46,8 +46,8 @@ _STEP_BYTES = 512 << 20  # matrices that are orthogonalized together
 _TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
 _TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
 _GPU_SHARE = 0.8  # of what is free; the estimate may be wrong
-_HEAP_OPTIONS = {-8: 1, 1: 0, -3: 32 << 20, -1: (1 << 31) - 1}
-"""M_ARENA_MAX, M_MXFAST, M_MMAP_THRESHOLD and M_TRIM_THRESHOLD of glibc's `mallopt`."""
+_M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = 1, -1, -3, -8  # <malloc.h>
+_LARGEST_REUSED_BYTES, _LARGEST_FRUGAL_BYTES = 32 << 20, 256 << 10
 
 
 @dataclass(slots=True)
@@ -74,9 +74,24 @@ def share_one_heap() -> None:
     With glibc's heap per thread, training cannot reuse what loading freed. And activations that go
     back to the kernel after every pass cost a tenth of the time in page faults.
     """
-    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-        for option, value in _HEAP_OPTIONS.items():
-            mallopt(option, value)
+    _set_malloc_option(_M_ARENA_MAX, 1)
+    _set_malloc_option(_M_MXFAST, 0)
+    _set_malloc_option(_M_MMAP_THRESHOLD, _LARGEST_REUSED_BYTES)
+    _set_malloc_option(_M_TRIM_THRESHOLD, (1 << 31) - 1)
+
+
+def unmap_freed_tensors() -> None:
+    """Return every freed tensor to the kernel from now on, which trades time for memory.
+
+    Otherwise the holes that each layer leaves in the heap undo much of activation checkpointing.
+    """
+    _set_malloc_option(_M_MMAP_THRESHOLD, _LARGEST_FRUGAL_BYTES)
+    return_freed_memory()
+
+
+def _set_malloc_option(option: int, value: int) -> None:
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:  # of glibc
+        mallopt(option, value)
 
 
 def _overhead_bytes(config: RunConfig) -> int:
