@@ -33,7 +33,7 @@ from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state import rollbacks
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import View
+from psyche_p2p.ids import RoundIndex, View
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.wire import Attestation
 from tests.unit.consensus import test_agreement, test_chain, test_recovery
@@ -116,7 +116,8 @@ def _accept_stale(verify: Any, run_id: Any, sender: Any, message: Any, signature
 
 def _list_all_worked(history: RoundHistory, trainer: Any, indices: Any) -> Any:
     """Fill the gaps between the rounds, and add the one before."""
-    rounds = map(history.round, range(min(indices, default=0) - 1, max(indices, default=-2) + 1))
+    span = range(min(indices, default=0) - 1, max(indices, default=-2) + 1)
+    rounds = map(history.round, map(RoundIndex, span))
     return tuple(c for c in rounds if c and any(blob.trainer == trainer for blob in c.accepted))
 
 

@@ -146,7 +146,7 @@ def bench(
             details = {"mix": mix, "samples": run.samples, "audits": run.audits}
             report("unequal.round", round(run.round_s, 3), "s", **details)
             parts = {"unaudited": run.unaudited_slowdown, "audited": run.audited_slowdown}
-            report("unequal.slowdown", run.slowdown, mix=mix, **parts)
+            report("unequal.slowdown", run.slowdown, "", mix=mix, **parts)
             report("unequal.dropped", run.dropped, mix=mix)
             misses += [f"{mix}: {miss}" for miss in run.find_misses()]
     if check and misses:
