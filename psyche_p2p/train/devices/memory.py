@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import torch
 
 from psyche_p2p.config import RunConfig
@@ -343,9 +344,9 @@ def _available_host_memory() -> int:
 
 
 def _left_by_limit() -> int:
-    statm = Path("/proc/self/statm")
-    pages = int(statm.read_text().split()[1]) if statm.exists() else 0
-    held = max(0, pages * os.sysconf("SC_PAGE_SIZE") - _allowance.library_bytes)
+    if _allowance.limit_bytes == sys.maxsize:
+        return sys.maxsize
+    held = max(0, psutil.Process().memory_info().rss - _allowance.library_bytes)
     return max(0, _allowance.limit_bytes - held)
 
 
