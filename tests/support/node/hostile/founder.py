@@ -35,6 +35,7 @@ from psyche_p2p.data.manifest import (
 )
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.lora import without_adapter
 from tests.support.coordinator.world import identity, make_config
 
 TOKENS = bytes(byte for token in range(600) for byte in (token % 251, 0))
@@ -121,6 +122,14 @@ _OPTIONAL_KEYS: dict[str, Any] = {
     "rope_scaling": {"rope_type": "yarn", "factor": 2.0, "original_max_position_embeddings": 4},
     "rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 100.0},
 }
+_SMALL = {
+    **dict.fromkeys(("head_dim", "global_head_dim", "hidden_size_per_layer_input"), 4),
+    **dict.fromkeys(("num_experts", "num_local_experts", "num_experts_per_tok"), 2),
+    **dict.fromkeys(("moe_intermediate_size", "shared_expert_intermediate_size"), 8),
+    "num_key_value_heads": 1,
+    "vocab_size_per_layer_input": 256,
+}
+"""Sizes for the families that have these keys, whose defaults are those of real models."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,8 +179,7 @@ def _pretrained(family: str) -> dict[str, Any]:
     sizes["max_position_embeddings"] = 32
     values = {"model_type": family, "vocab_size": 256, "pad_token_id": 0}
     values |= {FAMILIES[family].aliases.get(key, key): size for key, size in sizes.items()}
-    wanted = ("head_dim", "num_key_value_heads")
-    return values | {key: _OPTIONAL_KEYS[key] for key in wanted if key in FAMILIES[family].keys}
+    return values | {key: size for key, size in _SMALL.items() if key in FAMILIES[family].keys}
 
 
 @cache
@@ -210,9 +218,10 @@ def _draft(model: str, data: str) -> dict[str, Any]:
         config["model"]["architecture"] = config["data"]["provider"] = "custom"
         config["model"]["pretrained"]["tensors"] = ["custom.layers.a.weight 4 4"]
         config["data"] |= {"files": [], "mirrors": [], "parts": [], "serve_to_peers": False}
-    elif model == "lora":
-        draft["pretrained"] = json.loads(import_pretrained(_pretrained("qwen3")))
-        draft["base"] = _pretrained("qwen3") | {"intermediate_size": 16}
+    elif model == "lora" or (model in FAMILIES and FAMILIES[model].needs_lora):
+        family = draft["family"] = "qwen3" if model == "lora" else model
+        draft["pretrained"] = json.loads(import_pretrained(_pretrained(family)))
+        draft["base"] = _pretrained(family) | {"intermediate_size": 16}
         config["model"]["lora"]["rank"] = 2
         config["model"]["pretrained"]["name"] = "" if data == "peers" else "founder/base"
     elif model == "plain":
@@ -238,9 +247,9 @@ def _derive_model(draft: dict[str, Any]) -> None:
 
 
 @cache
-def _base_weights() -> bytes:
-    model = _draft("qwen3", "builtin")["config"]["model"]
-    return save(initial_state(ModelConfig.model_validate(model), 0))
+def _base_weights(family: str) -> bytes:
+    model = _draft(family, "builtin")["config"]["model"]
+    return save(initial_state(without_adapter(ModelConfig.model_validate(model)), 0))
 
 
 def _mutate(rng: random.Random, draft: dict[str, Any]) -> None:
@@ -413,5 +422,6 @@ def _pin_model(
         model["pretrained"]["config"] += json.dumps(draft["pretrained"])
     if "base" in draft:
         base = {"config.json": json.dumps(draft["base"]).encode()}
-        web |= base | {"model.safetensors": _base_weights()}
-        model["lora"]["files"] += pin(base | {"model.safetensors": _base_weights()})
+        base["model.safetensors"] = _base_weights(draft["family"])
+        web |= base
+        model["lora"]["files"] += pin(base)

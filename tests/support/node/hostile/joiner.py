@@ -87,6 +87,7 @@ class Machine:
             "socket.create_connection": self.internet.create_connection,
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
             "psyche_p2p.train.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
+            "psyche_p2p.model.spec.memory._TRANSFORMERS_BYTES": 0,  # imported already
             "psyche_p2p.data.http._trusted": cache(lambda: PlainTls(ssl.PROTOCOL_TLS_CLIENT)),
             "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
