@@ -37,7 +37,7 @@ def test_an_unknown_benchmark_is_refused() -> None:
 def test_no_benchmark_is_left_out() -> None:
     modules = Path(counted_peer.__file__).parent.rglob("*.py")
     found = {path.stem for path in modules if "\ndef bench(" in path.read_text()}
-    assert found - {"__main__"} == set(BENCHMARKS)
+    assert found - {"__main__"} == {name.replace("-", "_") for name in BENCHMARKS}
 
 
 @pytest.mark.parametrize(("module", "name", "_value"), counted_peer.SMALL_TABLES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -91,7 +92,7 @@ def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
     def compute_slowdown(*, is_audited: bool) -> float:
         chosen = [wait for wait in waits if (wait.round > _WINDOW) is is_audited]
         ideal_s = sum(compute_ideal_s(machines, by_round[wait.round]) for wait in chosen)
-        return round(sum(wait.seconds for wait in chosen) / ideal_s, 3)
+        return round(sum(wait.seconds for wait in chosen) / ideal_s, 3) if chosen else math.nan
 
     changes = (event for event in peers[0].tally.noted if isinstance(event, events.MemberChanged))
     return PacedRun(

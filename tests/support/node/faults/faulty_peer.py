@@ -80,7 +80,7 @@ def _begin(faults: list[str], arguments: list[str]) -> None:
     FaultyPeer.home = home = Path(arguments[arguments.index("--home") + 1])
     if CORRUPT in faults:
         arguments = [*arguments, *TrainerOptions(bit_flips=home / CORRUPT).peer_arguments()]
-    if arguments[0] != "witness":
+    if "witness" not in arguments:
         arguments = with_byzantine_trainer(arguments)
     replacements: list[tuple[object, str, object]] = [
         (node_peer, "Driver", FaultyPeer),
