@@ -8,7 +8,6 @@ from psyche_p2p.coordinator.blocks import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.committee import committee_at, proposer_at, proposer_order
 from psyche_p2p.coordinator.epochs import ready_statement, warm_statement
 from psyche_p2p.coordinator.final_roots import (
     closing_voters,
@@ -21,6 +20,7 @@ from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms
 from psyche_p2p.coordinator.rounds import order_blobs
+from psyche_p2p.coordinator.state.committee import committee_at, proposer_at, proposer_order
 from psyche_p2p.coordinator.state.invitations import Roster
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (

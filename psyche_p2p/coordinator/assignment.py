@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from psyche_p2p.coordinator.committee import rank, select_committee
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.shares import Plan, Share
 from psyche_p2p.coordinator.state.budget import (
@@ -20,6 +19,7 @@ from psyche_p2p.coordinator.state.budget import (
     count_unassigned,
     deal_samples,
 )
+from psyche_p2p.coordinator.state.committee import rank, select_committee
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules

@@ -19,12 +19,12 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS, appoint, record_batches, with_pause
-from psyche_p2p.coordinator.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_members
+from psyche_p2p.coordinator.rollbacks import mark_audited, order_rollback
+from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_account, require_rising
-from psyche_p2p.coordinator.state.rollbacks import mark_audited, order_rollback
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import draw_window
-from psyche_p2p.coordinator.committee import score, select_committee
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
@@ -21,6 +20,7 @@ from psyche_p2p.coordinator.membership import (
 )
 from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
+from psyche_p2p.coordinator.state.committee import score, select_committee
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.membership import list_earned
+from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
     UNHELD,

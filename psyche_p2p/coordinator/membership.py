@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.coordinator.blocks import AnyCommand
+from psyche_p2p.coordinator.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
@@ -23,7 +24,6 @@ from psyche_p2p.coordinator.state.require import (
     require_other_voter,
     require_phase,
 )
-from psyche_p2p.coordinator.state.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.rules import (
     JOIN_LIFE_MS,
     Rules,

@@ -16,9 +16,9 @@ from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
+from psyche_p2p.coordinator.rollbacks import is_next_step, make_confirmations
 from psyche_p2p.coordinator.rounds import MAX_CLOSED_ROUNDS, list_expected
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.coordinator.state.rollbacks import is_next_step, make_confirmations
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
 from psyche_p2p.errors import Rejected

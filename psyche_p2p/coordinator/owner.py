@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.credit.payouts import mark_paid
 from psyche_p2p.coordinator.membership import ban, forfeit, invite, list_keys, with_applicants
+from psyche_p2p.coordinator.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
-from psyche_p2p.coordinator.state.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId

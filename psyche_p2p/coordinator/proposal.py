@@ -18,7 +18,6 @@ from psyche_p2p.coordinator.blocks import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.committee import get_present, rank
 from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.epochs import (
     count_late_places,
@@ -30,12 +29,13 @@ from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
 from psyche_p2p.coordinator.refusals import MAX_REFUSED, contribution_of, find_refused
+from psyche_p2p.coordinator.rollbacks import make_confirmations
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
     require_closable,
 )
+from psyche_p2p.coordinator.state.committee import get_present, rank
 from psyche_p2p.coordinator.state.replicated import State, state_root
-from psyche_p2p.coordinator.state.rollbacks import make_confirmations
 from psyche_p2p.coordinator.state.rules import (
     MAX_CONTRIBUTIONS,
     MAX_TRANSFER_PERCENT,

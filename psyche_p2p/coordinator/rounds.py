@@ -23,7 +23,6 @@ from psyche_p2p.coordinator.assignment import (
     trainers_of,
 )
 from psyche_p2p.coordinator.audits import draw_audits, draw_trials
-from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
     POINTS_PER_ATTESTED_BATCH,
@@ -33,8 +32,10 @@ from psyche_p2p.coordinator.membership import (
     with_members,
 )
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
+from psyche_p2p.coordinator.rollbacks import settle_rollbacks
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
+from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
 from psyche_p2p.coordinator.state.require import (
@@ -43,7 +44,6 @@ from psyche_p2p.coordinator.state.require import (
     require_phase,
     require_rising,
 )
-from psyche_p2p.coordinator.state.rollbacks import settle_rollbacks
 from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected

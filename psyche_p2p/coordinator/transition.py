@@ -17,7 +17,6 @@ from psyche_p2p.coordinator.blocks import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.committee import proposer_at, proposer_order
 from psyche_p2p.coordinator.credit.exclusions import apply_exclude
 from psyche_p2p.coordinator.epochs import (
     apply_begin_training,
@@ -31,9 +30,10 @@ from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_votes,
 )
 from psyche_p2p.coordinator.owner import apply_owner_command
+from psyche_p2p.coordinator.rollbacks import apply_confirm_rollback
 from psyche_p2p.coordinator.rounds import apply_close_round
+from psyche_p2p.coordinator.state.committee import proposer_at, proposer_order
 from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
-from psyche_p2p.coordinator.state.rollbacks import apply_confirm_rollback
 from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import SEED_CONTEXT

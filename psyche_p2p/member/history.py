@@ -8,10 +8,10 @@ from itertools import islice
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.committee import get_present
+from psyche_p2p.coordinator.rollbacks import find_audited_round, find_oldest_needed
+from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
-from psyche_p2p.coordinator.state.rollbacks import find_audited_round, find_oldest_needed
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.coordinator import State, committee_at
-from psyche_p2p.coordinator.state.rollbacks import find_next_step
+from psyche_p2p.coordinator.rollbacks import find_next_step
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import FetchPastRounds

@@ -17,11 +17,11 @@ from psyche_p2p.consensus import (
 )
 from psyche_p2p.consensus.run_application import Apply, RunApplication
 from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum
-from psyche_p2p.coordinator.committee import get_present
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import is_join_block_allowed
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Height, PeerId, RoundIndex, View
 from psyche_p2p.member.actions import Actions

@@ -24,13 +24,13 @@ from psyche_p2p.coordinator import (
     membership,
     proposal,
     refusals,
+    rollbacks,
     rounds,
     transition,
 )
 from psyche_p2p.coordinator.credit import exclusions, payouts
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state import replicated as state
-from psyche_p2p.coordinator.state import rollbacks
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import RoundIndex, View

@@ -26,7 +26,7 @@ from psyche_p2p.coordinator import (
     decode_command,
     max_faulty,
 )
-from psyche_p2p.coordinator.committee import proposer_at
+from psyche_p2p.coordinator.state.committee import proposer_at
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, View

@@ -12,8 +12,8 @@ from typing import Any
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.coordinator import compute_quorum, encode_state, proposer_order, state_root
 from psyche_p2p.coordinator.assignment import open_rounds
-from psyche_p2p.coordinator.committee import score
 from psyche_p2p.coordinator.shares import Cost, divide
+from psyche_p2p.coordinator.state.committee import score
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_batch_size, compute_learning_rate_bits
 from psyche_p2p.hashing import hash_bytes

@@ -34,8 +34,8 @@ from psyche_p2p.coordinator import (
     warm_statement,
 )
 from psyche_p2p.coordinator.refusals import refusal_of
+from psyche_p2p.coordinator.rollbacks import find_next_step
 from psyche_p2p.coordinator.rounds import count_awaited
-from psyche_p2p.coordinator.state.rollbacks import find_next_step
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import (

@@ -16,7 +16,7 @@ from psyche_p2p.coordinator import (
     proposer_at,
     proposer_order,
 )
-from psyche_p2p.coordinator.committee import MAX_COMMITTEE, select_committee
+from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, select_committee
 from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.hashing import hash_bytes

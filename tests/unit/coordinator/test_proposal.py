@@ -8,10 +8,10 @@ import pytest
 
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
-from psyche_p2p.coordinator.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.proposal import REFUSED_AS_CONTRIBUTIONS
 from psyche_p2p.coordinator.refusals import MAX_REFUSED
 from psyche_p2p.coordinator.rounds import encode_held
+from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESS_CHARACTERS,

@@ -8,7 +8,7 @@ import pytest
 
 from psyche_p2p import events
 from psyche_p2p.coordinator import Mempool, apply, committee_at
-from psyche_p2p.coordinator.state.rollbacks import (
+from psyche_p2p.coordinator.rollbacks import (
     STEP_ROUNDS,
     find_audited_round,
     find_next_step,

@@ -8,7 +8,7 @@ from huggingface_hub import ModelCard
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.state.rollbacks import mark_audited
+from psyche_p2p.coordinator.rollbacks import mark_audited
 from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.observe.model_card import as_merged, describe_model
