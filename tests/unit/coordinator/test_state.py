@@ -19,8 +19,8 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import Amendment, Payout
-from psyche_p2p.wire.records import Audit, InvitationRecord, StateRecord
+from psyche_p2p.wire.messages import Amendment, Payout, RollbackStep
+from psyche_p2p.wire.records import Audit, InvitationRecord, Rollback, StateRecord
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -78,6 +78,8 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
                 identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed, Tier(0), 1
             ),
         ),
+        rollbacks=(Rollback(identity(1).peer_id, RoundIndex(0), RoundIndex(1), RoundIndex(1)),),
+        rollback_steps=(RollbackStep(identity(1).peer_id, RoundIndex(0), RoundIndex(1), ()),),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import pytest
 import torch
 
 from psyche_p2p.model.nn.gradients import accumulate_gradients, is_bfloat16_fast
@@ -29,8 +30,9 @@ def test_cpu_uses_bf16_only_if_it_is_faster() -> None:
     assert measure_s(chosen) < 3 * measure_s(other)
 
 
-def test_micro_batches_cause_no_host_sync() -> None:
-    """Reading a scalar from the device would wait for it."""
+def test_micro_batches_cause_no_host_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reading a scalar from a GPU would wait for it; only a CPU may look for masked positions."""
+    monkeypatch.setattr(torch.Tensor, "is_cpu", False)
     model, tokens_bt = initial_model(tiny_config(), 1), torch.zeros((6, 9), dtype=torch.int64)
     with torch.profiler.profile() as profiler:
         accumulate_gradients(model, tokens_bt, micro_batch=1)
