@@ -214,6 +214,10 @@ class RoundsConfig(Section):
     """Give every trainer the same number of samples. If false, the global batch is split in
     proportion to measured throughput.
     """
+    max_stretch: Annotated[int, Field(ge=1, le=16)] = 16
+    """The largest factor by which slow links raise a round's samples and local steps (adaptive
+    local steps); it is a power of two. With 1, a round's size does not depend on transfer times.
+    """
 
 
 class CommitteeConfig(Section):
@@ -381,7 +385,7 @@ class OptimizerConfig(Section):
     """
     local_steps: Annotated[int, Field(ge=1, le=10000)] = 1
     """The number of local Muon steps per trainer and round. On slow links the run raises the steps
-    and samples of a round by up to 16x (adaptive local steps).
+    and samples of a round by up to `rounds.max_stretch` times.
     """
     momentum: Decay = 0.85
     """The momentum coefficient of the local Muon steps. It does not decay the error-feedback

@@ -32,8 +32,6 @@ from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
 
-MAX_STRETCH = 16
-"""Maximum multiplier on a round's samples and local steps."""
 _MAX_BATCH_GROWTH = 8
 _MAX_OVERHEAD_PART = 3
 """A step gets more samples while optimizer steps take more than one part in this many."""
@@ -73,7 +71,7 @@ def _may_stretch(state: State, stretch: int) -> bool:
     """
     planned_ms = state.open_rounds[-1].planned_ms * stretch // state.stretch
     is_in_time = 2 * max(planned_ms, _lengthen(state.usual_round_ms)) <= state.rules.max_round_ms
-    return stretch <= MAX_STRETCH and is_in_time and not state.rules.has_teachers
+    return stretch <= state.rules.max_stretch and is_in_time and not state.rules.has_teachers
 
 
 def _lengthen(usual_round_ms: int) -> int:

@@ -71,6 +71,7 @@ class Rules:
     batch_size_end: int
     batch_size_warmup_tokens: int
     has_equal_batches: bool
+    max_stretch: int
     reset_interval_rounds: int
     local_steps: int
     sequence_length: int
@@ -135,6 +136,7 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size_end=rounds.global_batch_size_end,
         batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
         has_equal_batches=rounds.equal_batches,
+        max_stretch=rounds.max_stretch,
         reset_interval_rounds=config.optimizer.reset_interval_rounds,
         local_steps=config.optimizer.local_steps,
         sequence_length=config.data.sequence_length,

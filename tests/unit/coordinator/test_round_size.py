@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.coordinator.assignment import MAX_STRETCH
 from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
 from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
@@ -82,7 +81,12 @@ def test_rounds_grow_without_waiting_for_the_first_window_to_end() -> None:
 def test_no_round_has_more_than_sixteen_times_the_usual_samples() -> None:
     world = playing(MAX_TRANSFER_PERCENT, reset_interval_rounds=1)
     assert play(world, 3) == [16, 16, 16]
-    assert newest(world).stretch == MAX_STRETCH
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(1, 1), (3, 2), (4, 4)])
+def test_max_stretch_limits_the_round_size(limit: int, expected: int) -> None:
+    world = playing(MAX_TRANSFER_PERCENT, reset_interval_rounds=1, rounds={"max_stretch": limit})
+    assert play(world, 3) == [expected] * 3
 
 
 @pytest.mark.parametrize(("peers", "faulty"), [(4, 1), (7, 2)])
