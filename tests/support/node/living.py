@@ -30,6 +30,7 @@ def make_config(**sections: dict[str, Any]) -> RunConfig:
     values = load_run_config(NANO).model_dump()
     values["members"] |= {"waiting_for_members_extra_s": 0.5, "open": True}
     values["rounds"] |= {"cooldown_s": 0.5, "max_round_train_s": 120.0, "epoch_s": 3600.0}
+    values["rounds"]["max_stretch"] = 1  # a busy machine must not make the rounds grow
     for name, section in sections.items():
         values[name] |= section
     return check_run_config(convert_rounds_to_tokens(values), "a test's configuration")

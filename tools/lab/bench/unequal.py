@@ -26,7 +26,8 @@ from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15
 _WINDOW = OptimizerConfig().reset_interval_rounds
-_AUDIT_ALL = "committee.audit_fraction=1.0"
+_SETTINGS = ("committee.audit_fraction=1.0", "rounds.max_stretch=1")
+"""Every window is audited, and every round has the one local step that the ideal assumes."""
 _MARGIN = 1.05
 """A round is this much longer than the slowest machine's one sample and step."""
 
@@ -71,7 +72,7 @@ def run_paced(
 ) -> list[Peer]:
     """Train on loopback with paced peers; raise LocalError on a failure or on differing roots."""
     changes = (f"rounds.global_batch_size_{end}={batch}" for end in ("start", "end"))
-    config = make_run_config(setting.make_config(), setting.plan, rounds, (*changes, _AUDIT_ALL))
+    config = make_run_config(setting.make_config(), setting.plan, rounds, (*changes, *_SETTINGS))
     arguments = dict(enumerate(machine.pacing.peer_arguments() for machine in machines))
     return train_to_end(LocalNetwork(setting.plan, config, folder, None, arguments=arguments))
 

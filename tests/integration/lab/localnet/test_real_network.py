@@ -20,7 +20,7 @@ def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
     """Run tools/localnet and return its summary; fail with its output on error."""
     result = folder / "result.json"
     command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
-    command += ["--headless", *arguments]
+    command += ["--headless", "--set", "rounds.max_stretch=1", *arguments]
     command += ["--exit-after-steps", str(rounds), "--json", str(result)]
     here = {**os.environ, "TMPDIR": str(folder)}
     done = subprocess.run(

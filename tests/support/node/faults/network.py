@@ -38,6 +38,8 @@ _SMALL_MODEL = (
     "data.sequence_length=64",
 )
 """A round takes a third of nano's CPU time."""
+_FIXED_ROUND_SIZE = "rounds.max_stretch=1"
+"""A busy machine delays transfers, which would otherwise make the rounds grow."""
 _POLL_S = 0.02
 _TAIL_LINES = 12
 EventT = TypeVar("EventT", bound=Event)
@@ -78,7 +80,7 @@ class Network:
         self._honest = range(len(tiers)) if is_honest is None else is_honest
         # an honest peer that starts too late for genesis is spared probation; the run stays open
         allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in self._honest])
-        changes = (f"members.allowlist={allowed}", *_SMALL_MODEL, *changes)
+        changes = (f"members.allowlist={allowed}", _FIXED_ROUND_SIZE, *_SMALL_MODEL, *changes)
         # more rounds than there will be time for
         endless = ["run.total_tokens=1000000000", "schedule.warmup_tokens=6144", *changes]
         config = make_run_config(load_run_config(NANO), plan, None, endless)
