@@ -89,6 +89,7 @@ class LinkModel:
     duplication: float = 0.0
     reordering: float = 0.0
     bandwidth_bytes_per_ms: int = 12_500
+    """Of the downlink; `Schedule.uplinks` has the other direction."""
 
 
 class Network:
@@ -106,11 +107,9 @@ class Network:
         self._rng = rng
         self._deliver = deliver
         self._side: dict[int, int] = {}
-        self._downlink_free_ms: dict[int, int] = {}
         self.loss = links.loss
         self.message_count = 0
         self.byte_count = 0
-        self.blob_byte_count = 0
 
     def split(self, sides: Iterable[Iterable[int]]) -> None:
         """Partition the network into `sides`; unlisted peers form one more side."""
@@ -143,14 +142,6 @@ class Network:
             self._loop.call_at(
                 self._loop.now_ms + delay_ms, self._deliver_to, source, reached, message
             )
-
-    def transfer_ends_ms(self, target: int, size_bytes: int) -> int:
-        """Queue a blob on the target's downlink and return its arrival time."""
-        began = max(self._downlink_free_ms.get(target, 0), self._loop.now_ms)
-        ends = began + size_bytes // self.links.bandwidth_bytes_per_ms
-        self._downlink_free_ms[target] = ends
-        self.blob_byte_count += size_bytes
-        return ends + 2 * self.links.latency_ms
 
     def _draw_delay_ms(self) -> int:
         links, draw = self.links, self._rng.random

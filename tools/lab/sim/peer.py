@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -12,6 +12,7 @@ from lab.sim.network import Blocks, EventLoop, Network, Pull
 from lab.sim.schedule import Schedule
 from lab.sim.signing import Notary
 from lab.sim.trace import Mark, Trace
+from lab.sim.transfers import GIVE_UP_MS, Transfers
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.coordinator import State
@@ -75,8 +76,6 @@ RECOUNT_MS = 1000
 APPLY_MS = 10
 TEACH_MS = 100
 REPEAT_MS = 300
-GIVE_UP_MS = 2000
-"""Timeout of the fetch of an unavailable blob."""
 MAX_PULLED_BLOCKS = 16
 _KNOWN_ROOTS = 4
 
@@ -116,6 +115,7 @@ class Environment(Protocol):
     peer_count: int
     loop: EventLoop
     network: Network
+    transfers: Transfers
     notary: Notary
     monitor: Monitor
     trace: Trace
@@ -162,6 +162,8 @@ class SimPeer:
         self._timer_ms: int | None = None
         self._busy_until_ms = 0
         self._pull_offset = 0
+        self.trained_ms = 0
+        """The time spent on finished batches."""
 
     @property
     def now_ms(self) -> int:
@@ -331,24 +333,34 @@ class SimPeer:
     # Training that only takes time, and blobs that only take bandwidth
 
     def _fetch(self, effect: FetchUpdate | FetchTargets | FetchPastRounds) -> None:
-        """Fetch a blob, which takes its transfer time on our downlink."""
         if isinstance(effect, FetchPastRounds):
             self._fetch_past(effect)
             return
         signed, is_targets = effect.signed, isinstance(effect, FetchTargets)
-        world, commitment = self.world, signed.message
-        if commitment.blob_hash in world.unavailable:
-            self._later(GIVE_UP_MS, self.handle, BlobMissing(signed))
-            return
-        ends_ms = world.network.transfer_ends_ms(self.index, duties.BLOB_BYTES)
-        checked: BlobHeld | BlobRefused = BlobHeld(signed, (ends_ms - self.now_ms) / 1000)
-        if commitment.size_bytes != duties.BLOB_BYTES:
-            checked = BlobRefused(
-                signed, f"{duties.BLOB_BYTES} bytes, {commitment.size_bytes} declared"
-            )
-        elif is_targets and not self.accepts_targets(commitment.blob_hash):
-            checked = BlobRefused(signed, "no probabilities")
-        self._later(ends_ms - self.now_ms, self._on_fetched, checked)
+        world, commitment, began_ms = self.world, signed.message, self.now_ms
+        blob = commitment.blob_hash
+        size_bytes = duties.BLOB_BYTES if is_targets else world.schedule.update_bytes
+
+        def check(has_arrived: bool) -> None:
+            if not has_arrived:
+                self.handle(BlobMissing(signed))
+            elif commitment.size_bytes != size_bytes:
+                cause = f"{size_bytes} bytes, {commitment.size_bytes} declared"
+                self.handle(BlobRefused(signed, cause))
+            elif is_targets and not self.accepts_targets(blob):
+                self.handle(BlobRefused(signed, "no probabilities"))
+            else:
+                world.monitor.on_holding(self.keys.peer, blob)
+                self.handle(BlobHeld(signed, (self.now_ms - began_ms) / 1000))
+
+        origins = () if blob in world.unavailable else (world.index_of(signed.sender),)
+        self.download(blob, size_bytes, origins, check)
+
+    def download(
+        self, blob: Hashable, size: int, origins: Iterable[int], on_done: Callable[[bool], None]
+    ) -> None:
+        """Run `Transfers.fetch`; `on_done` is not called if this peer has stopped by then."""
+        self.world.transfers.fetch(self.index, blob, size, origins, self._while_alive(on_done))
 
     def _fetch_past(self, request: FetchPastRounds) -> None:
         """Keep the past rounds that are not evicted, or that a reachable honest peer has kept."""
@@ -373,11 +385,6 @@ class SimPeer:
         """Return this peer's validation result for teacher targets."""
         return blob not in self.world.bad_targets
 
-    def _on_fetched(self, checked: BlobHeld | BlobRefused) -> None:
-        if isinstance(checked, BlobHeld):
-            self.world.monitor.on_holding(self.keys.peer, checked.signed.message.blob_hash)
-        self.handle(checked)
-
     def _compute(self, effect: Train | MakeTargets | RepeatWork) -> None:
         match effect:
             case Train():
@@ -392,9 +399,9 @@ class SimPeer:
         is_student = self.world.schedule.is_distilling and train.slot.tier > 0
         if is_student and (train.targets is None or train.targets in self.world.bad_targets):
             return
-        began_ms = max(self.now_ms, self._busy_until_ms)
-        self._busy_until_ms = began_ms + self.training_ms(train)
-        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train)
+        takes_ms = self.training_ms(train)
+        self._busy_until_ms = max(self.now_ms, self._busy_until_ms) + takes_ms
+        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train, takes_ms)
 
     def training_ms(self, train: Train) -> int:
         """Return the duration of a batch that starts now."""
@@ -407,8 +414,9 @@ class SimPeer:
     def _claimed_speed(self) -> int:
         return self.world.schedule.claimed_speed_of(self.index)
 
-    def _on_trained(self, train: Train) -> None:
+    def _on_trained(self, train: Train, took_ms: int) -> None:
         if self.member.is_open(train.opened.round):
+            self.trained_ms += took_ms
             commitment = self.make_commitment(train)
             self.world.monitor.on_holding(self.keys.peer, commitment.blob_hash)
             self.handle(UpdateTrained(commitment))
@@ -416,7 +424,8 @@ class SimPeer:
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment to this peer's update."""
         made = duties.make_commitment(train.epoch, train.opened.round, train.slot)
-        return replace(made, tokens_per_s=self._claimed_speed)
+        size_bytes = self.world.schedule.update_bytes
+        return replace(made, size_bytes=size_bytes, tokens_per_s=self._claimed_speed)
 
     def _teach(self, command: MakeTargets) -> None:
         self.handle(TargetsMade(self.make_targets(command)))
@@ -492,13 +501,16 @@ class SimPeer:
 
     def _later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
         """Call after a delay, unless the peer has stopped by then."""
+        self.world.loop.call_at(self.now_ms + delay_ms, self._while_alive(call), *arguments)
+
+    def _while_alive(self, call: Callable[..., None]) -> Callable[..., None]:
         incarnation = self.incarnation
 
-        def run() -> None:
+        def run(*arguments: Any) -> None:
             if self.is_online and self.incarnation == incarnation:
                 call(*arguments)
 
-        self.world.loop.call_at(self.now_ms + delay_ms, run)
+        return run
 
     def _trace_sent(self, envelope: Envelope) -> None:
         trace, message = self.world.trace, envelope.message

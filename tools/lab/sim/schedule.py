@@ -9,7 +9,7 @@ from enum import Enum
 from itertools import accumulate
 
 from lab.attacks.catalogue import SIMULATED, Attack
-from lab.sim.duties import TOKENS_PER_S
+from lab.sim.duties import BLOB_BYTES, TOKENS_PER_S
 from lab.sim.network import LinkModel
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 
@@ -111,6 +111,12 @@ class Schedule:
     rollback_rounds: int = 256
     checks_determinism: bool = True
     """True to apply every block twice, which takes a fifth of the time."""
+    uplinks: tuple[int, ...] = ()
+    """Each peer's uplink in bytes a millisecond; without them only downlinks limit."""
+    update_bytes: int = BLOB_BYTES
+    batch_ms: int = 0
+    """Every peer's training time for a batch; by default each draws a short one."""
+    max_round_s: float = 8.0
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -126,6 +132,9 @@ class Schedule:
     def claimed_speed_of(self, peer: int) -> int:
         claims = self.claimed_speeds or self.speeds
         return claims[peer] if claims else TOKENS_PER_S
+
+    def uplink_of(self, peer: int) -> int:
+        return self.uplinks[peer] if self.uplinks else 1 << 40
 
     def tier_of(self, peer: int) -> int | None:
         return self.tiers[peer] if peer < len(self.tiers) else 0

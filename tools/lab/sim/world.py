@@ -16,6 +16,7 @@ from lab.sim.peer import Disk, SimPeer
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.signing import CountedKeys, Notary, make_identity
 from lab.sim.trace import Mark, Trace
+from lab.sim.transfers import Transfers
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
@@ -100,6 +101,9 @@ class World:
         self._latencies_ms: list[int] = []
         self._applied: dict[tuple[object, Block], _Applied] = {}
         self.peers: list[SimPeer] = []
+        self.transfers = Transfers(
+            self.loop, self.network, self.peers, schedule.uplink_of, random.Random(schedule.seed)
+        )
         self._make_keys: Callable[..., Keys] = (
             IdentitySigner if self.notary.is_real else CountedKeys
         )
@@ -185,7 +189,7 @@ class World:
         return START_MS + self.schedule.skew_ms(index)
 
     def train_ms(self, index: int) -> int:
-        return self._train_ms[index]
+        return self.schedule.batch_ms or self._train_ms[index]
 
     def apply_to(self, state: State, block: Block) -> State:
         """Apply a block with memoization, running each transition twice to check determinism.
@@ -313,7 +317,7 @@ class World:
             violations=tuple(self.monitor.violations),
             messages_per_round=self.network.message_count / max(1, rounds),
             bytes_per_round=self.network.byte_count / max(1, rounds),
-            blob_bytes_per_round=self.network.blob_byte_count / max(1, rounds),
+            blob_bytes_per_round=self.transfers.received_bytes.total() / max(1, rounds),
             decide_latencies_ms=tuple(self._latencies_ms),
             virtual_ms=self.loop.now_ms,
             is_finished=(self.loop.is_stopped or self._is_done()) and not self.monitor.violations,
@@ -339,7 +343,7 @@ def make_config(schedule: Schedule) -> RunConfig:
             "epoch_s": schedule.epoch_s,
             "warmup_s": 2.5,
             "cooldown_s": 0.5,
-            "max_round_train_s": 8.0,
+            "max_round_train_s": schedule.max_round_s,
             "global_batch_size_start": batch,
             "global_batch_size_end": batch,
             "equal_batches": not schedule.speeds,
