@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment
-from psyche_p2p.wire.messages import RollbackStep
+from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
 from psyche_p2p.wire.records import Audit, ClosedRound, OpenRound, Slot
 
 
@@ -61,6 +61,52 @@ class FetchTargets:
     signed: Signed
     is_needed: bool
     """True if one of our batches waits for them; otherwise they are only validated."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchPiece:
+    """Fetch and validate an update's index and its piece of one shard: `PieceFetched`."""
+
+    epoch: EpochIndex
+    opened: OpenRound
+    slot: Slot
+    blob: AttestedBlob
+    shard: int
+    holders: tuple[PeerId, ...]
+    """The peers to try first, in this order."""
+    commitment: Commitment | None
+    """None once the log has accepted the update."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReduceShard:
+    """Compute a shard's sum from the accepted updates' pieces, all held: `ShardReduced`."""
+
+    epoch: EpochIndex
+    closed: ClosedRound
+    shard: int
+
+
+@dataclass(frozen=True, slots=True)
+class FetchSum:
+    """Fetch and validate a sum that reducers have signed: `SumFetched`."""
+
+    epoch: EpochIndex
+    closed: ClosedRound
+    sum: ShardSum
+    holders: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckSums:
+    """Recompute one stripe of a shard, and compare these held sums with it: `SumsChecked`."""
+
+    epoch: EpochIndex
+    closed: ClosedRound
+    shard: int
+    sums: tuple[ShardSum, ...]
+    stripe: int | None
+    """Untrusted. None selects the first in which two sums differ, or a random one of a lone sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +249,10 @@ Effect: TypeAlias = (
     | AppendBlock
     | FetchUpdate
     | FetchTargets
+    | FetchPiece
+    | ReduceShard
+    | FetchSum
+    | CheckSums
     | FetchPastRounds
     | ForgetRounds
     | Train

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
-from psyche_p2p.wire.messages import RollbackStep
+from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -60,6 +60,48 @@ class BlobMissing:
     """No peer served the blob of a commitment; a retry may succeed."""
 
     signed: Signed
+
+
+@dataclass(frozen=True, slots=True)
+class PieceFetched:
+    """The result of a `FetchPiece`. Without a `fault`, a retry may succeed."""
+
+    round: RoundIndex
+    blob: AttestedBlob
+    shard: int
+    is_held: bool
+    fault: str = ""
+    """Why the index or the piece is invalid, regardless of which peer served it."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardReduced:
+    """The sum that this peer computed and holds; None if that failed."""
+
+    round: RoundIndex
+    shard: int
+    sum: ShardSum | None
+
+
+@dataclass(frozen=True, slots=True)
+class SumFetched:
+    """The result of a `FetchSum`. Without a `fault`, a retry may succeed."""
+
+    round: RoundIndex
+    sum: ShardSum
+    is_held: bool
+    fault: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SumsChecked:
+    """The result of a `CheckSums`."""
+
+    round: RoundIndex
+    shard: int
+    stripe: int | None
+    """The stripe that was recomputed; None if none could be."""
+    refuted: tuple[ShardSum, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +196,10 @@ Input: TypeAlias = (
     | BlobHeld
     | BlobRefused
     | BlobMissing
+    | PieceFetched
+    | ShardReduced
+    | SumFetched
+    | SumsChecked
     | PastRoundsFetched
     | UpdateTrained
     | TargetsMade

@@ -152,6 +152,15 @@ class Attestation:
     overdue_slot: int | None = None
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class ShardSum:
+    """The blob that holds the aggregate of one shard of a round."""
+
+    shard: int
+    blob_hash: BlobHash
+    size_bytes: int
+
+
 @dataclass(frozen=True, slots=True)
 class Refusal:
     """A witness's statement that a teacher's targets are invalid for their slot."""
@@ -205,6 +214,8 @@ class Capabilities:
     device: str
     step_ms: int = 0
     """The fixed cost of one optimizer step."""
+    uplink_mbps: int = 0
+    """The upload bandwidth in Mbit/s; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,15 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.wire.messages import Amendment, AttestedBlob, Join, Payout, Phase, RollbackStep
+from psyche_p2p.wire.messages import (
+    Amendment,
+    AttestedBlob,
+    Join,
+    Payout,
+    Phase,
+    RollbackStep,
+    ShardSum,
+)
 
 WHOLE_PERMILLE = 1000
 _FIRST_ROUND = RoundIndex(0)
@@ -154,6 +162,13 @@ class Slot:
 
 
 @dataclass(frozen=True, slots=True)
+class Group:
+    """The reducers of one shard: each of them computes its sum."""
+
+    seats: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class OpenRound:
     """A round whose contributions are not settled yet."""
 
@@ -170,6 +185,12 @@ class OpenRound:
     """The round's training time at its trainers' stated speeds; 0 if they are unknown."""
     samples: int = 1
     """The round's size without unproven samples: the whole of which slots have their shares."""
+    groups: tuple[Group, ...] = ()
+    """One for each shard; none if every peer sums the whole model."""
+
+    @property
+    def shard_count(self) -> int:
+        return max(1, len(self.groups))
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +224,14 @@ class ClosedRound:
     """Past updates that leave the weights after this round's are added, and those that cannot."""
     points: tuple[int, ...] = ()
     """The points of each accepted update; 0 once the log knows that it was not aggregated."""
+    groups: tuple[Group, ...] = ()
+    """As when the round opened. With any, the round's step is in `sums`."""
+    sums: tuple[ShardSum, ...] = ()
+    """Sorted by shard. A void shard has none, and takes no step."""
+
+    @property
+    def shard_count(self) -> int:
+        return max(1, len(self.groups))
 
     @property
     def work(self) -> tuple[AttestedBlob, ...]:

@@ -79,6 +79,7 @@ class Rules:
     authorities: tuple[PeerId, ...]
     audit_permille: int
     rollback_rounds: int
+    group_size: int
     has_teachers: bool
     teachers: frozenset[PeerId]
     """Peers that teach with a model of their own; they train only if no other peer does."""
@@ -144,6 +145,7 @@ def rules_of(config: RunConfig) -> Rules:
         authorities=tuple(map(PeerId, config.committee.authorities)),
         audit_permille=_audit_permille(config),
         rollback_rounds=config.committee.rollback_rounds,
+        group_size=config.committee.group_size or (8 if members.open else 4),
         has_teachers=config.distillation.enabled,
         teachers=frozenset(map(PeerId, config.distillation.teachers)),
         active_parameters=_active_parameters(config.model),

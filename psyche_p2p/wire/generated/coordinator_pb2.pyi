@@ -426,8 +426,14 @@ class Slot(_message.Message):
     is_spare: bool
     def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_trial: _Optional[bool] = ..., is_spare: _Optional[bool] = ...) -> None: ...
 
+class Group(_message.Message):
+    __slots__ = ("seats",)
+    SEATS_FIELD_NUMBER: _ClassVar[int]
+    seats: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, seats: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class OpenRound(_message.Message):
-    __slots__ = ("round", "seed", "learning_rate_bits", "stretch", "slots", "committee", "fault_bound", "planned_ms", "samples")
+    __slots__ = ("round", "seed", "learning_rate_bits", "stretch", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
@@ -437,6 +443,7 @@ class OpenRound(_message.Message):
     FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
     PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     seed: bytes
     learning_rate_bits: int
@@ -446,10 +453,11 @@ class OpenRound(_message.Message):
     fault_bound: int
     planned_ms: int
     samples: int
-    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
+    groups: _containers.RepeatedCompositeFieldContainer[Group]
+    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations", "missing_samples", "rollback_steps", "points")
+    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations", "missing_samples", "rollback_steps", "points", "groups", "sums")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     STRETCH_FIELD_NUMBER: _ClassVar[int]
@@ -462,6 +470,8 @@ class ClosedRound(_message.Message):
     MISSING_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_STEPS_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     stretch: int
@@ -474,7 +484,9 @@ class ClosedRound(_message.Message):
     missing_samples: int
     rollback_steps: _containers.RepeatedCompositeFieldContainer[_round_pb2.RollbackStep]
     points: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ...) -> None: ...
+    groups: _containers.RepeatedCompositeFieldContainer[Group]
+    sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class Delegation(_message.Message):
     __slots__ = ("delegate", "principal")

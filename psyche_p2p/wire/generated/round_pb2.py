@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from psyche_p2p.wire.generated import common_pb2 as psyche_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xbe\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\x12\x16\n\x0eneeds_previous\x18\x08 \x01(\x08\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"q\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\"\xd4\x01\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x0f\n\x07pace_ms\x18\x06 \x01(\r\x12\x18\n\x10transfer_percent\x18\x07 \x01(\r\x12\x19\n\x0coverdue_slot\x18\x08 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_overdue_slot\"t\n\x07Refusal\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07teacher\x18\x04 \x01(\x0c\x12\x11\n\tblob_hash\x18\x05 \x01(\x0c\"n\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12(\n\x07outcome\x18\x03 \x01(\x0e\x32\x17.psyche.v1.AuditOutcome\x12\x16\n\x0eskipped_rounds\x18\x04 \x01(\r\"*\n\tExclusion\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x0e\n\x06places\x18\x02 \x03(\r\"R\n\x0cRollbackStep\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12\x11\n\tend_round\x18\x03 \x01(\x04\x12\x0c\n\x04held\x18\x04 \x03(\x04*\x97\x01\n\x0c\x41uditOutcome\x12\x1d\n\x19\x41UDIT_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41UDIT_OUTCOME_PASS\x10\x01\x12\x16\n\x12\x41UDIT_OUTCOME_FAIL\x10\x02\x12\x1d\n\x19\x41UDIT_OUTCOME_UNAUDITABLE\x10\x03\x12\x19\n\x15\x41UDIT_OUTCOME_ABSTAIN\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xbe\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\x12\x16\n\x0eneeds_previous\x18\x08 \x01(\x08\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"q\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\"\xd4\x01\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x0f\n\x07pace_ms\x18\x06 \x01(\r\x12\x18\n\x10transfer_percent\x18\x07 \x01(\r\x12\x19\n\x0coverdue_slot\x18\x08 \x01(\rH\x00\x88\x01\x01\x42\x0f\n\r_overdue_slot\"@\n\x08ShardSum\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x11\n\tblob_hash\x18\x02 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"t\n\x07Refusal\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07teacher\x18\x04 \x01(\x0c\x12\x11\n\tblob_hash\x18\x05 \x01(\x0c\"n\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12(\n\x07outcome\x18\x03 \x01(\x0e\x32\x17.psyche.v1.AuditOutcome\x12\x16\n\x0eskipped_rounds\x18\x04 \x01(\r\"*\n\tExclusion\x12\r\n\x05round\x18\x01 \x01(\x04\x12\x0e\n\x06places\x18\x02 \x03(\r\"R\n\x0cRollbackStep\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x13\n\x0b\x66irst_round\x18\x02 \x01(\x04\x12\x11\n\tend_round\x18\x03 \x01(\x04\x12\x0c\n\x04held\x18\x04 \x03(\x04*\x97\x01\n\x0c\x41uditOutcome\x12\x1d\n\x19\x41UDIT_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n\x12\x41UDIT_OUTCOME_PASS\x10\x01\x12\x16\n\x12\x41UDIT_OUTCOME_FAIL\x10\x02\x12\x1d\n\x19\x41UDIT_OUTCOME_UNAUDITABLE\x10\x03\x12\x19\n\x15\x41UDIT_OUTCOME_ABSTAIN\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.round_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_AUDITOUTCOME']._serialized_start=1024
-  _globals['_AUDITOUTCOME']._serialized_end=1175
+  _globals['_AUDITOUTCOME']._serialized_start=1090
+  _globals['_AUDITOUTCOME']._serialized_end=1241
   _globals['_COMMITMENT']._serialized_start=61
   _globals['_COMMITMENT']._serialized_end=251
   _globals['_SIGNEDCOMMITMENT']._serialized_start=253
@@ -42,12 +42,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ATTESTEDBLOB']._serialized_end=448
   _globals['_ATTESTATION']._serialized_start=451
   _globals['_ATTESTATION']._serialized_end=663
-  _globals['_REFUSAL']._serialized_start=665
-  _globals['_REFUSAL']._serialized_end=781
-  _globals['_VERDICT']._serialized_start=783
-  _globals['_VERDICT']._serialized_end=893
-  _globals['_EXCLUSION']._serialized_start=895
-  _globals['_EXCLUSION']._serialized_end=937
-  _globals['_ROLLBACKSTEP']._serialized_start=939
-  _globals['_ROLLBACKSTEP']._serialized_end=1021
+  _globals['_SHARDSUM']._serialized_start=665
+  _globals['_SHARDSUM']._serialized_end=729
+  _globals['_REFUSAL']._serialized_start=731
+  _globals['_REFUSAL']._serialized_end=847
+  _globals['_VERDICT']._serialized_start=849
+  _globals['_VERDICT']._serialized_end=959
+  _globals['_EXCLUSION']._serialized_start=961
+  _globals['_EXCLUSION']._serialized_end=1003
+  _globals['_ROLLBACKSTEP']._serialized_start=1005
+  _globals['_ROLLBACKSTEP']._serialized_end=1087
 # @@protoc_insertion_point(module_scope)

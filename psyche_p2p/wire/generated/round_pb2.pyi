@@ -81,6 +81,16 @@ class Attestation(_message.Message):
     overdue_slot: int
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., transfer_percent: _Optional[int] = ..., overdue_slot: _Optional[int] = ...) -> None: ...
 
+class ShardSum(_message.Message):
+    __slots__ = ("shard", "blob_hash", "size_bytes")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    blob_hash: bytes
+    size_bytes: int
+    def __init__(self, shard: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+
 class Refusal(_message.Message):
     __slots__ = ("epoch", "round", "batch", "teacher", "blob_hash")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
