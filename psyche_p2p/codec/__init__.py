@@ -11,7 +11,8 @@ from psyche_p2p.codec.signs import (
     iterate_signs,
     join_signs,
 )
-from psyche_p2p.codec.stripes import Stripe, read_together
+from psyche_p2p.codec.stripes import Stripe, cut_stripes, read_together
+from psyche_p2p.codec.sums import StripeSum
 from psyche_p2p.codec.top_logits import (
     TopLogits,
     decode_top_logits,
@@ -30,6 +31,8 @@ __all__ = [
     "SignSource",
     "SignsT_co",
     "Stripe",
+    "StripeSum",
+    "cut_stripes",
     "read_together",
     "encode_signs",
     "decode_signs",

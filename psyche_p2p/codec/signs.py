@@ -15,9 +15,10 @@ The number of parameters is not encoded: the reader knows it from the run.
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Protocol
 
 import numpy as np
@@ -44,6 +45,8 @@ BLOCK = 4096
 _SEGMENT = 256 * BLOCK
 SECTIONS = ("counts", "low", "unary", "down")
 
+_LENGTHS = struct.Struct("<3I")
+
 Buffer = bytes | bytearray | memoryview
 
 _LOW_BITS = np.array([0, *(compute_rice_parameter(BLOCK, count) for count in range(1, BLOCK + 1))])
@@ -57,6 +60,12 @@ class SignUpdate:
     positions: NDArray[np.int64]
     """Indices into the parameter vector, strictly increasing."""
     down: NDArray[np.bool_]
+
+    @staticmethod
+    def of(signs_n: NDArray[np.int8]) -> SignUpdate:
+        """Convert dense signs."""
+        positions = np.flatnonzero(signs_n != 0)  # several times as fast as on integers
+        return SignUpdate(positions, signs_n[positions] < 0)
 
     def __len__(self) -> int:
         return len(self.positions)
@@ -107,11 +116,26 @@ def decode_signs(sections: Mapping[str, Buffer], size: int) -> SignUpdate:
     return join_signs(list(iterate_signs(sections, size)))
 
 
+def pack_signs(signs: SignUpdate, size: int) -> bytes:
+    """Encode an update as one string: the lengths of all sections but the last, then each."""
+    sections = list(encode_signs(signs, size).values()) if size else [b""] * len(SECTIONS)
+    return b"".join([_LENGTHS.pack(*map(len, sections[:-1])), *sections])
+
+
+def unpack_signs(data: memoryview, size: int) -> SignUpdate:
+    """Invert `pack_signs`; raise WireError for anything that it cannot produce."""
+    require_length("section lengths", data[: _LENGTHS.size], _LENGTHS.size)
+    edges = list(accumulate(_LENGTHS.unpack_from(data), initial=_LENGTHS.size))
+    require_length("sections", data[: edges[-1]], edges[-1])
+    parts = (data[begin:end] for begin, end in pairwise([*edges, len(data)]))
+    return decode_signs(dict(zip(SECTIONS, parts, strict=True)), size)
+
+
 def join_signs(segments: Sequence[SignUpdate]) -> SignUpdate:
     """Concatenate consecutive segments."""
     return SignUpdate(
-        np.concatenate([segment.positions for segment in segments]),
-        np.concatenate([segment.down for segment in segments]),
+        np.concatenate([np.zeros(0, np.int64), *(segment.positions for segment in segments)]),
+        np.concatenate([np.zeros(0, np.bool_), *(segment.down for segment in segments)]),
     )
 
 

@@ -3,12 +3,14 @@
 Memory thus stays small for any model size and peer count. A stripe is dense int8, one row per peer:
 1 for up, -1 for down, 0 for no sign. It stays in the CPU cache, where it is compared and summed
 faster than lists of positions.
+
+With G shards, stripe i belongs to shard i mod G.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -21,7 +23,9 @@ from psyche_p2p.errors import ModelError
 
 _STRIP, _MOST_ROWS = 1 << 19, 1 << 12
 """Maximum elements and rows of a strip of a large tensor (docs/reference/protocol.md)."""
-_IntegerT = TypeVar("_IntegerT", bound=np.signedinteger)
+_STRIPES_A_SHARD = 4
+"""A small model is cut into about so many, so that all shards get a part."""
+_ValueT = TypeVar("_ValueT", bound=np.generic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +37,7 @@ class Stripe:
     """The stripe's slice of each tier's vector."""
     largest: VectorLayout
 
-    def narrow(self, values_n: NDArray[_IntegerT], tier: int) -> NDArray[_IntegerT]:
+    def narrow(self, values_n: NDArray[_ValueT], tier: int) -> NDArray[_ValueT]:
         """Restrict values in the largest tier's layout to `tier`."""
         layout = self.layouts[tier]
         if layout.size == self.largest.size:
@@ -44,15 +48,17 @@ class Stripe:
 
 
 def read_together(
-    layouts: Mapping[int, VectorLayout], sources: Sequence[tuple[int, SignSource]]
+    layouts: Mapping[int, VectorLayout],
+    sources: Sequence[tuple[int, SignSource]],
+    stripes: Iterable[Stripe] | None = None,
 ) -> Iterator[tuple[Stripe, NDArray[np.int8]]]:
     """Yield each stripe with one row of signs per source, in the largest tier's layout.
 
-    `sources` pairs each update with its tier, a key of `layouts`. Raises ModelError at the end if
-    an update reaches beyond its tier's vector.
+    `sources` pairs each update with its tier, a key of `layouts`. `stripes` selects some stripes,
+    in order. Raises ModelError at the end if an update reaches beyond its tier's vector.
     """
     readers = [(tier, _Reader(signs)) for tier, signs in sources]
-    for stripe in _cut_stripes(layouts):
+    for stripe in cut_stripes(layouts) if stripes is None else stripes:
         signs_pn = np.zeros((len(readers), stripe.largest.size), np.int8)
         for signs_n, (tier, reader) in zip(signs_pn, readers, strict=True):
             layout = stripe.layouts[tier]
@@ -91,12 +97,13 @@ class _Reader:
             self._segment = following
 
 
-def _cut_stripes(layouts: Mapping[int, VectorLayout]) -> Iterator[Stripe]:
-    """Yield the stripes that cover the model."""
+def cut_stripes(layouts: Mapping[int, VectorLayout], shards: int = 1) -> Iterator[Stripe]:
+    """Yield the stripes that cover the model in a round with so many shards."""
     if not layouts:
         return
     ends, largest = dict.fromkeys(layouts, 0), max(layouts, key=lambda tier: layouts[tier].size)
-    for rows in _group_strips(layouts[largest].shapes):
+    enough = layouts[largest].size // (_STRIPES_A_SHARD * shards) if shards > 1 else _STRIP
+    for rows in _group_strips(layouts[largest].shapes, enough):
         cut, parts = {}, {}
         for tier, layout in layouts.items():
             shapes = {name: _take_rows(layout.shapes[name], part) for name, part in rows.items()}
@@ -106,15 +113,15 @@ def _cut_stripes(layouts: Mapping[int, VectorLayout]) -> Iterator[Stripe]:
         yield Stripe(cut, parts, cut[largest])
 
 
-def _group_strips(shapes: Mapping[str, tuple[int, ...]]) -> Iterator[dict[str, slice]]:
-    """Yield, for each stripe, the rows that it takes from each tensor."""
+def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterator[dict[str, slice]]:
+    """Yield the rows that each stripe takes from each tensor; it ends at `enough` elements."""
     rows, room = dict[str, slice](), _STRIP
     for name, shape in shapes.items():
         count, width = shape[0] if shape else 1, math.prod(shape[1:])
         at_once = max(1, min(_STRIP // width, _MOST_ROWS))
         for begin in range(0, count, at_once):
             size = min(at_once, count - begin) * width
-            if name in rows or (rows and size > room):
+            if name in rows or (rows and (size > room or _STRIP - room >= enough)):
                 yield rows
                 rows, room = {}, _STRIP
             rows[name], room = slice(begin, begin + at_once), room - size

@@ -68,7 +68,7 @@ def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_Valu
 
 
 def copy_common(
-    source: Mapping[str, NDArray[np.signedinteger]], target: Mapping[str, NDArray[np.signedinteger]]
+    source: Mapping[str, NDArray[_ValueT]], target: Mapping[str, NDArray[_ValueT]]
 ) -> None:
     """Copy the elements that the tensors of two tiers share."""
     for name, tensor in target.items():

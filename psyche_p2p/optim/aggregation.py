@@ -18,6 +18,10 @@ An untrusted contributor may be a Sybil identity. Its update is subject to the f
 influence on them, and is aggregated only while untrusted updates stay below a third, by members and
 by weight. The filters count members, never weight or machines: a heavy Byzantine peer would
 otherwise protect itself.
+
+With one shard every peer filters and sums whole updates (`aggregate`). With more, a shard's
+reducers do the same for each of its stripes alone and requantize the result (`reduce`), and every
+peer applies those sums. Witnesses reduce too, so this module does not import torch.
 """
 
 from __future__ import annotations
@@ -31,18 +35,20 @@ from itertools import compress
 from typing import Generic, Protocol
 
 import numpy as np
-import torch
-from numpy.typing import NDArray
-from torch import Tensor
+from numpy.typing import ArrayLike, NDArray
 
 from psyche_p2p.codec import (
     SignSource,
     SignsT_co,
+    SignUpdate,
     Stripe,
+    StripeSum,
     VectorLayout,
+    cut_stripes,
     read_together,
     take_corner,
 )
+from psyche_p2p.codec.sums import LEVEL_BITS, LEVELS, list_bands, requantize
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.spec.memory import MAX_CACHED_SUMS
@@ -52,14 +58,14 @@ from psyche_p2p.optim.spectral_norm import find_strips
 
 MIN_CONTRIBUTORS = 3
 """Trusted members that the filters need: two cannot tell which of them is Byzantine."""
-MAX_DENSITY_RATIO = Fraction(3, 2)
+MAX_DENSITY_RATIO = 1.5
 """Largest allowed ratio of one update's sign count to another's."""
-DENSITY_MARGIN = Fraction(1, 64)
+DENSITY_MARGIN = 1 / 64
 """Signs allowed beyond that ratio, as a fraction of the parameters.
 
 Just after an optimizer reset honest updates are very sparse, and densest with large batches.
 """
-MAX_SPECTRAL_RATIO, SPECTRAL_MARGIN = 2, Fraction(1, 32)
+MAX_SPECTRAL_RATIO, SPECTRAL_MARGIN = 2, 1 / 32
 """Allowed ratio of two updates' `Strip.measure_spectral_norm`, and the margin beyond it."""
 TOKEN_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
 MIN_ROW_CONTRIBUTORS = 2
@@ -75,8 +81,7 @@ outweighs two honest peers, and the norms go to 0.
 MAX_TOTAL_WEIGHT = (1 << 15) - 1
 """Largest sum of the integer weights, so that every weighted sum of signs fits int16."""
 _GAIN_STEPS = 64
-_AT_ONCE = 1 << 18  # parameters; stays in a core's cache
-_ON_GPU = 1 << 26  # keeps temporaries small beside a large model
+_LEVEL_STEPS = 31  # to which levels are rounded for a spectral norm
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +120,7 @@ class UpdateObserver(Protocol):
         """Observe signs on the part of the local vector that starts at `place`."""
 
     def observe_matrix(
-        self, contribution: Contribution[SignSource], place: int, signs_rc: Tensor
+        self, contribution: Contribution[SignSource], place: int, signs_rc: NDArray[np.floating]
     ) -> None:
         """Observe a strip of a hidden matrix that starts at `place` in the contributor's vector."""
 
@@ -127,16 +132,24 @@ class SignAggregator:
     """
 
     def __init__(self, model: ModelConfig, tier: Tier) -> None:
-        self._layouts = [
-            VectorLayout.of(parameter_shapes(model, Tier(level)))
+        self._layouts: dict[int, VectorLayout] = {
+            level: VectorLayout.of(parameter_shapes(model, Tier(level)))
             for level in range(model.max_tier + 1)
-        ]
+        }
+        self._shards: dict[int, list[list[Stripe]]] = {}
         self._tier = tier
 
     @property
     def layout(self) -> VectorLayout:
         """The layout of the local parameter vector."""
         return self._layouts[self._tier]
+
+    def list_shards(self, count: int) -> list[list[Stripe]]:
+        """Return the stripes of each of `count` shards; those of a tiny model may have none."""
+        if count not in self._shards:
+            stripes = list(cut_stripes(self._layouts, count))
+            self._shards[count] = [stripes[shard::count] for shard in range(count)]
+        return self._shards[count]
 
     def aggregate(
         self,
@@ -174,9 +187,50 @@ class SignAggregator:
         scales = {tier: weighting.compute_scale(tier) for tier in tiers}
         return Aggregate(included, scales, kept if has_room and all(included) else recomputed)
 
-    def apply(self, vector: Tensor, aggregate: Aggregate, step_size: float) -> None:
+    def reduce(
+        self,
+        contributions: Sequence[Contribution[SignSource]],
+        stripes: Iterable[Stripe],
+        *,
+        fault_bound: int = 0,
+        missing_samples: int = 0,
+        local_steps: int = 1,
+    ) -> Iterator[StripeSum]:
+        """Filter, sum and requantize some stripes, with the arguments of `aggregate`.
+
+        Each result depends only on the updates' signs in that stripe, so it can be checked alone.
+        """
+        sources = [(update.tier, update.signs) for update in contributions]
+        for stripe, signs_pn in read_together(self._layouts, sources, stripes):
+            evidence = _Evidence(
+                contributions, stripe.layouts, UNIVERSAL, None, local_steps, is_local=True
+            )
+            evidence.observe(stripe, signs_pn)
+            included = _cap_untrusted(contributions, evidence.find_included(fault_bound))
+            weighting = _Weighting(list(compress(contributions, included)), missing_samples, None)
+            chosen_pn = signs_pn if all(included) else signs_pn[list(included)]
+            scales = {tier: weighting.compute_scale(Tier(tier)) for tier in self._layouts}
+            sums_n = weighting.sum_stripe(stripe, chosen_pn, UNIVERSAL)
+            signs_n, levels = requantize(stripe, sums_n, scales)
+            result = StripeSum(stripe, SignUpdate.of(signs_n), levels, included)
+            if is_too_sharp(result):  # every peer would refuse it
+                result = StripeSum(stripe, SignUpdate.of(0 * signs_n), 0 * levels, included)
+            yield result
+
+    def apply_sums(self, vector: ArrayLike, sums: Iterable[StripeSum], step_size: float) -> None:
+        """Add the steps of requantized sums to `vector` in place."""
+        moved = np.asarray(vector)
+        steps = np.ldexp(LEVELS * step_size, -LEVEL_BITS).astype(np.float32)
+        for stripe_sum in sums:
+            stripe, steps_l = stripe_sum.stripe, steps[stripe_sum.levels]
+            for band in list_bands(stripe):
+                if len(stripe.largest.shapes[band.name]) < 2:
+                    steps_l[band.levels] *= VECTOR_UNIT
+            moved[stripe.parts[self._tier]] += stripe.narrow(stripe_sum.expand(steps_l), self._tier)
+
+    def apply(self, vector: ArrayLike, aggregate: Aggregate, step_size: float) -> None:
         """Add the scaled sums of signs to `vector` in place."""
-        moved = vector.numpy()
+        moved = np.asarray(vector)
         steps = {tier: step_size * scale for tier, scale in sorted(aggregate.scales.items())}
         for stripe, sums_n in aggregate.sums:
             layout = stripe.layouts[self._tier]
@@ -263,6 +317,23 @@ class _Weighting:
         return np.logical_and(members_t < MIN_ROW_CONTRIBUTORS, is_light_t)
 
 
+def is_too_sharp(stripe_sum: StripeSum) -> bool:
+    """Return whether a sum moves further than n updates could that all agree.
+
+    Their gain is at most the cube root of n. Then no level exceeds twice that, and no hidden matrix
+    has a larger spectral norm than that many dense random sign updates. This bounds the harm of a
+    group without an honest reducer.
+    """
+    gain = Fraction(compute_gain([1] * len(stripe_sum.included))) * (1 << LEVEL_BITS)
+    levels_l = LEVELS[stripe_sum.levels]
+    if (highest := int(levels_l.max())) > 2 * gain:
+        return True
+    unit = highest // _LEVEL_STEPS + 1
+    dense_n = stripe_sum.expand((levels_l // unit).astype(np.int8))
+    strips = find_strips(stripe_sum.stripe.largest.split(dense_n), np.float64)
+    return any(strip.measure_spectral_norm() * unit**2 > gain**2 for _, strip in strips)
+
+
 def compute_gain(weights: Sequence[int]) -> float:
     """Return the cube root of the effective number of peers, (sum b)^2 / sum b^2.
 
@@ -304,20 +375,26 @@ class _Evidence:
     def __init__(
         self,
         contributions: Sequence[Contribution[SignSource]],
-        layouts: Sequence[VectorLayout],
+        layouts: Mapping[int, VectorLayout],
         tier: Tier,
         observer: UpdateObserver | None,
         local_steps: int,
+        *,
+        is_local: bool = False,
     ) -> None:
         peers = len(contributions)
         self._contributions = contributions
         self._layouts = layouts
         self._tier = tier
         self._observer = observer
-        self._steps = [min(local_steps, update.weight) for update in contributions]
+        self._steps = np.array([min(local_steps, update.weight) for update in contributions])
+        self._weights = np.array([update.weight for update in contributions])
+        has_tokens = is_local and bool(layouts[tier].shapes.keys() & TOKEN_TENSORS)
+        self._density_work = self._weights if has_tokens else self._steps
+        """More samples have more tokens, which shows in a stripe but not in a whole update."""
         self._counts = np.zeros((peers, len(layouts)), np.int64)
         """Sign counts by peer and tier, for the peer's own tier and smaller ones."""
-        self._spectral_norms = [Fraction(0)] * peers
+        self._spectral_norms = np.zeros(peers)
 
     def observe(self, stripe: Stripe, signs_pn: NDArray[np.int8]) -> None:
         if len(signs_pn) < MIN_CONTRIBUTORS:
@@ -326,33 +403,29 @@ class _Evidence:
             self._observe_peer(peer, stripe, signs_n)
 
     def find_included(self, fault_bound: int) -> tuple[bool, ...]:
-        """Return, for each update, whether it passes the trusted members' checks."""
-        peers, trusted = range(len(self._contributions)), _group_by_member(self._contributions)
-        if len(trusted) < MIN_CONTRIBUTORS:
-            return (True,) * len(peers)
-        return tuple(not self._is_excluded(peer, trusted, fault_bound) for peer in peers)
-
-    def _is_excluded(self, peer: int, trusted: Sequence[list[int]], fault_bound: int) -> bool:
-        """Check an update against the objections and reports of the other trusted members.
+        """Check each update against the objections and reports of the other trusted members.
 
         Either takes a majority of them, and more than f. Honest trainers report each other by
-        mistake now and then, so reports take f + 2 wherever that many members could report. Any of
-        a member's machines may report for it, since only one of them has run an audit.
+        mistake now and then, so reports take f + 2 wherever that many members could report. A
+        member objects if updates with more than half of its samples do. Any of its machines may
+        report for it, since only one of them has run an audit.
         """
-        updates, judges = self._contributions, [judge for judge in trusted if peer not in judge]
-        objections = sum(self._member_objects(judge, peer) for judge in judges)
-        reports = sum(
-            any(updates[peer].peer in updates[index].distrusted for index in judge)
-            for judge in judges
-        )
-        needed = max(len(judges) // 2, fault_bound) + 1
-        return objections >= needed or reports >= max(needed, min(fault_bound + 2, len(judges)))
-
-    def _member_objects(self, member: Sequence[int], peer: int) -> bool:
-        """Return whether updates with more than half of a member's samples object to `peer`'s."""
-        weights = {index: self._contributions[index].weight for index in member}
-        objecting = sum(weight for index, weight in weights.items() if self._objects(index, peer))
-        return 2 * objecting > sum(weights.values())
+        updates, trusted = self._contributions, _group_by_member(self._contributions)
+        if len(trusted) < MIN_CONTRIBUTORS:
+            return (True,) * len(updates)
+        objects_op, weights = self._find_objections(), self._weights
+        judges_p, objections_p, reports_p = np.zeros((3, len(updates)), np.int64)
+        for member in trusted:
+            is_other_p = np.ones(len(updates), np.bool_)
+            is_other_p[member] = False
+            reported = {peer for index in member for peer in updates[index].distrusted}
+            objects_p = 2 * (weights[member] @ objects_op[member]) > weights[member].sum()
+            judges_p += is_other_p
+            objections_p += is_other_p & objects_p
+            reports_p += is_other_p & [update.peer in reported for update in updates]
+        needed_p = np.maximum(judges_p // 2, fault_bound) + 1
+        needed_reports_p = np.maximum(needed_p, np.minimum(fault_bound + 2, judges_p))
+        return tuple(((objections_p < needed_p) & (reports_p < needed_reports_p)).tolist())
 
     def _observe_peer(self, peer: int, stripe: Stripe, signs_n: NDArray[np.int8]) -> None:
         contribution, observer = self._contributions[peer], self._observer
@@ -364,26 +437,31 @@ class _Evidence:
         layout, start = stripe.layouts[contribution.tier], stripe.parts[contribution.tier].start
         for name, strip in find_strips(layout.split(held[contribution.tier])):
             self._spectral_norms[peer] = max(
-                self._spectral_norms[peer], strip.measure_spectral_norm()
+                self._spectral_norms[peer], float(strip.measure_spectral_norm())
             )
             if observer is not None:
                 observer.observe_matrix(
                     contribution, start + layout.parts[name].start, strip.signs_rc
                 )
 
-    def _objects(self, other: int, peer: int) -> bool:
-        """Return whether `peer`'s update is an outlier relative to `other`'s.
+    def _find_objections(self) -> NDArray[np.bool_]:
+        """Mark, for each other update (rows), the updates that are outliers relative to it.
 
-        It may be too dense on the parameters that both hold, or have a much higher spectral norm.
+        One may be too dense on the parameters that both hold, or have a much higher spectral norm.
         More local steps go further, so both limits grow with the ratio of the two updates' steps.
+        Each operation on floats is correctly rounded, and thus the same on every machine.
         """
-        shared = max(self._contributions[index].tier for index in (peer, other))
-        own, others = (int(self._counts[index, shared]) for index in (peer, other))
-        size, norms = self._layouts[shared].size, self._spectral_norms
-        reach = max(Fraction(1), Fraction(self._steps[peer], self._steps[other]))
-        too_dense = own > reach * (MAX_DENSITY_RATIO * others + DENSITY_MARGIN * size)
-        spectral_limit = reach * (MAX_SPECTRAL_RATIO * norms[other] + SPECTRAL_MARGIN)
-        return too_dense or norms[peer] > spectral_limit
+        tiers_p, norms_p = np.array([u.tier for u in self._contributions]), self._spectral_norms
+        shared_op = np.maximum.outer(tiers_p, tiers_p)
+        others_op = np.take_along_axis(self._counts, shared_op, 1)
+        sizes_op = np.array([self._layouts[tier].size for tier in sorted(self._layouts)])[shared_op]
+        reach_op, density_reach_op = (
+            np.maximum(1, work_p / work_p[:, None]) for work_p in (self._steps, self._density_work)
+        )
+        density_limit_op = MAX_DENSITY_RATIO * others_op + DENSITY_MARGIN * sizes_op
+        spectral_limit_op = MAX_SPECTRAL_RATIO * norms_p[:, None] + SPECTRAL_MARGIN
+        too_dense_op = density_reach_op * density_limit_op < others_op.T
+        return np.asarray(too_dense_op | (norms_p > reach_op * spectral_limit_op))
 
 
 def _cap_untrusted(
@@ -412,10 +490,3 @@ def _is_mostly_trusted(updates: Sequence[Contribution[SignSource]]) -> bool:
     weight = sum(update.weight for update in updates if not update.is_trusted)
     total = sum(update.weight for update in updates)
     return 2 * len(untrusted) < len(trusted) and 3 * weight < total
-
-
-def cut(size: int, device: torch.device) -> Iterator[slice]:
-    """Yield slices of a vector, on the CPU small enough to stay in cache across operations."""
-    at_once = _AT_ONCE if device.type == "cpu" else _ON_GPU
-    for begin in range(0, size, at_once):
-        yield slice(begin, min(begin + at_once, size))

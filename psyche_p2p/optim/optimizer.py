@@ -24,19 +24,19 @@ the block log.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import SignSource, SignUpdate, join_signs
+from psyche_p2p.codec import SignSource, SignUpdate, StripeSum, join_signs
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import VECTOR_UNIT, Aggregate, Contribution, SignAggregator, cut
+from psyche_p2p.optim.aggregation import VECTOR_UNIT, Aggregate, Contribution, SignAggregator
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.reputation import GradientSignSample, Reputation, RoundObservation
 
@@ -45,6 +45,8 @@ OUTER_MOMENTUM = 0.4
 """Its limit for many local steps. After a single one, Muon's own momentum does as well."""
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 """Gains of the last steps before a reset, last step first: momentum is about to be lost."""
+_AT_ONCE = 1 << 18  # parameters; stays in a core's cache
+_ON_GPU = 1 << 26  # keeps temporaries small beside a large model
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +288,17 @@ class SignMuon:
             self._masters.div_(self._compute_decay(learning_rate))
 
     @torch.no_grad()
+    def apply_sums(
+        self, round_index: int, sums: Iterable[StripeSum], learning_rate: float, stretch: int = 1
+    ) -> None:
+        """Apply weight decay and the sums of a sharded round to the masters."""
+        if self._config.weight_decay:
+            self._masters.mul_(self._compute_decay(learning_rate))
+        step_size = self._compute_step_size(learning_rate, stretch)
+        self._aggregator.apply_sums(self._masters, sums, step_size)
+        self.forget_before(round_index + 1)
+
+    @torch.no_grad()
     def add_share(
         self,
         place: int,
@@ -388,6 +401,13 @@ class SignMuon:
                 for pending in self._pending.values():
                     _move(ahead, pending.signs.on(here), share * pending.step_size)
                 target[part].copy_(ahead)
+
+
+def cut(size: int, device: torch.device) -> Iterator[slice]:
+    """Yield slices of a vector, on the CPU small enough to stay in cache across operations."""
+    at_once = _AT_ONCE if device.type == "cpu" else _ON_GPU
+    for begin in range(0, size, at_once):
+        yield slice(begin, min(begin + at_once, size))
 
 
 def _find_above(vector: Tensor, part: slice, limit: float) -> SignUpdate:

@@ -143,14 +143,14 @@ class RoundObservation:
             gains += self.gradient_sample.count_gains(place, signs_n)
 
     def observe_matrix(
-        self, contribution: Contribution[SignSource], place: int, signs_rc: Tensor
+        self, contribution: Contribution[SignSource], place: int, signs_rc: NDArray[np.floating]
     ) -> None:
         if contribution.peer is None or self.watched[contribution.peer] is not contribution:
             return
         matrices, key = self.trackers[contribution.peer], (contribution.tier, place)
         if key not in matrices:
             matrices[key] = Drift(signs_rc.shape[0], signs_rc.shape[1], self.rng)
-        drift = matrices[key].follow(signs_rc)
+        drift = matrices[key].follow(torch.as_tensor(signs_rc))
         self.drifts[contribution.peer] = max(self.drifts.get(contribution.peer, 0.0), drift)
 
 

@@ -33,7 +33,7 @@ from lab.dense import clip_and_step, make_optimizer, set_learning_rate
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.localnet_options import config_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
+from psyche_p2p.codec import SignUpdate, StripeSum, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.config import (
     DataConfig,
     DistillationConfig,
@@ -68,7 +68,7 @@ from psyche_p2p.model.nn.transformer import (
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
-from psyche_p2p.optim.aggregation import Contribution
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.optim.optimizer import SignMuon
 
 _LOGITS_AT_ONCE = 1 << 22
@@ -106,6 +106,8 @@ class Setting:
     """Of the fastest peer."""
     speeds: tuple[int, ...] = ()
     """Relative throughput per peer; empty if all are equal."""
+    groups: int = 1
+    """With more than one, stripes are filtered alone and their sums requantized."""
     heldout_samples: int = 256
     batches_a_step: int = 0
     """Batches reserved per step; 0 for the number of peers."""
@@ -179,6 +181,7 @@ class Simulation:
     pending: deque[tuple[int, dict[int, Contribution], float]] = field(default_factory=deque)
     """Rounds not applied yet: index, contributions by peer and learning rate."""
     stats: list[tuple[int, DistillationStats]] = field(default_factory=list)
+    sum_bytes: int = 0
 
 
 def simulate(
@@ -200,6 +203,9 @@ def simulate(
         "kilobytes_per_peer": round(sum(p.sent_bytes for p in peers) / len(peers) / 1e3, 1),
         "bits_per_parameter": _mean(
             [8 * p.sent_bytes / setting.rounds / _layout(setting, p.tier).size for p in peers]
+        ),
+        "sum_bits_per_parameter": round(
+            8 * simulation.sum_bytes / setting.rounds / _layout(setting, Tier(0)).size, 4
         ),
         "excluded_rounds": [peer.excluded for peer in peers],
         "rounds": setting.rounds,
@@ -384,11 +390,45 @@ def _apply_oldest(simulation: Simulation) -> None:
     fault_bound = max_faulty(len(simulation.peers) - (not setting.is_last_trusted))
     absent = (peer.number for peer in simulation.peers if peer.number not in contributions)
     missing_samples = sum(map(setting.count_samples, absent))
+    sums = _reduce(simulation, updates, fault_bound, missing_samples)
     for peer in simulation.peers:
-        counted = peer.optimizer.apply(index, updates, rate, 1, fault_bound, missing_samples)
+        if sums:
+            peer.optimizer.apply_sums(index, sums, rate)
+            counted = find_mostly_included(sums)
+        else:
+            counted = peer.optimizer.apply(index, updates, rate, 1, fault_bound, missing_samples)
         peer.excluded += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
         for name, mean in peer.average.items():
             mean.lerp_(peer.optimizer.masters[name], 1 - setting.teaching.average)
+
+
+def _reduce(
+    simulation: Simulation, updates: list[Contribution], fault_bound: int, missing_samples: int
+) -> list[StripeSum]:
+    """Return the sums of all shards, as honest reducers make them; none with one group."""
+    setting = simulation.setting
+    if setting.groups == 1:
+        return []
+    reducer = SignAggregator(setting.model, Tier(0))
+    sums = [
+        stripe_sum
+        for stripes in reducer.list_shards(setting.groups)
+        for stripe_sum in reducer.reduce(
+            updates,
+            stripes,
+            fault_bound=fault_bound,
+            missing_samples=missing_samples,
+            local_steps=setting.optimizer.local_steps,
+        )
+    ]
+    simulation.sum_bytes += sum(len(stripe_sum.encode()) for stripe_sum in sums)
+    return sums
+
+
+def find_mostly_included(sums: list[StripeSum]) -> tuple[bool, ...]:
+    """Return, for each update, whether it entered the sums of more than half of the parameters."""
+    sizes = [stripe_sum.stripe.largest.size for stripe_sum in sums]
+    return tuple(2 * np.dot(sizes, [stripe_sum.included for stripe_sum in sums]) > sum(sizes))
 
 
 def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
@@ -538,6 +578,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         speeds=_parse_speeds(
             options["speeds"], len(tiers), options["batch_size"] * options["local_steps"]
         ),
+        groups=options["groups"],
         restarts=options["restarts"],
         attack=options["attack"] or "",
         is_last_trusted=not options["untrusted"],
@@ -589,6 +630,13 @@ def _make_setting(options: dict[str, Any]) -> Setting:
     help="Samples per step of the fastest peer.",
 )
 @click.option("--speeds", help="Relative throughput per peer, as in 16,1,1.")
+@click.option(
+    "--groups",
+    type=click.IntRange(1, 64),
+    default=1,
+    show_default=True,
+    help="Groups of reducers; with more than one, aggregation is sharded and sums are requantized.",
+)
 @click.option(
     "--dense",
     type=click.Choice(["muon", "adamw"]),

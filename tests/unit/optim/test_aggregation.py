@@ -21,9 +21,9 @@ from psyche_p2p.optim.aggregation import (
     Contribution,
     SignAggregator,
     compute_gain,
-    cut,
     reduce_weights,
 )
+from psyche_p2p.optim.optimizer import cut
 from tests.support.codec.builders import InSegments
 from tests.support.model.configs import tiny_config
 from tests.support.optim.rounds import MODEL, make_contributions, make_layout, make_parameters
@@ -271,7 +271,7 @@ def test_spectral_norm_strips_are_the_same_at_all_tiers(monkeypatch: pytest.Monk
         observer = Mock()
         SignAggregator(MODEL, Tier(tier)).aggregate(make_contributions([2, 2, 2], seed=2), observer)
         seen.append(
-            [(call.args[1], call.args[2].numel()) for call in observer.observe_matrix.mock_calls]
+            [(call.args[1], call.args[2].size) for call in observer.observe_matrix.mock_calls]
         )
     assert seen[0] == seen[1] == seen[2] != []
 

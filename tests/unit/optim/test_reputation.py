@@ -126,7 +126,7 @@ def draw_secrets(rng: np.random.Generator | None) -> tuple[bytes, bytes]:
     observation = optimizer.reputation.watch(
         GradientSignSample(0, 1, np.zeros(0, np.int8)), Tier(0), [update]
     )
-    observation.observe_matrix(update, 0, torch.zeros(8, 8))
+    observation.observe_matrix(update, 0, np.zeros((8, 8), np.float32))
     (drift,) = observation.trackers[HONEST].values()
     return bytes(offsets), drift._right_c.tobytes()
 
@@ -178,7 +178,7 @@ def test_one_stripe_is_enough_for_a_report(attack: str) -> None:
         seen = tracker.watch(sample, Tier(0), updates)
         for update, signs in zip(updates, (honest, poisoned), strict=True):
             seen.observe_signs(update, place, signs.astype(np.int8).ravel())
-            seen.observe_matrix(update, place, torch.tensor(signs).float())
+            seen.observe_matrix(update, place, np.array(signs, np.float32))
         tracker.on_round(index, seen.gains, seen.drifts, seen.gains, SIGNS_A_RATE)
     assert tracker.peers == (ATTACKER,)
 
