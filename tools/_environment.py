@@ -34,7 +34,6 @@ _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
 
 TOOLS = {
     "bench": ("dev", "-m", "lab.bench"),
-    "compare-distillation": ("run", "-m", "lab.compare_distillation"),
     "distill-in-miniature": ("dev", "-m", "lab.distill_in_miniature"),
     "distill-on-network": ("dev", "-m", "lab.distill_on_network"),
     "experiments": ("run", "-m", "lab.experiments"),

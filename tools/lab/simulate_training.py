@@ -52,7 +52,6 @@ from psyche_p2p.coordinator.state.schedule import (
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource, load_builtin_samples
 from psyche_p2p.distill.loss import StudentLoss, compute_gate, plan_distillation
-from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError
 from psyche_p2p.ids import BatchInterval, PeerId, Tier
@@ -73,20 +72,9 @@ from psyche_p2p.optim.optimizer import SignMuon
 
 _LOGITS_AT_ONCE = 1 << 22
 """Logits per evaluation micro-batch: allocating fresh memory costs more than using it."""
-_STATS_EVERY_ROUNDS = 50
 _PROGRESS_S = 5.0
 _PAIRED_PEERS = 8
 """With --speeds, batches are reserved for so many, so a peer gets the same data in every mix."""
-
-
-@dataclass(frozen=True, slots=True)
-class Teaching:
-    """Teacher variants that a run's configuration does not offer."""
-
-    average: float = 0.0
-    """Decay of an EMA of the master weights to distill from; 0 for no EMA."""
-    shared_batches: bool = False
-    """Students train on the teacher's own batches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +100,6 @@ class Setting:
     batches_a_step: int = 0
     """Batches reserved per step; 0 for the number of peers."""
     distillation: DistillationConfig = field(default_factory=DistillationConfig)
-    teaching: Teaching = field(default_factory=Teaching)
     restarts: int = 0
     """Number of peer kills; a killed peer misses its round and loses its optimizer state."""
     attack: str = ""
@@ -147,8 +134,7 @@ class Setting:
         """Return a peer's batch for a local step. Batches are disjoint, also between seeds."""
         inner, count = self.optimizer.local_steps, self.count_samples(peer)
         places = self.batches_a_step or len(self.tiers)
-        place = 0 if self.teaching.shared_batches else peer
-        number = self.seed * self.steps * places + (index * places + place) * inner
+        number = self.seed * self.steps * places + (index * places + peer) * inner
         first, steps = number * self.samples_per_step, min(inner, count)
         return BatchInterval(first + step * count // steps, first + (step + 1) * count // steps)
 
@@ -164,7 +150,6 @@ class Peer:
     tier: Tier
     model: Transformer
     optimizer: SignMuon
-    average: dict[str, Tensor]
     sent_bytes: int = 0
     excluded: int = 0
     """Number of rounds in which its update was excluded."""
@@ -180,7 +165,6 @@ class Simulation:
     peers: list[Peer]
     pending: deque[tuple[int, dict[int, Contribution], float]] = field(default_factory=deque)
     """Rounds not applied yet: index, contributions by peer and learning rate."""
-    stats: list[tuple[int, DistillationStats]] = field(default_factory=list)
     sum_bytes: int = 0
 
 
@@ -246,7 +230,8 @@ def _make_model(setting: Setting, tier: Tier) -> Transformer:
     if setting.model.lora.rank:
         adapters = initial_state(setting.model, setting.seed)
         return adapted_model(setting.model, adapters, pretrained.__getitem__)
-    return model_from_state(setting.model, _copies(pretrained))
+    held = slice_state(pretrained, tier_width(setting.model, tier))
+    return model_from_state(setting.model, held, tier)
 
 
 def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
@@ -254,9 +239,7 @@ def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
     parameters = dict(model.named_parameters())
     rng = np.random.default_rng([setting.seed, number])
     optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier, rng=rng)
-    has_average = tier == 0 and setting.teaching.average > 0
-    average = _copies(optimizer.masters) if has_average else {}
-    return Peer(number, tier, model, optimizer, average)
+    return Peer(number, tier, model, optimizer)
 
 
 def _run_round(simulation: Simulation, index: int) -> None:
@@ -312,7 +295,7 @@ def _make_teacher_targets(simulation: Simulation, index: int) -> dict[int, list[
     targets = {}
     for turn, student in enumerate(students):
         teacher = teachers[turn % len(teachers)]
-        _load(teacher.model, teacher.average or teacher.optimizer.masters)
+        _load(teacher.model, teacher.optimizer.masters)
         steps = range(min(setting.optimizer.local_steps, setting.count_samples(student.number)))
         batches = [_tokens(simulation, student, index, step) for step in steps]
         targets[student.number] = [
@@ -338,8 +321,6 @@ def _train(
         peer.losses.append(
             accumulate_gradients(peer.model, tokens_bt, precision=precision, batch_loss=loss)
         )
-        if loss is not None and index % _STATS_EVERY_ROUNDS == 0:
-            simulation.stats.append((index, loss.statistics()))
         peer.optimizer.step(
             {name: _gradient(value) for name, value in peer.model.named_parameters()}
         )
@@ -398,8 +379,6 @@ def _apply_oldest(simulation: Simulation) -> None:
         else:
             counted = peer.optimizer.apply(index, updates, rate, 1, fault_bound, missing_samples)
         peer.excluded += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
-        for name, mean in peer.average.items():
-            mean.lerp_(peer.optimizer.masters[name], 1 - setting.teaching.average)
 
 
 def _reduce(
@@ -476,10 +455,6 @@ def _measure(
 def _load(model: Transformer, values: Mapping[str, Tensor]) -> None:
     for name, parameter in model.named_parameters():
         parameter.copy_(values[name])
-
-
-def _copies(values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: value.detach().clone() for name, value in values.items()}
 
 
 def _mean(values: list[float]) -> float:

@@ -25,6 +25,7 @@ BENCHMARKS = {
     "outer-step": "Held-out loss with other constants of the outer step.",
     "plan": "The time and memory that run create prints, against a real peer's.",
     "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
+    "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
@@ -34,6 +35,7 @@ _MODULES = {
     "filters": "attacks.filters",
     "plan": "training.plan",
     "speed": "training.speed",
+    "synergy": "training.synergy",
     "join": "transfer.join",
     "outer-step": "training.outer_step",
 }
