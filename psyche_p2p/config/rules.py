@@ -97,6 +97,7 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
         yield Problem("model.lora.rank", model.lora.rank, allowed)
     yield from _experts(model)
+    yield from _learned_gate(model)
     yield from _custom(model) if model.architecture == "custom" else _pretrained(model)
     yield from _tokenizer_files(model.pretrained.files)
     if model.architecture in ("transformers", "custom"):
@@ -195,6 +196,14 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
     if count and count < max(2, used):
         allowed = f"must be 0, or at least 2 and model.experts_per_token ({used})"
         yield Problem("model.num_experts", count, allowed)
+
+
+def _learned_gate(model: ModelConfig) -> Iterator[Problem]:
+    key, tier = "model.learned_gate_tier", model.learned_gate_tier
+    if tier > model.max_tier:
+        yield Problem(key, tier, f"must be at most model.max_tier ({model.max_tier})")
+    elif tier and (model.num_experts or model.pretrained.tensors):
+        yield Problem(key, tier, "must be 0 unless the model is the built-in dense decoder")
 
 
 def has_tiers(model: ModelConfig) -> bool:

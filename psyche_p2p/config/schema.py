@@ -301,6 +301,10 @@ class ModelConfig(Section):
     """The highest tier a peer may train. Each tier halves the FFN width; 0 allows only the full
     model.
     """
+    learned_gate_tier: Annotated[int, Field(ge=0, le=MAX_TIER)] = 0
+    """Give each layer a learnable scalar on the FFN neurons beyond this tier's. It starts at 1 and
+    multiplies the ramp of `distillation.suffix_gate`, if any. 0 for none.
+    """
     activation: Literal["silu", "relu_squared"] = "silu"
     """The FFN activation function. `llama` requires `silu`."""
     bias: bool = False

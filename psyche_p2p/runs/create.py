@@ -452,7 +452,8 @@ def _make_initial_weights(
     model = model_from_state(config.model, base.read_state())
     tokens_bt = _read_unmasked(samples, -(-_IMPORTANCE_TOKENS // config.data.sequence_length))
     require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
-    sort_ffn_by_importance(model, tokens_bt)
+    if not config.model.learned_gate_tier:  # it scales neurons by their position
+        sort_ffn_by_importance(model, tokens_bt)
     return dict(model.named_parameters())
 
 

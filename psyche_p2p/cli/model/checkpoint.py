@@ -20,7 +20,7 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.nn.feed_forward import fold_gate
+from psyche_p2p.model.nn.feed_forward import fold_gate, fold_learned_gate
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
@@ -160,7 +160,7 @@ def export(
 ) -> None:
     """Export the checkpoint IN to OUT as a plain Hugging Face model: no tiers, no psyche.json.
 
-    A partly open suffix gate is folded into the weights.
+    A partly open suffix gate and its learnable scalars are folded into the weights.
     """
     full = _open(source)
     held = full.held_tier if tier is None else Tier(tier)
@@ -169,7 +169,11 @@ def export(
     )
     with show_activity("exporting"):
         state = fold_gate(full.read_state(held), full.suffix_gate)
-        root = write_checkpoint(out, full.config, state, held, options).param_root
+        state = fold_learned_gate(
+            state, full.config.intermediate_size >> full.config.learned_gate_tier
+        )
+        config = full.config.model_copy(update={"learned_gate_tier": 0})
+        root = write_checkpoint(out, config, state, held, options).param_root
     _print_written(out, root)
 
 

@@ -5,6 +5,7 @@
 only the prefix; an open one gives the whole layer. A gate belongs to a round of a run, and applies
 whenever the model runs at a tier wider than the prefix: in training, distillation and evaluation.
 It is not a parameter and is in no root; a checkpoint stores it in config.json.
+`LearnedGateFeedForward` multiplies it by a scalar that is a parameter.
 
 Shape suffixes: b batch, t position, d hidden, f FFN neuron.
 """
@@ -14,10 +15,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from psyche_p2p.errors import ModelError
+from psyche_p2p.model.spec.tiers import GATE_SCALAR
 
 
 def relu_squared(x: Tensor) -> Tensor:
@@ -50,7 +53,7 @@ class FeedForward(nn.Module):
 
     def run_all(self, x_btd: Tensor) -> Tensor:
         """Apply all neurons."""
-        h_btf = self._activate(self.gate_proj(x_btd)) * self.up_proj(x_btd)
+        h_btf = self._combine(self.gate_proj(x_btd), self.up_proj(x_btd), 0)
         out_btd: Tensor = self.down_proj(h_btf)
         return out_btd
 
@@ -62,8 +65,27 @@ class FeedForward(nn.Module):
             )
         gate_fd = self.gate_proj.weight.narrow(0, start, count)
         up_fd = self.up_proj.weight.narrow(0, start, count)
-        h_btf = self._activate(F.linear(x_btd, gate_fd)) * F.linear(x_btd, up_fd)
+        h_btf = self._combine(F.linear(x_btd, gate_fd), F.linear(x_btd, up_fd), start)
         return F.linear(h_btf, self.down_proj.weight.narrow(1, start, count))
+
+    def _combine(self, gate_btf: Tensor, up_btf: Tensor, _start: int) -> Tensor:
+        return self._activate(gate_btf) * up_btf
+
+
+class LearnedGateFeedForward(FeedForward):
+    """An FFN whose neurons beyond `prefix_width` are scaled by one learnable scalar."""
+
+    def __init__(
+        self, hidden_size: int, width: int, activate: Activation, prefix_width: int
+    ) -> None:
+        super().__init__(hidden_size, width, activate, bias=False)
+        self.suffix_scale = nn.Parameter(torch.ones(1))
+        self._prefix_width = prefix_width
+
+    def _combine(self, gate_btf: Tensor, up_btf: Tensor, start: int) -> Tensor:
+        neurons_f = torch.arange(start, start + up_btf.shape[-1], device=up_btf.device)
+        scales_f = torch.where(neurons_f < self._prefix_width, 1, self.suffix_scale)
+        return super()._combine(gate_btf, up_btf, start) * scales_f.to(up_btf.dtype)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,4 +149,14 @@ def fold_gate(state: Mapping[str, Tensor], gate: SuffixGate | None) -> dict[str,
         if gate is not None and name.endswith(".down_proj.weight"):
             folded[name] = tensor.detach().clone()
             folded[name][:, gate.prefix_width :] *= gate.openness
+    return folded
+
+
+def fold_learned_gate(state: Mapping[str, Tensor], prefix_width: int) -> dict[str, Tensor]:
+    """Fold the learnable scalars into `down_proj`, and drop them."""
+    folded = dict(state)
+    for name in (name for name in state if name.endswith(GATE_SCALAR)):
+        down = name.replace(GATE_SCALAR, "down_proj.weight")
+        folded[down] = state[down].detach().clone()
+        folded[down][:, prefix_width:] *= folded.pop(name).detach()
     return folded

@@ -35,7 +35,7 @@ from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 
 CONFIG_FILE = "config.json"
-_GATE = "matformer_suffix_gate"
+_GATE, _LEARNED_GATE = "matformer_suffix_gate", "matformer_learned_gate_tier"
 _MAX_BYTES = 1 << 20
 _ACTIVATIONS = {"silu": "silu", "relu_squared": "relu2"}
 _CURE = "use a model of a supported family, or correct its config.json"
@@ -86,6 +86,8 @@ def to_hugging_face(
     }
     if model.num_experts:
         stored["moe_intermediate_size"] = stored["intermediate_size"]
+    if model.learned_gate_tier:
+        stored[_LEARNED_GATE] = model.learned_gate_tier
     if suffix_gate is not None:
         stored[_GATE] = asdict(suffix_gate)
     if model.pretrained.config:
@@ -216,6 +218,7 @@ def _llama_model(values: Mapping[str, Any], base: int, claimed: Tier | None) -> 
             or values["num_attention_heads"],
             "max_seq_len": values["max_position_embeddings"],
             "max_tier": max(claimed or 0, max_tier or 0),
+            "learned_gate_tier": _optional_tier(values, _LEARNED_GATE) or 0,
             "activation": activation,
             "bias": values.get("attention_bias", False),
             "tie_word_embeddings": values.get("tie_word_embeddings", False),

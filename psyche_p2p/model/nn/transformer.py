@@ -27,6 +27,7 @@ from psyche_p2p.model.nn.feed_forward import (
     ACTIVATIONS,
     FeedForward,
     FfnView,
+    LearnedGateFeedForward,
     SuffixGate,
     gated_view,
 )
@@ -116,12 +117,7 @@ class Block(nn.Module):
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
         self.self_attn = Attention(config)
-        activate = ACTIVATIONS[config.activation]
-        self.mlp = (
-            MoE(config, width)
-            if config.num_experts
-            else FeedForward(config.hidden_size, width, activate, bias=config.bias)
-        )
+        self.mlp = _make_ffn(config, width)
         self.input_layernorm = RmsNorm(config.hidden_size, config.rms_norm_eps)
         self.post_attention_layernorm = RmsNorm(config.hidden_size, config.rms_norm_eps)
 
@@ -129,6 +125,16 @@ class Block(nn.Module):
         x_btd = x_btd + self.self_attn(self.input_layernorm(x_btd), table)
         out_btd: Tensor = x_btd + self.mlp(self.post_attention_layernorm(x_btd), view)
         return out_btd
+
+
+def _make_ffn(config: ModelConfig, width: int) -> MoE | FeedForward:
+    activate = ACTIVATIONS[config.activation]
+    if config.num_experts:
+        return MoE(config, width)
+    if config.learned_gate_tier:
+        prefix_width = tier_width(config, Tier(config.learned_gate_tier))
+        return LearnedGateFeedForward(config.hidden_size, width, activate, prefix_width)
+    return FeedForward(config.hidden_size, width, activate, bias=config.bias)
 
 
 class Decoder(nn.Module):

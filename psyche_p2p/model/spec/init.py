@@ -19,6 +19,7 @@ from psyche_p2p.ids import ParamRoot, Tier
 from psyche_p2p.model.spec.lora import ADAPTER_DEVIATION
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import GATE_SCALAR
 
 _SUMMANDS = 4
 _MEAN_TIMES_TWO = _SUMMANDS * 0xFFFF
@@ -38,7 +39,7 @@ def initial_values(
     config: ModelConfig, seed: int, name: str, shape: tuple[int, ...]
 ) -> NDArray[np.float32]:
     """Return the initial weights of one tensor."""
-    if name.endswith("norm.weight"):
+    if name.endswith(("norm.weight", GATE_SCALAR)):
         return np.ones(shape, dtype=np.float32)
     if name.endswith(("bias", ".lora_B.weight")):
         return np.zeros(shape, dtype=np.float32)

@@ -18,7 +18,7 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import SchemaHash, Tier
 from psyche_p2p.model.spec.lora import adapter_shapes, without_adapter
-from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
+from psyche_p2p.model.spec.tiers import GATE_SCALAR, UNIVERSAL, matformer_prefix_dim, tier_width
 from psyche_p2p.text import is_printable
 
 Schema = Mapping[str, str]
@@ -26,7 +26,7 @@ Shape = tuple[int, ...]
 _FLOAT = "f64:"
 _LAYERS = "model.layers."
 _MOE_KEYS = frozenset({"num_experts", "experts_per_token"})
-_NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "pretrained", "lora"})
+_NOT_IN_SCHEMA = frozenset({"init_std", "max_tier", "pretrained", "lora", "learned_gate_tier"})
 
 
 @lru_cache(maxsize=16)
@@ -50,6 +50,8 @@ def model_schema(config: ModelConfig, dtypes: Mapping[str, str] | None = None) -
         for key, value in config.model_dump().items()
         if key not in _NOT_IN_SCHEMA and (config.num_experts or key not in _MOE_KEYS)
     }
+    if config.learned_gate_tier:
+        fields["config.learned_gate_tier"] = _field(config.learned_gate_tier)
     if config.architecture == "transformers":
         fields["config.pretrained.config"] = config.pretrained.config
     if config.lora.rank:
@@ -148,6 +150,8 @@ def _block_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]
     if experts:
         yield "mlp.gate.weight", (config.num_experts, hidden)
         yield "mlp.gate.e_score_correction_bias", (config.num_experts,)
+    if config.learned_gate_tier:
+        yield f"mlp.{GATE_SCALAR}", (1,)
     for name, shape in linear.items():
         yield f"{name}.weight", shape
         if config.bias:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # the node imports this module without torch
 
 UNIVERSAL = Tier(0)
 """Tier 0: the full model, from which every other tier can be sliced."""
+GATE_SCALAR = "suffix_scale"
+"""The name of an FFN's parameter under `model.learned_gate_tier`; every tier holds it."""
 _FEED_FORWARD = ".mlp."
 _NEURON_DIMENSIONS = {"gate_proj.weight": 0, "up_proj.weight": 0, "down_proj.weight": 1}
 

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from click.testing import CliRunner
 from torch.utils.flop_counter import FlopCounterMode
 
+from psyche_p2p.cli.model.checkpoint import export
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
@@ -114,6 +116,41 @@ def test_checkpoint_keeps_the_gate_of_its_round(tmp_path: Path, openness: float)
     assert torch.equal(logits(again), logits(model))
     folded = model_from_state(CONFIG, fold_gate(model.state_dict(), model.suffix_gate))
     torch.testing.assert_close(logits(folded), logits(model), rtol=1e-6, atol=1e-6)
+
+
+def learned_model(scalar: float) -> Transformer:
+    model = initial_model(CONFIG.model_copy(update={"learned_gate_tier": 1}), seed=0)
+    for name, parameter in model.named_parameters():
+        if name.endswith("suffix_scale"):
+            parameter.data *= scalar
+    return model
+
+
+def test_learned_scalar_starts_at_one_and_multiplies_the_ramp() -> None:
+    assert torch.equal(logits(learned_model(1.0)), logits(model_with(None)))
+    model = learned_model(0.5)
+    model.suffix_gate = SuffixGate(HALF, 0.5)
+    torch.testing.assert_close(logits(model), logits(model_with(0.25)), rtol=1e-6, atol=1e-6)
+    assert torch.equal(logits(model, tier=1), logits(model_with(None), tier=1))
+
+
+@pytest.mark.parametrize("tier", [0, 1])
+def test_only_tiers_with_a_suffix_train_the_learned_scalar(tier: int) -> None:
+    model = initial_model(learned_model(1.0).config, 0, Tier(tier))
+    accumulate_gradients(model, TOKENS)
+    gradient = model.get_parameter("model.layers.0.mlp.suffix_scale").grad
+    assert gradient is not None
+    assert bool(gradient.any()) == (tier == 0)
+
+
+def test_learned_scalar_survives_a_checkpoint_and_is_folded_into_an_export(tmp_path: Path) -> None:
+    model = learned_model(3.0)
+    write_checkpoint(tmp_path / "c", model.config, model.state_dict())
+    assert CliRunner().invoke(export, [str(tmp_path / "c"), str(tmp_path / "hf")]).exit_code == 0
+    again, plain = (load_model(plan_load(open_checkpoint(tmp_path / name))) for name in ("c", "hf"))
+    assert torch.equal(logits(again), logits(model))
+    assert not plain.config.learned_gate_tier
+    torch.testing.assert_close(logits(plain), logits(model), rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,9 @@ def _pretrain(folder: Path, steps: int) -> dict[str, Tensor]:
         model, samples = initial_model(_MODEL, 0), _load_samples(_EARLIER)
         optimizer = make_optimizer("muon", dict(model.named_parameters()))
         for step in range(steps):
-            set_learning_rate(optimizer, _LEARNING_RATES["scratch"] * compute_schedule(step / steps))
+            set_learning_rate(
+                optimizer, _LEARNING_RATES["scratch"] * compute_schedule(step / steps)
+            )
             batch = BatchInterval(step * _BATCH, (step + 1) * _BATCH)
             model.zero_grad(set_to_none=True)
             accumulate_gradients(model, torch.from_numpy(samples.train_samples(batch)))
