@@ -269,7 +269,7 @@ _TRAINER = (
 _PASSED_THROUGH = (
     "tier", "device", "threads", "micro_batch", "data_dir", "checkpoint", "upload", "compile",
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
-    "share_data", "share_base", "assume_yes",
+    "share_data", "share_base", "assume_yes", "load_strategy",
 )  # fmt: skip
 
 
@@ -282,6 +282,14 @@ _PASSED_THROUGH = (
     metavar="DIR",
     help="The initial weights, for the first peers of a run that starts from a pretrained model "
     "or continues another run.",
+)
+@click.option(
+    "--load-strategy",
+    type=click.Choice(["auto", "universal", "sliced"]),
+    default="auto",
+    show_default=True,
+    help="What the initial weights must be. universal: the full model, which is sliced to --tier. "
+    "sliced: sliced to --tier already. auto: either.",
 )
 def start(directory: Path | None, **args: Any) -> int:
     """Train in a run until it finishes or you press Ctrl-C.

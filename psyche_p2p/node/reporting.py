@@ -54,6 +54,13 @@ def report_step(before: State, after: State, block: Block) -> Iterator[events.Ev
     yield from _changes(before, after)
 
 
+_LOAD_STRATEGIES = {
+    "auto": "slice to the tier, unless it is sliced already",
+    "universal": "slice the full model to the tier",
+    "sliced": "load the tier as it is stored",
+}
+
+
 def run_event(config: RunConfig) -> events.RunFound:
     """Build the event that names the run, its model and its data."""
     run = config.run
@@ -105,7 +112,8 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
 def _describe_start(config: RunConfig, options: PeerOptions) -> tuple[str, str]:
     """Return the source of the initial weights, and how they are loaded."""
     if options.checkpoint is not None:
-        return str(options.checkpoint), "auto: slice to the tier, unless it is sliced already"
+        strategy = options.load_strategy
+        return str(options.checkpoint), f"{strategy}: {_LOAD_STRATEGIES[strategy]}"
     if config.model.lora.rank:
         base = options.base or config.model.pretrained.name or "the run's base model"
         return base, f"frozen base, precision {options.base_precision}"

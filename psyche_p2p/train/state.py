@@ -36,7 +36,13 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
-from psyche_p2p.model.checkpoint.reader import Checkpoint, load_model, open_checkpoint, plan_load
+from psyche_p2p.model.checkpoint.reader import (
+    Checkpoint,
+    LoadStrategy,
+    load_model,
+    open_checkpoint,
+    plan_load,
+)
 from psyche_p2p.model.nn.custom import CustomModel, ParametersOnly, Trainable, fill_module
 from psyche_p2p.model.nn.gradients import Precision, best_precision, refuse_tf32
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, recompute_activations
@@ -155,7 +161,7 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
             raise ModelError("a custom model trains on one device", "name one with --device")
         model = _load_custom(config, trainable, checkpoint).to(device)
     else:
-        model = _load_model(config, tier, checkpoint)
+        model = _load_model(config, tier, checkpoint, LoadStrategy(setup.load_strategy))
         model = model if is_offloaded else model.to(device)
     if recomputes:
         recompute_activations(model)
@@ -276,10 +282,12 @@ def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) 
     return load_samples(config, data_dir, downloads=downloads)
 
 
-def _load_model(config: RunConfig, tier: Tier, checkpoint: Checkpoint | None) -> Transformer:
+def _load_model(
+    config: RunConfig, tier: Tier, checkpoint: Checkpoint | None, strategy: LoadStrategy
+) -> Transformer:
     if checkpoint is None:
         return initial_model(config.model, config.run.seed, tier)
-    return load_model(plan_load(checkpoint, tier))
+    return load_model(plan_load(checkpoint, tier, strategy))
 
 
 def _load_custom(

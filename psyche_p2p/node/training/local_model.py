@@ -165,6 +165,7 @@ def _make_setup(
         threads=options.threads,
         micro_batch=options.micro_batch,
         checkpoint=str(options.checkpoint or ""),
+        load_strategy=options.load_strategy,
         data_dir=str(options.data_dir or ""),
         download_dir=str(folder.data),
         allowed_hosts=footprint.hosts.allowed,

@@ -35,6 +35,8 @@ class Setup:
     """The micro-batch size; 0 for the largest that fits."""
     checkpoint: str = ""
     """A checkpoint directory; empty for the run's initial weights."""
+    load_strategy: str = "auto"
+    """The `LoadStrategy` for `checkpoint`."""
     data_dir: str = ""
     """The local directory of the run's token files; empty for built-in text."""
     download_dir: str = ""

@@ -24,8 +24,10 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.ids import BlobHash, Tier
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root
 from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import Apply, Load, Measured, Snapshot, Train, Trained, Warned
@@ -85,6 +87,21 @@ def test_batch_reads_the_master_weights_once_and_hashes_none(
     hashed.assert_not_called()
     trainer.apply(Apply(0, (first.blob,), BITS))
     assert hashed.call_count == len(masters), "they are hashed when they have moved"
+
+
+@pytest.mark.parametrize(
+    ("held", "fitting", "refused", "cause"),
+    [(0, "universal", "sliced", "not sliced to"), (1, "sliced", "universal", "slice it twice")],
+)
+def test_load_strategy_must_fit_the_checkpoint(
+    tmp_path: Path, held: Tier, fitting: str, refused: str, cause: str
+) -> None:
+    config, folder = load_run_config(CONFIG), tmp_path / "checkpoint"
+    write_checkpoint(folder, config.model, initial_state(config.model, 0, held), held)
+    setup = make_setup(tmp_path, config, 1, checkpoint=str(folder))
+    assert open_training_state(replace(setup, load_strategy=fitting)).model.held_tier == 1
+    with pytest.raises(ModelError, match=cause):
+        open_training_state(replace(setup, load_strategy=refused))
 
 
 def test_small_model_disables_tf32(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,7 +40,7 @@ from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.checkpoint.pretrained import sort_ffn_by_importance
 from psyche_p2p.model.nn.gradients import accumulate_gradients
-from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.model.nn.transformer import initial_model, initial_state
 
 _MODEL = ModelConfig(
     vocab_size=256,
@@ -58,7 +58,7 @@ _LEARNING_RATES = {"scratch": 1.2e-2, "pretrained": 6e-3}
 """The default of a run, and that of `run create --from` for this width."""
 _BATCH, _PEERS, _PRETRAINING_STEPS_A_ROUND = 16, 3, 10
 _PHASE_A_SHARE, _RAMP_SHARE = 0.2, 0.3
-_OPTIONS = ("", "+gate", "+kd", "+gate+kd")
+_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+gate+scalar")
 ARMS = ("0", "0,0,0", *(mix + option for mix in ("0,1,1", "0,2,2") for option in _OPTIONS))
 
 
@@ -67,7 +67,7 @@ def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
     mix, *options = arm.split("+")
     tiers = tuple(map(int, mix.split(",")))
     return Setting(
-        model=_MODEL,
+        model=_MODEL.model_copy(update={"learned_gate_tier": max(tiers) * ("scalar" in options)}),
         data=_DATA,
         optimizer=OptimizerConfig(),
         schedule=ScheduleConfig(learning_rate=_LEARNING_RATES[start], warmup_tokens=rounds // 16),
@@ -122,7 +122,7 @@ def _run_once(folder: Path, arm: str, start: str, seed: int, rounds: int) -> dic
         setting = make_setting(arm, start, seed, rounds)
         if start == "pretrained":
             weights = _pretrain(folder, _PRETRAINING_STEPS_A_ROUND * rounds)
-            setting = replace(setting, pretrained=weights)
+            setting = replace(setting, pretrained=initial_state(setting.model, seed) | weights)
         outcome = simulate(setting)[0]
         path.with_suffix(".part").write_text(json.dumps(outcome))
         path.with_suffix(".part").replace(path)
