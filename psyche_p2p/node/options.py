@@ -75,7 +75,7 @@ class PeerOptions:
     checkpoint: Path | None = None
     """The checkpoint that a resumed run starts from; its founders need it."""
     load_strategy: str = "auto"
-    """Whether `checkpoint` must be `universal` or `sliced`; `auto` accepts both."""
+    """The required form of `checkpoint`: `universal`, `sliced`, or `auto` for either."""
     result_dir: Path | None = None
     """The run's directory, which receives the trained model; None for the one in `home`."""
     base: str = ""
