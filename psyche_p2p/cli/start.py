@@ -54,6 +54,7 @@ from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog, follow_events
+from psyche_p2p.observe.telemetry import export_telemetry
 from psyche_p2p.observe.tracking import Tracking, find_tracker
 
 
@@ -485,6 +486,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
             )
             _log.info("dashboard ready", url=dashboard.address)
             view.dashboard_url = dashboard.address
+        stack.enter_context(export_telemetry(options.events, lambda: home.identity().peer_id))
         emit: Callable[[Event], None] = log.write
         if tracker is not None:
             begin, past = find_tracker(tracker, options.home), follow_events(options.events)

@@ -1,9 +1,8 @@
-"""Render a peer's summary of its run in the Prometheus text format (pure)."""
+"""The metrics of a peer's summary of its run, and their Prometheus text format (pure)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Literal, NamedTuple
 
 from psyche_p2p.observe.summary import Summary
@@ -48,11 +47,16 @@ class Sample(NamedTuple):
     value: float
 
 
+def sample_metrics(summary: Summary) -> Iterator[Sample]:
+    """Yield the current values of all metrics."""
+    for sampler in (_sample_run, _sample_members, _sample_peers, _sample_distillation):
+        yield from sampler(summary)
+
+
 def render_metrics(summary: Summary) -> str:
     """Render the response to a scrape. Metrics without a sample are omitted."""
     series: dict[str, list[str]] = {name: [] for name in METRICS}
-    samplers = (_sample_run, _sample_members, _sample_peers, _sample_distillation)
-    for name, labels, value in chain.from_iterable(sampler(summary) for sampler in samplers):
+    for name, labels, value in sample_metrics(summary):
         series[name].append(f"{name}{_render_labels(labels)} {value}")
     lines = []
     for name, spec in METRICS.items():

@@ -1,0 +1,159 @@
+"""Export a peer's metrics and log lines over OTLP/HTTP, as the standard OTEL_* variables ask.
+
+The OpenTelemetry SDK exports from its own threads and drops what it cannot deliver.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p import __version__
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.errors import ConfigError, ResourceError, require_library
+from psyche_p2p.log import ROOT_LOGGER, get_logger
+from psyche_p2p.observe.dashboard import Watcher
+from psyche_p2p.observe.metrics import METRICS, sample_metrics
+
+_PROTOCOL = "http/protobuf"
+_FLUSH_S = 1.0
+_OUTAGE_S = 600.0
+"""Failures that are less far apart count as one outage."""
+_INVITE_CODE = re.compile(r"psyche:\d\S+")
+_log = get_logger(__name__)
+
+
+@contextmanager
+def export_telemetry(events: Path, name_peer: Callable[[], str]) -> Iterator[None]:
+    """Export the metrics of an event log, and this process's log lines, during the block.
+
+    The variables may be meant for other programs, so a setting that cannot be met is a warning.
+    """
+    watcher, outage, providers = Watcher([events], SystemClock()), _Outage(), []
+    ours, theirs = logging.getLogger(ROOT_LOGGER), logging.getLogger("opentelemetry")
+    handlers, theirs.handlers, theirs.propagate = ours.handlers, [outage], False
+    try:
+        if _is_wanted("METRICS"):
+            providers.append(_start_metrics(watcher, name_peer()))
+        if _is_wanted("LOGS"):
+            providers.append(_start_logs(name_peer()))
+            ours.handlers = [*handlers, _LogBridge(providers[-1])]
+    except (ConfigError, ResourceError, ValueError) as error:
+        _log.warning("telemetry is not exported", cause=str(error))
+    try:
+        yield
+    finally:
+        ours.handlers = handlers
+        flushing = threading.Thread(target=_flush, args=(providers, watcher), daemon=True)
+        flushing.start()
+        until_s = time.monotonic() + _FLUSH_S
+        while flushing.is_alive() and not outage.is_ongoing and time.monotonic() < until_s:
+            flushing.join(0.01)
+
+
+def _flush(providers: list[Any], watcher: Watcher) -> None:
+    for provider in providers:
+        provider.shutdown()
+    watcher.close()
+
+
+class _Outage(logging.Handler):
+    """Reduces the SDK's complaints to one line for each outage."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._failed_s = -math.inf
+
+    @property
+    def is_ongoing(self) -> bool:
+        return time.monotonic() - self._failed_s < _OUTAGE_S
+
+    def emit(self, record: logging.LogRecord) -> None:
+        was_ongoing, self._failed_s = self.is_ongoing, time.monotonic()
+        if not was_ongoing:
+            message = "telemetry is dropped while it fails; check OTEL_EXPORTER_OTLP_ENDPOINT"
+            _log.warning(message, cause=record.getMessage()[:200])
+
+
+class _LogBridge(logging.Handler):
+    """Forwards log lines with their fields, without invite codes, which can admit their holder."""
+
+    def __init__(self, provider: Any) -> None:
+        super().__init__()
+        self._logger = provider.get_logger(ROOT_LOGGER)
+        self._severity = _load("logs").SeverityNumber
+
+    def emit(self, record: logging.LogRecord) -> None:
+        fields = getattr(record, "fields", {})
+        self._logger.emit(
+            severity_number=self._severity(record.levelno // 10 * 4 + 1),  # DEBUG 5 to ERROR 17
+            body=_redact(record.getMessage()),
+            attributes={name: _redact(value) for name, value in fields.items()},
+            exception=record.exc_info[1] if record.exc_info else None,
+        )
+
+
+def _is_wanted(signal: str) -> bool:
+    def read(name: str) -> str:
+        prefixes = (f"OTEL_EXPORTER_OTLP_{signal}", "OTEL_EXPORTER_OTLP")
+        return next(filter(None, (os.environ.get(f"{prefix}_{name}") for prefix in prefixes)), "")
+
+    is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
+    exporters = os.environ.get(f"OTEL_{signal}_EXPORTER") or "otlp"
+    if is_disabled or "otlp" not in exporters or not read("ENDPOINT"):
+        return False
+    if read("PROTOCOL") not in ("", _PROTOCOL):
+        cure = f"use the collector's HTTP port and OTEL_EXPORTER_OTLP_PROTOCOL={_PROTOCOL}"
+        raise ConfigError(f"OTLP over {read('PROTOCOL')!r} is not supported", cure)
+    return True
+
+
+def _start_metrics(watcher: Watcher, peer: str) -> Any:
+    observation = _load("metrics").Observation
+
+    def observe(name: str, _options: object) -> list[Any]:
+        samples = sample_metrics(watcher.summarize_now())
+        return [observation(value, labels) for found, labels, value in samples if found == name]
+
+    exporter = _load("exporter.otlp.proto.http.metric_exporter").OTLPMetricExporter()
+    reader = _load("sdk.metrics.export").PeriodicExportingMetricReader(exporter)
+    provider = _load("sdk.metrics").MeterProvider([reader], _describe(peer), shutdown_on_exit=False)
+    meter = provider.get_meter(ROOT_LOGGER)
+    for name, spec in METRICS.items():
+        create = getattr(meter, f"create_observable_{spec.kind}")
+        create(name, [partial(observe, name)], description=spec.help)
+    return provider
+
+
+def _start_logs(peer: str) -> Any:
+    exporter = _load("exporter.otlp.proto.http.log_exporter").OTLPLogExporter()
+    provider = _load("sdk.logs").LoggerProvider(_describe(peer), shutdown_on_exit=False)
+    provider.add_log_record_processor(_load("sdk.logs.export").BatchLogRecordProcessor(exporter))
+    return provider
+
+
+def _describe(peer: str) -> Any:
+    """Return the peer's resource. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override it."""
+    resources = _load("sdk.resources")
+    ours = {"name": "psyche-peer", "version": __version__, "instance.id": peer}
+    resource = resources.Resource({f"service.{key}": value for key, value in ours.items()})
+    return resource.merge(resources.OTELResourceDetector().detect())
+
+
+def _redact(value: object) -> object:
+    if isinstance(value, int | float):
+        return value
+    return _INVITE_CODE.sub("psyche:...", value.hex() if isinstance(value, bytes) else str(value))
+
+
+def _load(module: str) -> Any:
+    return require_library(f"opentelemetry.{module}", "otel", "OTEL_EXPORTER_OTLP_ENDPOINT")

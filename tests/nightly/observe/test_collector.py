@@ -1,0 +1,44 @@
+"""A real peer exports to a real OpenTelemetry collector, Rotel, which forwards to the test."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.extras import install_apart
+from tests.support.node.faults.network import Network
+from tests.support.observe.otlp_sink import read_points, receiving
+
+
+def test_collector_gets_the_metrics_and_logs_of_a_peer_which_outlives_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = install_apart(tmp_path / "extra", "rotel==0.0.1a15") / "rotel" / "rotel-agent"
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with receiving() as sink:
+        command = [str(program), "start", "--otlp-exporter-endpoint", sink.url]
+        command += ["--otlp-exporter-protocol", "http", "--otlp-grpc-endpoint", "127.0.0.1:0"]
+        command += ["--otlp-http-endpoint", f"127.0.0.1:{port}"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as collector:
+            try:
+                monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
+                monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "500")
+                with Network(tmp_path, (0,), ["members.init_min_members=1"]) as network:
+                    (peer,) = network.peers
+                    network.until(
+                        "the collector has a loss and a line",
+                        lambda: "psyche_loss" in sink.metrics and bool(sink.logs),
+                    )
+                    collector.kill()
+                    network.until("a warning", lambda: "telemetry" in peer.log_path.read_text())
+                    network.rounds_pass(5)
+            finally:
+                collector.kill()
+    assert sink.resource["service.instance.id"] == peer.tally.peer
+    ((_, rounds),) = read_points(sink.metrics["psyche_rounds_total"])
+    assert rounds > 0
+    assert peer.log_path.read_text().count("telemetry") == 1
