@@ -79,7 +79,8 @@ class ConsensusCore:
 
     def next_deadline(self) -> int | None:
         """Return the time at which `on_timer` must next be called."""
-        return min(self._state.deadlines.values(), default=None)
+        deadlines = self._state.deadlines
+        return min(deadlines.values()) if deadlines else None
 
     @property
     def has_effects(self) -> bool:

@@ -8,7 +8,6 @@ from typing import TypeAlias
 
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.coordinator import (
-    AnyCommand,
     Sign,
     State,
     Statements,
@@ -21,6 +20,7 @@ from psyche_p2p.coordinator import (
     due_times_ms,
     proposer_order,
 )
+from psyche_p2p.coordinator.proposal import is_block_due
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
@@ -60,7 +60,6 @@ class RunApplication:
         self._proposers: tuple[PeerId, ...] = ()
         self._members: frozenset[PeerId] = frozenset()
         self._checked: tuple[Block, State] | None = None
-        self._due: tuple[int, tuple[AnyCommand, ...]] | None = None
 
     @property
     def state(self) -> State:
@@ -109,7 +108,7 @@ class RunApplication:
 
     def is_due(self, now_ms: int) -> bool:
         """Return True if a block is due, given the local mempool."""
-        return bool(self._due_commands(now_ms))
+        return is_block_due(self._state, self._get_statements(), self.wall_ms(now_ms))
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return the next monotonic time at which a block may become due by timeout."""
@@ -118,10 +117,10 @@ class RunApplication:
 
     def build_block(self, view: View, now_ms: int) -> Block | None:
         """Build the due block; None if none is due or it is invalid, which costs only this turn."""
-        commands = self._due_commands(now_ms)
+        wall_ms = self.wall_ms(now_ms)
+        commands = due_commands(self._state, self._get_statements(), wall_ms)
         if not commands:
             return None
-        wall_ms = self.wall_ms(now_ms)
         try:
             return build_block(self._state, view, self._me, self._sign, commands, wall_ms)
         except Rejected:
@@ -147,11 +146,4 @@ class RunApplication:
             self._checked = (block, self._apply_to(self._state, block))
         self._state = self._checked[1]
         self._committee, self._proposers, self._members = None, (), frozenset()
-        self._checked = self._due = None
-
-    def _due_commands(self, now_ms: int) -> tuple[AnyCommand, ...]:
-        """Return the due commands, cached for `is_due` and `build_block` at the same instant."""
-        if self._due is None or self._due[0] != now_ms:
-            commands = due_commands(self._state, self._get_statements(), self.wall_ms(now_ms))
-            self._due = (now_ms, commands)
-        return self._due[1]
+        self._checked = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 from psyche_p2p.coordinator.audits import is_of_use, make_judgements
@@ -47,6 +48,7 @@ _MAX_SENDERS = 512  # per kind of statement that non-members may send; the oldes
 _MAX_REFUSALS = 256  # per witness, over all open rounds
 _MAX_REFUSED_JOINS = 64  # peers reported per epoch: Sybil keys would flood the event log
 _MAX_CONTRADICTIONS = 32  # per batch: each witness of a committee may hold a different one
+_get_trainer = attrgetter("trainer")
 
 _Place: TypeAlias = tuple[PeerId, BatchInterval]
 _CommitmentKey: TypeAlias = tuple[PeerId, EpochIndex, RoundIndex, BatchInterval]
@@ -55,7 +57,8 @@ HeldBlob: TypeAlias = tuple[int, int, PeerId, BlobHash, BlobHash]
 """An AttestedBlob as a tuple that compares quickly: batch bounds, trainer and hashes."""
 
 
-def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
+@cached_by_identity(maxsize=64)
+def list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
     """Return an attestation's blobs, or None if they are not in canonical order."""
     blobs = [
         (blob.batch.start, blob.batch.end, blob.trainer, blob.blob_hash, blob.payload_hash)
@@ -65,8 +68,14 @@ def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
     return held if sorted(held) == blobs else None
 
 
-list_held_blobs = cached_by_identity(maxsize=512)(_list_held_blobs)
-"""Cached for block building, which repeats; merely received attestations are not cached."""
+@cached_by_identity(maxsize=1)
+def _find_banned(state: State) -> frozenset[PeerId]:
+    """Return the banned peers, and the pardoned ones until they are members again.
+
+    Old proofs must not count against a pardoned peer.
+    """
+    ejected = (member.peer for member in state.members if member.status is MemberStatus.EJECTED)
+    return frozenset((*ejected, *(account.peer for account in state.accounts if account.is_banned)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +154,7 @@ class Mempool:
         """The (peer, batch) pairs, of trainers and teachers, that may commit in each open round."""
         self._witnesses: dict[RoundIndex, frozenset[PeerId]] = {}
         """The committee of each open round."""
-        self._ejected: frozenset[PeerId] = frozenset()
+        self._banned: frozenset[PeerId] = frozenset()
         self.witness_counts: dict[RoundIndex, int] = {}
         self._holder_counts: dict[RoundIndex, Counter[HeldBlob]] = {}
         """The number of witnesses that attest each contribution, by round."""
@@ -227,13 +236,13 @@ class Mempool:
 
     def accuse(self, peer: PeerId, command: EjectForVotes | EjectForCommitments) -> None:
         """Store a proof of equivocation, unless the peer is unknown, banned or pardoned."""
-        is_settled = self._is_banned(peer) or is_pardoned(self._state, command)
+        is_settled = peer in self._banned or is_pardoned(self._state, command)
         if not self._state.is_unknown_key(peer) and not is_settled:
             self._evidence.setdefault(peer, command)
 
     def is_convicted(self, peer: PeerId) -> bool:
         """Return True if a peer is ejected, or the proof that will eject it is here."""
-        return peer in self._evidence or self._is_banned(peer)
+        return peer in self._evidence or peer in self._banned
 
     def joins(self) -> dict[PeerId, Signed]:
         """Return the latest join of each peer."""
@@ -278,9 +287,7 @@ class Mempool:
         self._witnesses = {
             opened.round: frozenset(opened.committee) for opened in state.open_rounds
         }
-        self._ejected = frozenset(
-            member.peer for member in state.members if member.status is MemberStatus.EJECTED
-        )
+        self._banned = _find_banned(state)
         oldest = max(self.time_ms, state.time_ms) - JOIN_LIFE_MS
         self._joins = {
             k: v
@@ -309,7 +316,7 @@ class Mempool:
         }
         self.witness_counts = {k: v for k, v in self.witness_counts.items() if k >= first}
         self._holder_counts = {k: v for k, v in self._holder_counts.items() if k >= first}
-        self._evidence = {k: v for k, v in self._evidence.items() if not self._is_banned(k)}
+        self._evidence = {k: v for k, v in self._evidence.items() if k not in self._banned}
         for stored in self._commitments.values():
             self._detect_equivocation(stored)
         self._verdicts = {
@@ -325,14 +332,6 @@ class Mempool:
         """Return True if this nonce is above the peer's last join or withdrawal in the log."""
         account = self._state.find_account(peer)
         return account is None or nonce > account.nonce
-
-    def _is_banned(self, peer: PeerId) -> bool:
-        """Return True for a banned peer, and for a pardoned one until it is a member again.
-
-        Old proofs must not count against a pardoned peer.
-        """
-        account = self._state.find_account(peer)
-        return peer in self._ejected or (account is not None and account.is_banned)
 
     def _take_latest(self, table: dict[PeerId, Signed], envelope: Envelope) -> bool:
         """Store a sender's newest statement; a full table evicts the oldest unknown sender.
@@ -481,7 +480,7 @@ class Mempool:
     def _forget_attestation(self, sender: PeerId, index: RoundIndex) -> None:
         gone = self._attestations.pop((sender, index))
         self.witness_counts[index] -= 1
-        _discount(self._holder_counts[index], _list_held_blobs(gone.message) or frozenset())
+        _discount(self._holder_counts[index], list_held_blobs(gone.message) or frozenset())
 
     def _take_attestation(self, envelope: Envelope, attestation: Attestation) -> bool:
         if not self._is_near(attestation.round) or attestation.epoch < self._state.epoch:
@@ -491,10 +490,13 @@ class Mempool:
             return False
         key = (envelope.sender, attestation.round)
         known = self._attestations.get(key)
-        if known is not None and self._rank_attestation(known) >= self._rank_attestation(envelope):
+        if known is not None and (
+            known.signature == envelope.signature
+            or self._rank_attestation(known) >= self._rank_attestation(envelope)
+        ):
             return False
-        held = _list_held_blobs(attestation) or frozenset()
-        before = (_list_held_blobs(known.message) if known is not None else None) or frozenset()
+        held = list_held_blobs(attestation) or frozenset()
+        before = (list_held_blobs(known.message) if known is not None else None) or frozenset()
         holder_counts = self._holder_counts.setdefault(attestation.round, Counter())
         holder_counts.update(held - before)
         _discount(holder_counts, before - held)
@@ -512,7 +514,9 @@ class Mempool:
         roots, which changes when the witness becomes a member.
         """
         blobs, roots = signed.message.blobs, signed.message.param_roots
-        countable = sum(not self.is_convicted(blob.trainer) for blob in blobs)
+        trainers = list(map(_get_trainer, blobs))
+        convicted = self._banned.intersection(trainers).union(self._evidence)
+        countable = len(blobs) - sum(map(convicted.__contains__, trainers))
         return len(roots) == self._state.root_count_of(signed.sender), countable, -len(blobs)
 
     def _take_verdict(self, envelope: Envelope, verdict: Verdict) -> bool:

@@ -76,6 +76,20 @@ def due_commands(state: State, statements: Statements, now_ms: int) -> tuple[Any
     ride along with the next block. During training that happens at most once per round, so that
     joining peers can download the weights while the round lasts.
     """
+    joined, side, main = _find_due(state, statements, now_ms)
+    return (*side, *(() if main is None else _with_late_entrants(joined, main, statements)))
+
+
+def is_block_due(state: State, statements: Statements, now_ms: int) -> bool:
+    """Return whether `due_commands` has any, at a fraction of its cost."""
+    _, side, main = _find_due(state, statements, now_ms)
+    return bool(side) or main is not None
+
+
+def _find_due(
+    state: State, statements: Statements, now_ms: int
+) -> tuple[State, list[AnyCommand], AnyCommand | None]:
+    """Return the state after a due block's side commands, those, and its phase command."""
     at_now = replace(state, time_ms=max(now_ms, state.time_ms))
     working, urgent = _take(at_now, _urgent(at_now, statements))
     main = _phase_command(working, statements)
@@ -88,9 +102,8 @@ def due_commands(state: State, statements: Statements, now_ms: int) -> tuple[Any
     is_quiet = state.phase in _QUIET_PHASES and not is_join_block_allowed(state, now_ms)
     is_joining = is_awaited and not is_quiet
     if not urgent and main is None and not is_joining:
-        return ()
-    last = () if main is None else _with_late_entrants(joined, main, statements)
-    return (*urgent, *joins, *last)
+        return state, [], None
+    return joined, urgent + joins, main
 
 
 def due_times_ms(state: State) -> tuple[int, ...]:

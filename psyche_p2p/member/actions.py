@@ -64,10 +64,9 @@ class Actions:
 
     def arm(self, deadline_ms: int | None) -> None:
         """Emit a `SetTimer` for the next call or this deadline, unless an earlier one is set."""
-        times = [self._timers[0][0]] if self._timers else []
-        if deadline_ms is not None:
-            times.append(deadline_ms)
-        earliest = min(times, default=None)
+        earliest = deadline_ms
+        if self._timers and (earliest is None or self._timers[0][0] < earliest):
+            earliest = self._timers[0][0]
         if earliest is not None and (self._armed_ms is None or earliest < self._armed_ms):
             self._armed_ms = earliest
             self.do(SetTimer(earliest))

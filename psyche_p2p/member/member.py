@@ -66,14 +66,14 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.rollbacks import RollbackDuties
-from psyche_p2p.member.rounds import Rounds
+from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
 from psyche_p2p.wire.messages import Exclusion
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
-"""Time without progress after which this peer's statements are retransmitted."""
+"""Least time without progress after which this peer's statements are retransmitted."""
 
 
 class Keys(Signer, Protocol):
@@ -354,7 +354,13 @@ class Member:
         if progress != self._progress:
             self._progress = progress
             self._membership.repeat_exclusions(state)
-            self._actions.after(REPEAT_MS, self._repeat, progress)
+            self._repeat_later(progress)
+
+    def _repeat_later(self, progress: tuple[object, ...]) -> None:
+        """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
+        is_active = any(member.peer == self._me for member in self.state.active_members)
+        delay_ms = compute_retry_ms(self.state, REPEAT_MS) if is_active else REPEAT_MS
+        self._actions.after(delay_ms, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:
         """Retransmit this peer's statements if there has been no progress since."""
@@ -365,4 +371,4 @@ class Member:
             self._actions.do(Send(envelope, is_repeat=True))
         self._update_duties()
         self._voting.poll_soon()
-        self._actions.after(REPEAT_MS, self._repeat, progress)
+        self._repeat_later(progress)

@@ -30,7 +30,8 @@ from psyche_p2p.wire import Attestation, AttestedBlob, Commitment, Envelope
 from psyche_p2p.wire.records import OpenRound, Slot, Trust
 
 ATTEST_TIMEOUT_MS = 2000
-"""Timeout after which a witness that still lacks updates attests those it holds."""
+"""Least timeout after which a witness that still lacks updates attests those it holds."""
+_RETRIES_A_ROUND = 8
 TRANSFER_WINDOW_ROUNDS = 8
 """Transfer time is the median over this many rounds, so one disturbed round has no effect."""
 LATENCY_ALLOWANCE_S = 1.0
@@ -66,11 +67,25 @@ class _Round:
     """The time each update took, from the moment that its trainer could begin."""
     slowest: dict[bool, tuple[int, Slot]] = field(default_factory=dict)
     """The longest of those times and its slot, among trainers with and without granted weight."""
+    awaited: set[BatchInterval] | None = None
+    """The expected batches that are not held; None after a change of what is expected."""
     slots: dict[tuple[BatchInterval, PeerId], Slot] = field(init=False)
     """The round's slots, by batch and trainer."""
 
     def __post_init__(self) -> None:
         self.slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
+
+
+def compute_retry_ms(state: State, least_ms: int) -> int:
+    """Return the interval of retransmissions and partial attestations: an eighth of a round.
+
+    An attestation lists every update, so at a fixed interval those of a large run with long rounds
+    would outweigh the updates.
+    """
+    if not state.open_rounds:
+        return least_ms
+    round_ms = max(state.usual_round_ms, state.open_rounds[0].planned_ms)
+    return max(least_ms, min(round_ms, state.rules.max_round_ms) // _RETRIES_A_ROUND)
 
 
 class _RoundTimeEstimator:
@@ -202,6 +217,7 @@ class Rounds:
             self._has_lost_commitments, self._forgotten_before = False, state.next_round
         had_count, self._root_count = self._root_count, state.root_count_of(self._me)
         for tracked in self._rounds.values():
+            tracked.awaited = None
             if self._root_count != had_count:
                 tracked.attested_count = -1
             self._drop_convicted(tracked)
@@ -228,7 +244,7 @@ class Rounds:
             self._contribute(tracked)
         self._fetch_announced(tracked)
         self._attest_if_complete(tracked)
-        self._actions.after(ATTEST_TIMEOUT_MS, self._attest_late, tracked.opened.round)
+        self._attest_later(tracked.opened.round)
 
     def _contribute(self, tracked: _Round) -> None:
         """Compute teacher targets first, since students wait for them; then train."""
@@ -321,6 +337,7 @@ class Rounds:
         refusal = self._distillation.on_refused(signed, tracked.opened, reason)
         if refusal is not None:
             tracked.published[refusal] = self._actions.publish(refusal)
+            tracked.awaited = None
             self._attest_if_complete(tracked)
 
     def _accuse(self, signed: Signed, reason: str) -> None:
@@ -336,6 +353,8 @@ class Rounds:
             return
         commitment: Commitment = signed.message
         tracked.held.setdefault((commitment.batch, signed.sender), signed)
+        if tracked.awaited is not None:
+            tracked.awaited.discard(commitment.batch)
         slot = tracked.slots[commitment.batch, signed.sender]
         if slot.trust is Trust.TRUSTED:
             tokens = commitment.batch.size * self._state.rules.sequence_length
@@ -366,9 +385,14 @@ class Rounds:
 
     def _attest_if_complete(self, tracked: _Round) -> None:
         """Attest once all expected updates are held, and again if more arrive."""
-        if len(tracked.held) == tracked.attested_count:
+        if len(tracked.held) == tracked.attested_count or self._me not in tracked.opened.committee:
             return
-        held = {batch for batch, _ in tracked.held}
+        if tracked.awaited is None:
+            tracked.awaited = self._find_expected(tracked) - {batch for batch, _ in tracked.held}
+        if not tracked.awaited:
+            self._attest(tracked)
+
+    def _find_expected(self, tracked: _Round) -> set[BatchInterval]:
         slots, has_refused = tracked.opened.slots, self._distillation.has_refused
         excused = {
             index
@@ -376,8 +400,7 @@ class Rounds:
             if has_refused(tracked.opened.round, slot.batch)
         }
         _, expected = list_expected(self._state, tracked.opened, excused)
-        if all(slots[index].batch in held for index in expected):
-            self._attest(tracked)
+        return {slots[index].batch for index in expected}
 
     def _attest_late(self, index: RoundIndex) -> None:
         """Attest an incomplete round after a timeout, and retry the missing fetches.
@@ -390,7 +413,11 @@ class Rounds:
             if tracked.held or 2 * waited_ms >= self._state.rules.max_round_ms:
                 self._attest(tracked)
             self._fetch_announced(tracked)
-            self._actions.after(ATTEST_TIMEOUT_MS, self._attest_late, index)
+            self._attest_later(index)
+
+    def _attest_later(self, index: RoundIndex) -> None:
+        timeout_ms = compute_retry_ms(self._state, ATTEST_TIMEOUT_MS)
+        self._actions.after(timeout_ms, self._attest_late, index)
 
     def _attest(self, tracked: _Round) -> None:
         """Publish the updates held for a round, and the param roots from before it opened."""

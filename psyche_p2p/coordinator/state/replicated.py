@@ -181,7 +181,7 @@ class State(StateRecord):
         ]
 
     def find_member(self, peer: PeerId) -> Member | None:
-        return next((member for member in self.members if member.peer == peer), None)
+        return _index_members(self.members).get(peer)
 
     def find_account(self, peer: PeerId) -> Account | None:
         return self.accounts.find(peer)
@@ -257,6 +257,11 @@ def _select_voters(state: State) -> tuple[Member, ...]:
 @cached_by_identity(maxsize=64)
 def _select_active(members: tuple[Member, ...]) -> tuple[Member, ...]:
     return tuple(member for member in members if member.status is MemberStatus.ACTIVE)
+
+
+@cached_by_identity(maxsize=16)
+def _index_members(members: tuple[Member, ...]) -> dict[PeerId, Member]:
+    return {member.peer: member for member in members}
 
 
 def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_signature) -> State:

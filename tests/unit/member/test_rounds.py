@@ -23,7 +23,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, UpdateTrained
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
-from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS, KEPT_COMMITMENT_ROUNDS
+from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS, KEPT_COMMITMENT_ROUNDS, compute_retry_ms
 from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.closing import head
@@ -165,6 +165,13 @@ def test_commitment_is_retransmitted_while_there_is_no_progress() -> None:
     assert repeated(Commitment, bench.member.wait(REPEAT_MS - 1)) == []
     assert repeated(Commitment, bench.member.wait(1)) == [made]
     assert repeated(Commitment, bench.member.wait(REPEAT_MS)) == [made]
+
+
+def test_long_rounds_retransmit_eight_times() -> None:
+    state = Bench().world.state
+    long = replace(state, usual_round_ms=160_000, rules=replace(state.rules, max_round_ms=600_000))
+    assert compute_retry_ms(long, REPEAT_MS) == 20_000
+    assert compute_retry_ms(replace(long, usual_round_ms=1000), REPEAT_MS) == REPEAT_MS
 
 
 def test_work_for_a_closed_round_is_not_published() -> None:

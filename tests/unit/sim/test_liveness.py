@@ -100,7 +100,7 @@ def test_clock_skew_drops_no_member_and_does_not_stall(
     assert result.violations == ()
     assert result.is_finished
     views = [decided.certificate.view for decided in world.peers[0].disk.decided]
-    assert sum(views) < 10
+    assert sum(views) < len(views) / 2, "the proposer whose clock is ahead has a quarter of turns"
 
 
 @pytest.mark.parametrize("peers", [1, 4])

@@ -109,7 +109,6 @@ def test_proposer_with_invalid_due_commands_only_skips_its_turn(
     app = RunApplication(people.state, me.peer_id, me.sign, people.statements, START_MS)
     too_early = (OpenEpoch(people.state.epoch),)
     monkeypatch.setattr(run_application, "due_commands", lambda *_: too_early)
-    assert app.is_due(0)
     assert app.build_block(View(0), 0) is None
 
 

@@ -162,8 +162,6 @@ class SimPeer:
         self._timer_ms: int | None = None
         self._busy_until_ms = 0
         self._pull_offset = 0
-        self.trained_ms = 0
-        """The time spent on finished batches."""
 
     @property
     def now_ms(self) -> int:
@@ -220,7 +218,8 @@ class SimPeer:
 
     def handle(self, event: Input) -> None:
         """Pass an input to the member and perform the resulting effects."""
-        self._perform_all(self.member.handle(event, self.now_ms))
+        if effects := self.member.handle(event, self.world.loop.now_ms):
+            self._perform_all(effects)
 
     # Incoming messages
 
@@ -230,7 +229,7 @@ class SimPeer:
             return
         if isinstance(message, Envelope):
             if self.listens_to(message):
-                self._received_ms[message.id] = self.now_ms
+                self._received_ms[message.id] = self.world.loop.now_ms
                 self.on_envelope(message)
         elif isinstance(message, Pull):
             self._on_pull(source, message)
@@ -243,7 +242,7 @@ class SimPeer:
     def listens_to(self, envelope: Envelope) -> bool:
         """Return False if gossip would drop the envelope as a recent duplicate."""
         received_ms = self._received_ms.get(envelope.id)
-        return received_ms is None or self.now_ms >= received_ms + DUPLICATE_MS
+        return received_ms is None or self.world.loop.now_ms >= received_ms + DUPLICATE_MS
 
     def on_envelope(self, envelope: Envelope) -> None:
         """Handle an envelope whose signature has been verified."""
@@ -260,7 +259,7 @@ class SimPeer:
         if self.world.peer_count > 1:
             self._pull_offset = self._pull_offset % (self.world.peer_count - 1) + 1
             self.pull_from((self.index + self._pull_offset) % self.world.peer_count)
-        self._later(PULL_MS, self._pull_again)
+        self._later(max(PULL_MS, self.world.schedule.batch_ms // 20), self._pull_again)
 
     def pull_from(self, target: int) -> None:
         """Ask a peer for missing blocks, and for its height if our disk was lost."""
@@ -399,9 +398,8 @@ class SimPeer:
         is_student = self.world.schedule.is_distilling and train.slot.tier > 0
         if is_student and (train.targets is None or train.targets in self.world.bad_targets):
             return
-        takes_ms = self.training_ms(train)
-        self._busy_until_ms = max(self.now_ms, self._busy_until_ms) + takes_ms
-        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train, takes_ms)
+        self._busy_until_ms = max(self.now_ms, self._busy_until_ms) + self.training_ms(train)
+        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train)
 
     def training_ms(self, train: Train) -> int:
         """Return the duration of a batch that starts now."""
@@ -414,9 +412,8 @@ class SimPeer:
     def _claimed_speed(self) -> int:
         return self.world.schedule.claimed_speed_of(self.index)
 
-    def _on_trained(self, train: Train, took_ms: int) -> None:
+    def _on_trained(self, train: Train) -> None:
         if self.member.is_open(train.opened.round):
-            self.trained_ms += took_ms
             commitment = self.make_commitment(train)
             self.world.monitor.on_holding(self.keys.peer, commitment.blob_hash)
             self.handle(UpdateTrained(commitment))

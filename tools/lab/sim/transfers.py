@@ -10,8 +10,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lab.sim.network import EventLoop, Network
 
@@ -31,8 +30,7 @@ class Host(Protocol):
     is_honest: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _Copy:
+class _Copy(NamedTuple):
     """A peer that holds a blob from some time on."""
 
     peer: int
@@ -79,7 +77,9 @@ class Transfers:
                 fetch it serve it too.
         """
         now_ms, origins = self._loop.now_ms, tuple(origins)
-        sources = self._find_sources(target, blob, origins, now_ms + (1 << 60))
+        sources = [_Copy(origin) for origin in origins if self._can_serve(origin, target)]
+        if not sources or self._uplink_of(sources[0].peer) < size_bytes:  # or it takes no time
+            sources += self._find_relays(target, blob, 1 << 60)
         if not sources:
             self._loop.call_at(now_ms + GIVE_UP_MS, on_done, False)
             return
@@ -94,24 +94,21 @@ class Transfers:
         target = copy.peer
         has_arrived = self._hosts[target].is_online and (
             any(self._can_serve(origin, target) for origin in origins)
-            or bool(self._find_sources(target, blob, (), copy.complete_ms - 1))
+            or bool(self._find_relays(target, blob, copy.complete_ms - 1))
         )
         if not has_arrived and self._hosts[target].is_honest:
             self._relays[blob].remove(copy)
         on_done(has_arrived)
 
-    def _find_sources(
-        self, target: int, blob: Hashable, origins: Sequence[int], complete_by_ms: int
-    ) -> list[_Copy]:
-        """Return the reachable origins, and some reachable relays from a random place on."""
-        sources = [_Copy(origin) for origin in origins if self._can_serve(origin, target)]
-        relays, enough = self._relays.get(blob, ()), len(sources) + _RELAYS
+    def _find_relays(self, target: int, blob: Hashable, complete_by_ms: int) -> list[_Copy]:
+        """Return some reachable peers that fetch a blob, from a random place on."""
+        relays, sources = self._relays.get(blob, ()), []
         first = int(self._rng.random() * len(relays))
         for place in range(first - len(relays), first):
             relay = relays[place]
             if relay.complete_ms <= complete_by_ms and self._can_serve(relay.peer, target):
                 sources.append(relay)
-                if len(sources) == enough:
+                if len(sources) == _RELAYS:
                     break
         return sources
 

@@ -37,6 +37,7 @@ from psyche_p2p.wire.messages import Invitation, Ticket
 
 START_MS = 1_700_000_000_000
 TRAIN_MS = 400
+SEQUENCE_LENGTH = 128
 STORM_LOSS = 0.8
 LARGE_NETWORK = 14
 """From so many peers on a block is applied once for all: peers hold equal states, or have failed
@@ -332,7 +333,11 @@ def make_config(schedule: Schedule) -> RunConfig:
     batch = schedule.samples or max(4, _SAMPLES_PER_PEER * schedule.peers)
     owner = make_identity(OWNER_INDEX).peer_id if schedule.orders else ""
     values = {
-        "run": {"name": "simulated", "total_tokens": schedule.rounds * batch * 128, "owner": owner},
+        "run": {
+            "name": "simulated",
+            "total_tokens": schedule.rounds * batch * SEQUENCE_LENGTH,
+            "owner": owner,
+        },
         "members": {
             "waiting_for_members_extra_s": 0.1,
             "open": True,
@@ -358,7 +363,7 @@ def make_config(schedule: Schedule) -> RunConfig:
             "max_seq_len": 128,
             "max_tier": duties.MAX_TIER,
         },
-        "data": {"sequence_length": 128},
+        "data": {"sequence_length": SEQUENCE_LENGTH},
         "optimizer": {"reset_interval_rounds": schedule.reset_interval_rounds},
         "committee": {
             "audit_fraction": schedule.audit_fraction,
