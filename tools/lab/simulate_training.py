@@ -115,6 +115,8 @@ class Setting:
     """The initial weights at tier 0, or with LoRA those of the base model."""
     samples: SampleSource | None = None
     """The dataset; None for the built-in corpus."""
+    aggregates_once: bool = False
+    """Peers of one tier copy the first one's weights: n times cheaper, but only it reports."""
 
     @property
     def rounds(self) -> int:
@@ -172,16 +174,26 @@ def simulate(
     setting: Setting, rounds: Iterable[int] | None = None
 ) -> tuple[dict[str, Any], Simulation]:
     """Train all peers, and return the summary statistics and the final state."""
+    simulation, began = start(setting), time.monotonic()
+    for index in rounds if rounds is not None else range(setting.rounds):
+        run_round(simulation, index)
+    return finish(simulation) | {"seconds": round(time.monotonic() - began, 1)}, simulation
+
+
+def start(setting: Setting) -> Simulation:
+    """Create the peers at their initial weights."""
     torch.manual_seed(setting.seed)
     peers = [_make_peer(setting, number, Tier(tier)) for number, tier in enumerate(setting.tiers)]
-    simulation = Simulation(setting, setting.load_samples(), peers)
-    began = time.monotonic()
-    for index in rounds if rounds is not None else range(setting.rounds):
-        _run_round(simulation, index)
+    return Simulation(setting, setting.load_samples(), peers)
+
+
+def finish(simulation: Simulation) -> dict[str, Any]:
+    """Apply the pending rounds, and return the summary statistics."""
+    setting, peers = simulation.setting, simulation.peers
     while simulation.pending:
         _apply_oldest(simulation)
     _require_one_model(setting, peers)
-    outcome = {
+    return {
         "heldout": _evaluate(simulation),
         "train_loss": _mean([loss for peer in peers for loss in peer.losses[-16:]]),
         "kilobytes_per_peer": round(sum(p.sent_bytes for p in peers) / len(peers) / 1e3, 1),
@@ -193,9 +205,7 @@ def simulate(
         ),
         "excluded_rounds": [peer.excluded for peer in peers],
         "rounds": setting.rounds,
-        "seconds": round(time.monotonic() - began, 1),
     }
-    return outcome, simulation
 
 
 def train_dense(setting: Setting, kind: str, rounds: Iterable[int]) -> dict[str, Any]:
@@ -242,7 +252,8 @@ def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
     return Peer(number, tier, model, optimizer)
 
 
-def _run_round(simulation: Simulation, index: int) -> None:
+def run_round(simulation: Simulation, index: int) -> None:
+    """Let every peer train a round, and apply the round that is due."""
     setting, peers = simulation.setting, simulation.peers
     rate = learning_rate_from_bits(
         learning_rate_to_bits(
@@ -372,8 +383,13 @@ def _apply_oldest(simulation: Simulation) -> None:
     absent = (peer.number for peer in simulation.peers if peer.number not in contributions)
     missing_samples = sum(map(setting.count_samples, absent))
     sums = _reduce(simulation, updates, fault_bound, missing_samples)
+    first, counted = simulation.peers[0], tuple[bool, ...]()
     for peer in simulation.peers:
-        if sums:
+        if setting.aggregates_once and peer is not first:
+            for name, master in peer.optimizer.masters.items():
+                master.copy_(first.optimizer.masters[name])
+            peer.optimizer.forget_before(index + 1)
+        elif sums:
             peer.optimizer.apply_sums(index, sums, rate)
             counted = find_mostly_included(sums)
         else:
@@ -493,7 +509,7 @@ def _parse_speeds(text: str | None, peers: int, most_samples: int) -> tuple[int,
     return speeds
 
 
-def _load_run(
+def load_run(
     path: Path | None, data_dir: Path | None, *, is_micro: bool
 ) -> tuple[ModelConfig, DataConfig, SampleSource | None]:
     """Load a run's model and data, or default to a small byte-level model."""
@@ -524,9 +540,7 @@ def _make_setting(options: dict[str, Any]) -> Setting:
         raise click.BadParameter("needs at least two peers, all at tier 0", param_hint="--attack")
     if options["untrusted"] and not options["attack"]:
         raise click.BadParameter("needs --attack", param_hint="--untrusted")
-    model, data, samples = _load_run(
-        options["path"], options["data_dir"], is_micro=options["micro"]
-    )
+    model, data, samples = load_run(options["path"], options["data_dir"], is_micro=options["micro"])
     return Setting(
         model=model,
         data=data,

@@ -13,6 +13,8 @@ BENCHMARKS = {
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Time to compute, encode, decode and apply a sign update.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
+    "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
+    "gate": "Held-out loss of 3, 8 and 32 peers, with exact and requantized sums.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
     "filters": "Loss increase from each poisoning attack, and the need for each filter.",
     "harm": "Held-out loss increase from model poisoning, on a real network.",
@@ -26,9 +28,13 @@ BENCHMARKS = {
     "plan": "The time and memory that run create prints, against a real peer's.",
     "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
+    "scale": "Simulated traffic and round time against the number of peers.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
+    "gate": "scaling.gate",
+    "fleet": "scaling.fleet",
+    "scale": "scaling.scale",
     "generate": "training.generate",
     "backdoor": "attacks.backdoor",
     "bulk": "transfer.bulk",

@@ -45,10 +45,11 @@ class Scenario:
     profile: PathProfile | None = None
     changes: tuple[str, ...] = ()
     program: tuple[str, ...] = PSYCHE_PEER
+    tier_count: int = 3
 
     def plan(self) -> Plan:
         return Plan(
-            tiers=tuple(number % 3 for number in range(self.peers)),
+            tiers=tuple(number % self.tier_count for number in range(self.peers)),
             give_up_after_s=_GIVE_UP_AFTER_S,
             program=self.program,
         )
@@ -159,7 +160,7 @@ def run_network(scenario: Scenario, folder: Path, name: str) -> NetworkRun:
 
 
 @contextmanager
-def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
+def training(network: LocalNetwork, rounds: int, stall_s: float = _STALL_S) -> Iterator[list[Peer]]:
     """Assemble and start a network, and yield its peers once round `rounds` has closed."""
     peers = network.assemble()
     try:
@@ -167,7 +168,7 @@ def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
         follow(peers[:1], lambda: bool(peers[0].tally.addresses))
         for peer in peers[1:]:
             network.start(peer)
-        follow(peers, lambda: last_round(peers) >= rounds)
+        follow(peers, lambda: last_round(peers) >= rounds, stall_s)
         yield peers
     finally:
         end_all(peers, grace_s=0.0)
@@ -175,7 +176,7 @@ def training(network: LocalNetwork, rounds: int) -> Iterator[list[Peer]]:
             peer.close()
 
 
-def follow(peers: Sequence[Peer], condition: Callable[[], bool]) -> None:
+def follow(peers: Sequence[Peer], condition: Callable[[], bool], stall_s: float = _STALL_S) -> None:
     """Poll until `condition()` holds. Raises LocalError if a peer exits or rounds stall."""
     newest, moved_s = last_round(peers), time.monotonic()
     while not condition():
@@ -187,8 +188,8 @@ def follow(peers: Sequence[Peer], condition: Callable[[], bool]) -> None:
                 )
         if last_round(peers) > newest:
             newest, moved_s = last_round(peers), time.monotonic()
-        if time.monotonic() - moved_s > _STALL_S:
-            raise LocalError(f"no round was closed for {_STALL_S:g} s", "try it again")
+        if time.monotonic() - moved_s > stall_s:
+            raise LocalError(f"no round was closed for {stall_s:g} s", "try it again")
 
 
 def last_round(peers: Sequence[Peer]) -> int:

@@ -1,0 +1,1 @@
+"""Benchmarks of many peers and large models."""

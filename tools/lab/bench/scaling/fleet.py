@@ -1,0 +1,197 @@
+"""Run real peers at scale on loopback, and compare their parameter roots.
+
+\b
+nano   32 peers train the nano model for 100 rounds.
+100m   3 peers train 100M parameters for 30 rounds, each on 64 words a round.
+paced  32 peers exchange recorded updates of 25M parameters for 20 rounds; their trainers are
+       stand-ins that sleep. One peer is killed while the others fetch its update.
+"""
+
+from __future__ import annotations
+
+import re
+import resource
+import time
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+
+import click
+import numpy as np
+
+from lab.bench.network import Scenario, bench_folder, follow, record_updates, training
+from lab.bench.report import report
+from lab.mixed.setting import read_speeches
+from lab.trainer.options import TrainerOptions
+from psyche_p2p.cli.localnet_options import stop_on_signals
+from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.config import load_run_config
+from psyche_p2p.errors import LocalError
+from psyche_p2p.events import Traffic
+from psyche_p2p.localnet.network import LocalNetwork, train_to_end
+from psyche_p2p.localnet.outcome import Outcome, evaluate_run
+from psyche_p2p.localnet.peer import Peer
+from psyche_p2p.localnet.plan import Plan, make_run_config
+from psyche_p2p.observe.event_log import read_events
+
+MAX_SENT_MB = 12.0
+MIN_ACCEPTED = 0.9
+_PATIENCE_S = 1800
+"""Every timeout: all peers share this machine's cores."""
+_TEXT_BYTES = 1 << 22
+_CHANGES = (
+    *(f"rounds.{key}={_PATIENCE_S}" for key in ("warmup_s", "max_round_train_s")),
+    "rounds.epoch_s=86400",
+    "rounds.cooldown_s=5",
+    "rounds.max_stretch=1",
+    "rounds.equal_batches=true",
+    "members.min_members=1",
+    "committee.group_size=4",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """A built-in run, and the size at which it is tried."""
+
+    config: str
+    peers: int
+    rounds: int
+    changes: tuple[str, ...] = ()
+
+
+SCENES = {
+    "nano": Scene("nano", 32, 100),
+    "100m": Scene("llama-100m", 3, 30, ("data.sequence_length=64", "data.heldout_fraction=0.0005")),
+    "paced": Scene("nanogpt-20m", 32, 20),
+}
+
+
+def train(scene: Scene, seed: int, folder: Path) -> list[Peer]:
+    """Train with the shipped trainers, one sample a peer and round."""
+    base = load_run_config(Path(scene.config))
+    data_dir = _write_words(folder / "data", base.model.vocab_size) if base.data.files else None
+    plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_PATIENCE_S, data_dir=data_dir)
+    batch = (f"rounds.global_batch_size_{end}={scene.peers}" for end in ("start", "end"))
+    config = make_run_config(base, plan, scene.rounds, (*batch, *scene.changes))
+    return train_to_end(LocalNetwork(plan, config, folder, None))
+
+
+def run_paced(scene: Scene, seed: int, step_s: float, folder: Path) -> list[Peer]:
+    """Run stand-in trainers, and kill the last peer as it publishes an update halfway through."""
+    scenario = Scenario(
+        Path(scene.config), scene.peers, scene.rounds, step_s, changes=scene.changes, tier_count=1
+    )
+    record_updates(scenario, folder)
+    words = TrainerOptions(step_s=step_s, stand_in=folder).peer_arguments()
+    plan, arguments = replace(scenario.plan(), seed=seed), dict.fromkeys(range(scene.peers), words)
+    network = LocalNetwork(plan, scenario.config(), folder, None, arguments=arguments)
+    with training(network, scene.rounds // 2 - 1, _PATIENCE_S) as peers:
+        *others, victim = peers
+        trained = len(victim.tally.losses)
+        follow(peers, lambda: len(victim.tally.losses) > trained, _PATIENCE_S)
+        victim.kill()
+        follow(others, lambda: _count_applied(others) >= scene.rounds, _PATIENCE_S)
+    return peers
+
+
+def _count_applied(peers: Sequence[Peer]) -> int:
+    return min(peer.tally.param_round or 0 for peer in peers)
+
+
+def _write_words(folder: Path, vocabulary: int) -> Path:
+    """Write some of the corpus as a token file, with a token for each word."""
+    words = re.findall(rb"\w+|\S", read_speeches()[:_TEXT_BYTES])
+    ranks = {word: rank for rank, (word, _) in enumerate(Counter(words).most_common())}
+    folder.mkdir()
+    tokens = np.minimum([ranks[word] for word in words], vocabulary - 1)
+    tokens.astype("<u2").tofile(folder / "words.bin")
+    return folder
+
+
+def list_sent_mb(peer: Peer) -> list[float]:
+    """Return what a peer sent in each round, counted between the quiet midpoints of rounds."""
+    recorded = read_events(peer.events_path)
+    counts = [(0, 0)] + [
+        (line.time_ms, line.event.sent_bytes)
+        for line in recorded
+        if isinstance(line.event, Traffic)
+    ]
+    times_ms = [time_ms for time_ms, _ in counts]
+    closed_ms = sorted(peer.tally.closed_ms.values())
+    totals = [counts[bisect_right(times_ms, fmean(ends)) - 1][1] for ends in pairwise(closed_ms)]
+    return [(after - before) / 1e6 for before, after in pairwise(totals)]
+
+
+def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
+    """Report a run's figures, and yield the missed bars."""
+    tally, sent_mb = peers[0].tally, [list_sent_mb(peer) for peer in peers]
+    closed_ms, usage = (
+        sorted(tally.closed_ms.values()),
+        resource.getrusage(resource.RUSAGE_CHILDREN),
+    )
+    accepted = fmean(map(len, tally.accepted.values())) / len(peers)
+    most_mb = max(map(max, filter(None, sent_mb)))
+    figures = {
+        "rounds": (outcome.rounds, ""),
+        "round": ((closed_ms[-1] - closed_ms[0]) / 1000 / (len(closed_ms) - 1), "s"),
+        "accepted": (accepted, ""),
+        "sent_mean": (fmean(map(fmean, filter(None, sent_mb))), "MB/round"),
+        "sent_most": (most_mb, "MB/round"),
+        "loss_first": (outcome.loss_first or 0, "nats"),
+        "loss_last": (outcome.loss_last or 0, "nats"),
+        "dropped": (len(outcome.events["drops"]), ""),
+        "cpu": (usage.ru_utime + usage.ru_stime, "s"),
+    }
+    for figure, (value, unit) in figures.items():
+        report(f"fleet.{figure}", round(value, 3), unit, scene=name, peers=len(peers))
+    yield from outcome.problems
+    if not outcome.roots_equal:
+        yield "the peers' roots differ"
+    if accepted < MIN_ACCEPTED - (name == "paced") / len(peers):
+        yield f"only {accepted:.0%} of the updates were accepted"
+    if name == "paced" and most_mb > MAX_SENT_MB:
+        yield f"a peer sent {most_mb:.1f} MB in a round"
+    if name != "paced" and figures["loss_last"] >= figures["loss_first"]:
+        yield "the loss did not fall"
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench fleet paced --peers 8 --step-s 10")
+@click.argument("name", metavar="SCENE", type=click.Choice(list(SCENES)))
+@click.option("--peers", type=click.IntRange(2, 256), help="Instead of the scene's.")
+@click.option("--rounds", type=click.IntRange(4), help="Instead of the scene's.")
+@click.option("--step-s", type=click.FloatRange(0), default=60.0, show_default=True)
+@click.option("--seed", type=int, default=0, show_default=True)
+@changes_option
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Fail on unequal roots, many lost updates, a loss that does not fall or, if paced, "
+    f"over {MAX_SENT_MB:g} MB from a peer in a round.",
+)
+@click.option("--keep", type=PATH, help="Keep the homes and logs in this directory.")
+def bench(
+    name: str,
+    peers: int | None,
+    rounds: int | None,
+    step_s: float,
+    seed: int,
+    changes: tuple[str, ...],
+    check: bool,
+    keep: Path | None,
+) -> None:
+    stop_on_signals()
+    full, began_s = SCENES[name], time.monotonic()
+    changes = (*_CHANGES, *full.changes, *changes)
+    scene = Scene(full.config, peers or full.peers, rounds or full.rounds, changes)
+    with bench_folder(keep) as folder:
+        is_paced = name == "paced"
+        ran = run_paced(scene, seed, step_s, folder) if is_paced else train(scene, seed, folder)
+        outcome = evaluate_run(ran, (), 1, time.monotonic() - began_s, is_interrupted=False)
+        misses = list(judge(name, ran, outcome))
+    if check and misses:
+        raise LocalError("; ".join(misses), "run it with --keep, and read the peers' logs")
