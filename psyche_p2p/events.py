@@ -250,6 +250,18 @@ class Attested(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class Reduced(Event):
+    """This peer computed the sum of one shard of a round's updates."""
+
+    NAME: ClassVar[str] = "reduced"
+    round: int
+    shard: int
+    updates: int
+    size_bytes: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Applied(Event):
     """This peer has applied `param_round` rounds, and reached these parameter roots.
 

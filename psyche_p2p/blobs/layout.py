@@ -51,6 +51,7 @@ _VALUE_BITS = 32  # maximum per tensor element
 _SIGN_BITS = 3  # maximum per parameter of a sign update, positions included
 _UNSEALED = BlobHash(bytes(32))
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
+STRIPED = (BlobKind.PIECE, BlobKind.SUM)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +71,7 @@ class Origin:
 class Expectation:
     """The properties that the block log and the commitment require of a blob.
 
-    None accepts any value. No field has a default, so that callers must skip a check explicitly.
+    None accepts any value. No field defaults to it, so that callers must skip a check explicitly.
     """
 
     max_bytes: int
@@ -87,6 +88,7 @@ class Expectation:
     tokens: int | None
     payload_hash: BlobHash | None
     vocab_size: int | None
+    shard_count: int | None = 0
 
     @property
     def most_header_bytes(self) -> int:
@@ -248,6 +250,7 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
     comes_from_batch = header.kind in _FROM_A_BATCH
     has_codec, has_targets = header.codec is not None, header.targets_commitment is not None
     has_base, has_begun = bool(header.base_precision), header.param_round > 0 or header.is_fresh
+    is_striped, is_sharded = header.kind in STRIPED, header.shard_count > 0
     # targets have one in their compact form only
     may_have_codec = has_codec and header.kind is BlobKind.TEACHER_TARGETS
     for name, is_there, should_be in (
@@ -257,6 +260,7 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         ("targets_commitment", has_targets, has_targets and header.kind is BlobKind.UPDATE),
         ("base_precision", has_base, has_base and header.kind is BlobKind.UPDATE),
         ("param_round or is_fresh", has_begun, has_begun and header.kind is BlobKind.UPDATE),
+        ("shard_count", is_sharded, is_striped or (is_sharded and header.kind is BlobKind.UPDATE)),
     ):
         if is_there != should_be:
             verb = "needs a" if should_be else "may not have a"
@@ -268,8 +272,10 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         yield f"param_round {header.param_round} is after round {header.round}"
     if header.base_precision not in _BASE_PRECISIONS:
         yield f"base_precision {header.base_precision[:20]!r} is not one of {_BASE_PRECISIONS[1:]}"
-    if not header.tensors:
-        yield "no tensors"
+    if bool(header.tensors) == is_striped:
+        yield "a piece or a sum lists no tensors" if is_striped else "no tensors"
+    if header.shard >= (header.shard_count if is_striped else 1):
+        yield f"shard {header.shard} of {header.shard_count}"
     if header.tier > MAX_TIER:
         yield f"tier {header.tier}, at most {MAX_TIER} is possible"
     for what, names in (

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic
 
 from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, draft_header, seal_blob
 from psyche_p2p.blobs.manifest import BlobError
+from psyche_p2p.blobs.shards import read_index, seal_index
 from psyche_p2p.codec import (
     SignsT_co,
     SignUpdate,
@@ -55,7 +56,7 @@ class StoredSigns:
 def seal_update(
     origin: Origin,
     layout: VectorLayout,
-    signs: SignUpdate,
+    signs: SignUpdate | Sequence[SealedBlob],
     *,
     tokens: int,
     loss: float,
@@ -65,7 +66,7 @@ def seal_update(
     param_round: int = 0,
     is_fresh: bool = False,
 ) -> SealedBlob:
-    """Seal a sign update as a blob; the last four arguments let auditors re-execute it."""
+    """Seal a sign update, or the index of its pieces; the last four arguments are for auditors."""
     header = draft_header(
         BlobKind.UPDATE,
         origin,
@@ -78,6 +79,8 @@ def seal_update(
         is_fresh=is_fresh,
         distrusted=distrusted,
     )
+    if not isinstance(signs, SignUpdate):
+        return seal_index(header, signs)
     return seal_blob(header, list(encode_signs(signs, layout.size).items()))
 
 
@@ -97,14 +100,17 @@ def read_update(view: BlobView) -> Update:
 
 
 def check_update(view: BlobView) -> None:
-    """Raise BlobError if `read_update` would, holding only one segment in memory."""
-    for _ in open_update(view).signs.segments():
+    """Raise BlobError if `read_update` or `read_index` would, holding one segment in memory."""
+    signs = open_update(view).signs
+    for _ in read_index(view) if view.header.shard_count else signs.segments():
         pass
 
 
 def has_signs(header: BlobHeader) -> bool:
-    """Return whether a valid update is non-empty."""
-    return any(section.name == "down" and section.size_bytes > 0 for section in header.sections)
+    """Return whether a valid update is non-empty; an index does not tell, and passes."""
+    return header.shard_count > 0 or any(
+        section.name == "down" and section.size_bytes > 0 for section in header.sections
+    )
 
 
 def list_tensors(shapes: Mapping[str, tuple[int, ...]]) -> tuple[TensorEntry, ...]:

@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from psyche_p2p.blobs.dense import Tensor, check_dense_layout, check_finite, read_dense
 from psyche_p2p.blobs.layout import (
+    STRIPED,
     BlobView,
     Expectation,
     add_to_hash,
@@ -23,6 +24,7 @@ from psyche_p2p.blobs.layout import (
     read_layout,
 )
 from psyche_p2p.blobs.manifest import BlobError, Buffer
+from psyche_p2p.blobs.shards import check_table
 from psyche_p2p.blobs.teacher_targets import check_compact_targets, check_teacher_targets
 from psyche_p2p.blobs.update import check_update
 from psyche_p2p.ids import BlobHash
@@ -110,6 +112,9 @@ def _check_content(view: BlobView, expected: Expectation) -> Iterator[str]:
     if view.header.kind is BlobKind.UPDATE:
         check_update(view)
         return
+    if view.header.kind in STRIPED:
+        check_table(view)
+        return
     batch = view.header.batch
     if batch is not None and view.header.codec is not None:
         yield from check_compact_targets(view, batch.size, expected.vocab_size)
@@ -151,5 +156,6 @@ _COMPARED = (
     "schema_hash",
     "codec",
     "tokens",
+    "shard_count",
     "payload_hash",
 )

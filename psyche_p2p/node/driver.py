@@ -17,12 +17,16 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,
+    CheckSums,
     Effect,
     FetchPastRounds,
+    FetchPiece,
+    FetchSum,
     FetchTargets,
     FetchUpdate,
     ForgetRounds,
     PersistCommitments,
+    ReduceShard,
     Report,
     Send,
     SetTimer,
@@ -53,6 +57,7 @@ from psyche_p2p.node.sync.orders import list_queued
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.node.training.local_model import ModelWorker
+from psyche_p2p.node.training.shards import ShardWorker
 from psyche_p2p.wire import Envelope, Phase
 from psyche_p2p.wire.commands import OwnerCommand
 
@@ -103,6 +108,14 @@ class Driver:
             endpoint,
             directory,
             services.contributions,
+            self._dispatch,
+        )
+        self._shards = ShardWorker(
+            services.run.config,
+            services.served.store,
+            services.contributions,
+            endpoint.client,
+            directory,
             self._dispatch,
         )
         self._puller = BlockPuller(
@@ -177,12 +190,10 @@ class Driver:
                 self._services.outbox.send(envelope)
             case AppendBlock():
                 self._append(effect)
-            case FetchUpdate() | FetchTargets():
-                self._services.contributions.start_check(effect)
-            case FetchPastRounds():
-                self._tree.start("past-rounds", self._services.contributions.fetch_past(effect))
-            case ForgetRounds():
-                self._services.contributions.forget_rounds(effect)
+            case FetchUpdate() | FetchTargets() | FetchPastRounds() | ForgetRounds():
+                self._transfer(effect)
+            case FetchPiece() | ReduceShard() | FetchSum() | CheckSums():
+                self._shards.perform(effect)
             case AskForBlocks(peer):
                 self._puller.pull_from(peer)
             case SetTimer(time_ms):
@@ -193,6 +204,18 @@ class Driver:
                 raise error
             case _:
                 self._model.perform(effect)
+
+    def _transfer(
+        self, effect: FetchUpdate | FetchTargets | FetchPastRounds | ForgetRounds
+    ) -> None:
+        contributions = self._services.contributions
+        match effect:
+            case FetchPastRounds():
+                self._tree.start("past-rounds", contributions.fetch_past(effect))
+            case ForgetRounds():
+                contributions.forget_rounds(effect)
+            case _:
+                contributions.start_check(effect)
 
     def _dispatch(self, message: Input | events.Event) -> None:
         self._dispatcher.dispatch(message)

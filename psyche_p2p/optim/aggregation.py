@@ -217,9 +217,14 @@ class SignAggregator:
                 result = StripeSum(stripe, SignUpdate.of(0 * signs_n), 0 * levels, included)
             yield result
 
-    def apply_sums(self, vector: ArrayLike, sums: Iterable[StripeSum], step_size: float) -> None:
-        """Add the steps of requantized sums to `vector` in place."""
-        moved = np.asarray(vector)
+    def apply_sums(
+        self, vector: ArrayLike, sums: Iterable[StripeSum], step_size: float
+    ) -> tuple[bool, ...]:
+        """Add the steps of requantized sums to `vector` in place.
+
+        Returns, for each update, whether the sums include it on at least half of their parameters.
+        """
+        moved, balance_p = np.asarray(vector), np.zeros(1, np.int64)
         steps = np.ldexp(LEVELS * step_size, -LEVEL_BITS).astype(np.float32)
         for stripe_sum in sums:
             stripe, steps_l = stripe_sum.stripe, steps[stripe_sum.levels]
@@ -227,6 +232,8 @@ class SignAggregator:
                 if len(stripe.largest.shapes[band.name]) < 2:
                     steps_l[band.levels] *= VECTOR_UNIT
             moved[stripe.parts[self._tier]] += stripe.narrow(stripe_sum.expand(steps_l), self._tier)
+            balance_p = balance_p + np.where(stripe_sum.included, 1, -1) * stripe.largest.size
+        return tuple((balance_p >= 0).tolist())
 
     def apply(self, vector: ArrayLike, aggregate: Aggregate, step_size: float) -> None:
         """Add the scaled sums of signs to `vector` in place."""

@@ -290,13 +290,21 @@ class SignMuon:
     @torch.no_grad()
     def apply_sums(
         self, round_index: int, sums: Iterable[StripeSum], learning_rate: float, stretch: int = 1
-    ) -> None:
-        """Apply weight decay and the sums of a sharded round to the masters."""
+    ) -> tuple[bool, ...]:
+        """Like `apply`, for a sharded round with at least one sum."""
         if self._config.weight_decay:
             self._masters.mul_(self._compute_decay(learning_rate))
         step_size = self._compute_step_size(learning_rate, stretch)
-        self._aggregator.apply_sums(self._masters, sums, step_size)
+        included = self._aggregator.apply_sums(self._masters, sums, step_size)
         self.forget_before(round_index + 1)
+        return included
+
+    @torch.no_grad()
+    def undo_sums(self, sums: Iterable[StripeSum], learning_rate: float, stretch: int) -> None:
+        """Revert `apply_sums` on the masters, up to rounding error."""
+        step_size = self._compute_step_size(learning_rate, stretch)
+        self._aggregator.apply_sums(self._masters, sums, -step_size)
+        self._masters.div_(self._compute_decay(learning_rate))
 
     @torch.no_grad()
     def add_share(

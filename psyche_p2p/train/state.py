@@ -57,6 +57,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     split_tokenizer_files,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
+from psyche_p2p.optim.aggregation import SignAggregator
 from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.train.devices.memory import (
     choose_offload,
@@ -119,6 +120,10 @@ class TrainingState:
         return (
             self.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
         )
+
+    @cached_property
+    def aggregator(self) -> SignAggregator:
+        return SignAggregator(self.config.model, self.tier)
 
     @cached_property
     def run_id(self) -> RunId:

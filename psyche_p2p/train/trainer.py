@@ -17,14 +17,12 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.blobs import (
-    BlobStore,
     Origin,
     SealedBlob,
-    open_update,
     read_layout,
     seal_update,
 )
-from psyche_p2p.codec import SignSource, SignUpdate, VectorLayout
+from psyche_p2p.codec import SignSource, SignUpdate, StripeSum, VectorLayout
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
@@ -69,6 +67,7 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Trained,
 )
+from psyche_p2p.train.ipc.rounds import open_contributions, open_sums, store_pieces
 from psyche_p2p.train.lora_base import save_adapters
 from psyche_p2p.train.sampling import generate_sample
 from psyche_p2p.train.speed import measure_speed, wait_for_devices
@@ -188,21 +187,23 @@ class Trainer:
     def seal(
         self, command: Train, signs: SignUpdate, tokens: int, loss: float, param_round: int = 0
     ) -> SealedBlob:
-        """Serialize a sign update as the blob for the command's batch."""
+        """Serialize a sign update for the command's batch; its pieces, if any, are stored."""
         state = self._state
         targets_commitment = bytes.fromhex(command.targets_commitment)
+        origin = Origin(
+            run_id=state.run_id,
+            epoch=EpochIndex(command.epoch),
+            round=RoundIndex(command.round),
+            tier=state.tier,
+            schema_hash=state.schema_hash,
+            batch=BatchInterval(command.batch_start, command.batch_end),
+            producer=state.peer,
+        )
+        pieces = store_pieces(state.store, state.aggregator, origin, signs, command.shard_count)
         return seal_update(
-            Origin(
-                run_id=state.run_id,
-                epoch=EpochIndex(command.epoch),
-                round=RoundIndex(command.round),
-                tier=state.tier,
-                schema_hash=state.schema_hash,
-                batch=BatchInterval(command.batch_start, command.batch_end),
-                producer=state.peer,
-            ),
+            origin,
             VectorLayout.of(parameter_shapes(state.config.model, state.tier)),
-            signs,
+            pieces or signs,
             tokens=tokens,
             loss=loss,
             distrusted=state.optimizer.reputation.peers,
@@ -271,7 +272,7 @@ class Trainer:
             roots=self._roots(),
             seconds=time.monotonic() - began,
             uncounted=tuple(
-                blob for blob, counts in zip(command.blobs, counted, strict=True) if not counts
+                blob for blob, counts in zip(command.blobs, counted, strict=False) if not counts
             ),
         )
 
@@ -396,7 +397,10 @@ class Trainer:
 def apply_round(state: TrainingState, settled: Apply) -> tuple[bool, ...]:
     """Apply a closed round and its rollback to the masters; return which updates were included."""
     reverts = _open_reverts(state, settled)  # a missing blob must leave the weights unchanged
-    included = state.optimizer.apply(settled.round, *_open_round(state.store, settled))
+    if settled.sums:
+        included = state.optimizer.apply_sums(settled.round, *_open_sums(state, settled))
+    else:
+        included = state.optimizer.apply(settled.round, *_open_round(state, settled))
     for revert in reverts:
         revert(sign=-1)
     return included
@@ -406,7 +410,10 @@ def undo_round(state: TrainingState, settled: Apply) -> None:
     """Revert the last applied round on the master weights, up to rounding error."""
     for revert in _open_reverts(state, settled):
         revert(sign=1)
-    state.optimizer.undo(*_open_round(state.store, settled))
+    if settled.sums:
+        state.optimizer.undo_sums(*_open_sums(state, settled))
+    else:
+        state.optimizer.undo(*_open_round(state, settled))
 
 
 def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
@@ -417,17 +424,18 @@ def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
         headers = (read_layout(state.store.read(blob)).header for blob in blobs)
         place = [header.producer for header in headers].index(PeerId(revert.trainer))
         rates = [learning_rate_from_bits(bits) for bits in revert.later_rate_bits]
-        opened = _open_round(state.store, revert.settled)
+        opened = _open_round(state, revert.settled)
         reverts.append(partial(state.optimizer.add_share, place, rates, *opened))
     return reverts
 
 
 def _open_round(
-    store: BlobStore, settled: Apply
+    state: TrainingState, settled: Apply
 ) -> tuple[list[Contribution[SignSource]], float, int, int, int]:
-    """Return the arguments with which the optimizer aggregates a round."""
+    """Return the arguments with which the optimizer aggregates a round; void shards add nothing."""
+    is_whole = settled.shard_count == 1
     return (
-        _open_contributions(store, settled),
+        open_contributions(state.store, state.aggregator, settled) if is_whole else [],
         learning_rate_from_bits(settled.learning_rate_bits),
         settled.stretch,
         settled.fault_bound,
@@ -435,21 +443,6 @@ def _open_round(
     )
 
 
-def _open_contributions(store: BlobStore, settled: Apply) -> list[Contribution[SignSource]]:
-    """Open a round's updates lazily; their signs stay on disk until they are aggregated."""
-    contributions = list[Contribution[SignSource]]()
-    for blob in settled.blobs:
-        update = open_update(read_layout(store.read(BlobHash(bytes.fromhex(blob)))))
-        header = update.header
-        assert header.batch is not None, "witnesses have compared it with the slot's"
-        contributions.append(
-            Contribution(
-                header.tier,
-                update.signs,
-                settled.principal_of(header.producer),
-                header.distrusted,
-                is_trusted=header.producer not in settled.unproven,
-                weight=header.batch.size,
-            )
-        )
-    return contributions
+def _open_sums(state: TrainingState, settled: Apply) -> tuple[Iterator[StripeSum], float, int]:
+    rate = learning_rate_from_bits(settled.learning_rate_bits)
+    return open_sums(state.store, state.aggregator, settled), rate, settled.stretch

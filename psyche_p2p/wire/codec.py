@@ -101,6 +101,7 @@ SPECS: dict[type[Any], Spec] = {
         (blob_pb2.DESCRIPTOR, messages.ChunkManifest, MIB + 64 * KIB),
         (anti_entropy_pb2.DESCRIPTOR, messages.AntiEntropyDigest, GOSSIP_BODY_BYTES),
         (bulk_pb2.DESCRIPTOR, requests.BlobRequest, KIB),
+        (bulk_pb2.DESCRIPTOR, requests.ExcerptRequest, KIB),
         (bulk_pb2.DESCRIPTOR, requests.HaveRequest, 64 * KIB),
         (bulk_pb2.DESCRIPTOR, requests.HaveReply, MIB),
         (bulk_pb2.DESCRIPTOR, requests.ChunkRequest, 4 * KIB),

@@ -88,6 +88,8 @@ class BlobKind(IntEnum):
     TEACHER_TARGETS = 2
     PARAMETERS = 3
     CHECKPOINT_SHARD = 4
+    PIECE = 5
+    SUM = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -519,6 +521,9 @@ class BlobHeader:
     """True if the update's trainer began with an empty error-feedback residual."""
     distrusted: tuple[PeerId, ...] = ()
     """Peers whose updates the trainer finds anti-correlated with its own gradient."""
+    shard_count: int = 0
+    """The round's shards, for a piece, a sum, or an update that only lists its pieces."""
+    shard: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,14 @@ class BlobRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class ExcerptRequest:
+    """A request for a piece's table and the stripe at one place in it."""
+
+    blob_hash: BlobHash
+    place: int
+
+
+@dataclass(frozen=True, slots=True)
 class HaveRequest:
     """A request for the chunks that a peer holds of these blobs."""
 

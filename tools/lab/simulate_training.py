@@ -390,8 +390,7 @@ def _apply_oldest(simulation: Simulation) -> None:
                 master.copy_(first.optimizer.masters[name])
             peer.optimizer.forget_before(index + 1)
         elif sums:
-            peer.optimizer.apply_sums(index, sums, rate)
-            counted = find_mostly_included(sums)
+            counted = peer.optimizer.apply_sums(index, sums, rate)
         else:
             counted = peer.optimizer.apply(index, updates, rate, 1, fault_bound, missing_samples)
         peer.excluded += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
@@ -418,12 +417,6 @@ def _reduce(
     ]
     simulation.sum_bytes += sum(len(stripe_sum.encode()) for stripe_sum in sums)
     return sums
-
-
-def find_mostly_included(sums: list[StripeSum]) -> tuple[bool, ...]:
-    """Return, for each update, whether it entered the sums of more than half of the parameters."""
-    sizes = [stripe_sum.stripe.largest.size for stripe_sum in sums]
-    return tuple(2 * np.dot(sizes, [stripe_sum.included for stripe_sum in sums]) > sum(sizes))
 
 
 def _require_one_model(setting: Setting, peers: list[Peer]) -> None:

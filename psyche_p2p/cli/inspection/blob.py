@@ -69,7 +69,8 @@ def inspect_blob(
 
     Prints the header and sections. For each tensor of an update it also prints the shape, the
     slice, the number of signs, their density, the number of positive signs, and the bits per sign
-    with their ratio to the entropy bound.
+    with their ratio to the entropy bound. In a sharded run an update lists its pieces, and a piece
+    or a sum its stripes.
 
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
     checkpoint; the reasons are listed.
@@ -136,6 +137,8 @@ def _require_update(source: BlobSource) -> Update:
     if view.header.kind is not BlobKind.UPDATE:
         kind = view.header.kind.name.lower()
         raise click.UsageError(f"{source.name} is of kind {kind}, this needs an update")
+    if view.header.shard_count:
+        raise click.UsageError(f"{source.name} only lists its pieces, this needs a whole update")
     return read_update(view)
 
 

@@ -19,7 +19,9 @@ from psyche_p2p.blobs import (
     read_update,
     validate_blob,
 )
+from psyche_p2p.blobs.layout import STRIPED
 from psyche_p2p.blobs.manifest import BlobError, count_chunks
+from psyche_p2p.blobs.shards import read_index, split_stripes
 from psyche_p2p.blobs.summary import (
     Overlap,
     compare_updates,
@@ -147,6 +149,9 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
     yield Sheet("header", ("", ""), fields)
     sections = tuple((each["name"], str(each["size_bytes"])) for each in report["sections"])
     yield Sheet("sections", ("section", ">bytes"), sections)
+    for title in report.keys() & {"pieces", "stripes"}:
+        parts = tuple((part["hash"], str(part["size_bytes"])) for part in report[title])
+        yield Sheet(title, ("hash", ">bytes"), parts)
     if "targets" in report:
         numbers = tuple((name, _show(value)) for name, value in report["targets"].items())
         yield Sheet("targets", ("", ""), numbers)
@@ -213,10 +218,18 @@ def _describe_header(header: BlobHeader) -> Report:
         "distrusted": list(header.distrusted),
         "payload_hash": header.payload_hash.hex(),
         "tensors": len(header.tensors),
+        **({"shard_count": header.shard_count} if header.shard_count else {}),
+        **({"shard": header.shard} if header.kind in STRIPED else {}),
     }
 
 
 def _describe_content(view: BlobView) -> Report:
+    if view.header.kind in STRIPED:
+        parts = [(claimed, len(data)) for claimed, data in split_stripes(view)]
+        return {"stripes": [{"hash": part.hex(), "size_bytes": size} for part, size in parts]}
+    if view.header.shard_count:
+        parts = [(entry.blob_hash, entry.size_bytes) for entry in read_index(view)]
+        return {"pieces": [{"hash": part.hex(), "size_bytes": size} for part, size in parts]}
     if view.header.kind is BlobKind.TEACHER_TARGETS:
         targets = {"targets": asdict(summarise_targets(view))}
         return targets if view.header.codec is not None else {**targets, **_describe_dense(view)}

@@ -7,8 +7,17 @@ import threading
 import weakref
 from collections import OrderedDict
 
-from psyche_p2p.blobs import CHUNK_BYTES, BlobStore, PartialBlob, compute_blob_hash, damaged_blob
+from psyche_p2p.blobs import (
+    CHUNK_BYTES,
+    BlobError,
+    BlobStore,
+    PartialBlob,
+    compute_blob_hash,
+    damaged_blob,
+    read_layout,
+)
 from psyche_p2p.blobs.manifest import chunk_length, is_chunk
+from psyche_p2p.blobs.shards import HEADER_BYTES, make_excerpt
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error
 from psyche_p2p.ids import BlobHash, short_id
@@ -101,6 +110,13 @@ class ChunkReader:
             if len(self._open) > MAX_OPEN_BLOBS:
                 self._open.popitem(last=False)
             return blob
+
+    def read_excerpt(self, blob_hash: BlobHash, place: int) -> bytes:
+        """Return a complete piece's table and one stripe; raise NotHeld if there is none."""
+        try:
+            return make_excerpt(read_layout(self._store.read(blob_hash), HEADER_BYTES), place)
+        except (BlobError, StorageError) as error:
+            raise NotHeld(f"blob {short_id(blob_hash)} has no stripe {place} here") from error
 
     def _open_file(self, blob_hash: BlobHash) -> OpenBlob:
         for evicted in [opened for opened in self._open if not self._is_held(opened)]:

@@ -34,6 +34,7 @@ from psyche_p2p.net.transport.protocol import (
     MAX_DATA_PIECES,
     MAX_DESCRIPTION_PIECES,
     MAX_DOCUMENT_PIECES,
+    MAX_EXCERPT_PIECES,
     MAX_PULLED_BYTES,
     MAX_PULLED_STATEMENTS,
     MEMBER_SERVICE,
@@ -53,6 +54,7 @@ from psyche_p2p.wire.requests import (
     ChunkRequest,
     DataRequest,
     DescribeRequest,
+    ExcerptRequest,
     HaveReply,
     HaveRequest,
     Holding,
@@ -133,6 +135,11 @@ class BulkClient:
                 yield chunk
         if count < len(indices):
             raise _misbehaviour(contact, f"{count} messages where {len(indices)} were asked for")
+
+    async def excerpt(self, contact: Contact, blob_hash: BlobHash, place: int) -> bytes:
+        """Fetch a piece's table and one of its stripes, which the caller must verify."""
+        request = ExcerptRequest(blob_hash, place)
+        return await self._call_in_pieces(contact, "Excerpt", request, MAX_EXCERPT_PIECES)
 
     async def log(self, contact: Contact, first: Height, count: int) -> list[DecidedBlock]:
         """Fetch decided blocks from height `first` on; the caller must verify the chain."""
@@ -220,7 +227,7 @@ class BulkClient:
         await asyncio.gather(*channels, *self._closing)
 
     async def _call_in_pieces(
-        self, contact: Contact, method: str, request: DescribeRequest, limit: int
+        self, contact: Contact, method: str, request: DescribeRequest | ExcerptRequest, limit: int
     ) -> bytes:
         pieces = self._stream(contact, method, encode(request), limit)
         return b"".join([piece async for piece in pieces])

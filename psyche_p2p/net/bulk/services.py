@@ -34,6 +34,7 @@ from psyche_p2p.wire.requests import (
     ChunkRequest,
     DataRequest,
     DescribeRequest,
+    ExcerptRequest,
     HaveReply,
     HaveRequest,
     LogRequest,
@@ -95,7 +96,7 @@ class DataSource(Protocol):
 
 
 class BlobMethods:
-    """Have, Manifest and Fetch, restricted to the blobs that this service exposes."""
+    """Have, Manifest, Fetch and Excerpt, restricted to the blobs that this service exposes."""
 
     def __init__(
         self,
@@ -140,6 +141,12 @@ class BlobMethods:
         except StorageError:
             self._reader.forget(query.blob_hash)
             raise
+
+    async def excerpt(self, call: Call, request: bytes) -> None:
+        query = decode(ExcerptRequest, request)
+        await self._open(query.blob_hash)
+        excerpt = await asyncio.to_thread(self._reader.read_excerpt, query.blob_hash, query.place)
+        await _send_in_pieces(call, excerpt)
 
     async def _read(self, blob_hash: BlobHash, blob: OpenBlob, index: int) -> bytes:
         chunk = self._cache.get((blob_hash, index))
@@ -269,6 +276,7 @@ def member_service(
             "Have": wrapper.unary(blobs.have),
             "Manifest": wrapper.unary(blobs.manifest),
             "Fetch": wrapper.stream(blobs.fetch),
+            "Excerpt": wrapper.stream(blobs.excerpt),
             "Log": wrapper.stream(LogMethods(log).blocks),
             "Describe": wrapper.stream(DescribeMethods(described).describe),
             "Compare": wrapper.unary(anti_entropy.compare),

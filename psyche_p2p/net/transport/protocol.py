@@ -31,6 +31,8 @@ MAX_DOCUMENT_PIECES = 10
 """Pieces of a data manifest or a schema."""
 MAX_DATA_PIECES = 64
 """Pieces of a data manifest, or of the hashes of a 128 GB file."""
+MAX_EXCERPT_PIECES = 4
+"""Pieces of one stripe and the table of a shard's stripes."""
 MAX_OFFERS = 64
 MAX_PULLED_BYTES = 8 * MIB
 """Size limit of one anti-entropy pull; the next pull fetches the rest."""

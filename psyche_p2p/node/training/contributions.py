@@ -7,11 +7,13 @@ the member.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from typing import Protocol
 
 from psyche_p2p.blobs import (
+    MAX_BLOB_BYTES,
     BlobError,
     BlobStore,
     Expectation,
@@ -23,6 +25,7 @@ from psyche_p2p.blobs import (
     read_layout,
     validate_blob,
 )
+from psyche_p2p.blobs.shards import PieceEntry, read_index
 from psyche_p2p.blobs.validate import Flaw
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -30,17 +33,33 @@ from psyche_p2p.errors import Rejected, StorageError, Unavailable
 from psyche_p2p.events import Event, Received
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.identity import verify
-from psyche_p2p.ids import BlobHash, BlockHash, PeerId, RoundIndex, SchemaHash, Tier, short_id
+from psyche_p2p.ids import (
+    BlobHash,
+    BlockHash,
+    EpochIndex,
+    PeerId,
+    RoundIndex,
+    SchemaHash,
+    Tier,
+    short_id,
+)
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.distillation import is_student
-from psyche_p2p.member.effects import FetchPastRounds, FetchTargets, FetchUpdate, ForgetRounds
+from psyche_p2p.member.effects import (
+    FetchPastRounds,
+    FetchPiece,
+    FetchTargets,
+    FetchUpdate,
+    ForgetRounds,
+)
 from psyche_p2p.member.history import list_reverted
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input, PastRoundsFetched
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
-from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
+from psyche_p2p.wire.messages import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound, Slot
 
 _EMPTY_UPDATE = Reason(Flaw.CONTENT, "the update is empty: it has no signs")
 _log = get_logger(__name__)
@@ -89,14 +108,20 @@ class Contributions:
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
-        self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash]] = {}
+        self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
         self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
 
     def start_check(self, request: FetchUpdate | FetchTargets) -> None:
         """Start fetching and validating a committed blob; the result goes to the member."""
         commitment: Commitment = request.signed.message
-        task = asyncio.create_task(self._fetch_and_check(request), name="check-contribution")
-        self._checks[task] = (commitment.round, commitment.blob_hash)
+        self.start(self._fetch_and_check(request), commitment.round, commitment.blob_hash)
+
+    def start(
+        self, work: Coroutine[None, None, None], index: RoundIndex, blob: BlobHash | None = None
+    ) -> None:
+        """Run work on a round until that is forgotten, or for as long as `blob` is wanted."""
+        task = asyncio.create_task(work, name="check-contribution")
+        self._checks[task] = (index, blob)
         task.add_done_callback(self._checks.pop)
 
     def forget_rounds(self, forget: ForgetRounds) -> None:
@@ -120,7 +145,7 @@ class Contributions:
             fetched_s = clock()
             reasons, received = await self._check(request, expected)
             if not reasons and (isinstance(request, FetchUpdate) or request.is_needed):
-                await self._keep_valid(commitment)
+                await self._keep_valid(commitment.blob_hash, commitment.round)
         except (Unavailable, StorageError) as error:
             _log.warning(
                 "contribution unavailable",
@@ -143,18 +168,69 @@ class Contributions:
     ) -> None:
         """Pin and fetch a blob for a round, trying the `likely` holders before other members."""
         if (blob, round_index) not in self._kept:
-            await self._keep_in_thread(blob, round_index)
+            await self.keep_in_thread(blob, round_index)
         await self._fetch(blob, likely)
 
+    async def fetch_valid(
+        self,
+        blob: BlobHash,
+        size_bytes: int | None,
+        round_index: RoundIndex,
+        likely: Iterable[PeerId],
+        check: Callable[[memoryview], None],
+    ) -> None:
+        """Fetch an untrusted blob, and pin it unless `check`, in a thread, raises BlobError."""
+        await self._fetch(blob, likely, size_bytes)
+        data = self._store.read(blob)
+        if size_bytes not in (None, len(data)):  # already stored, or fetched for another claim
+            raise BlobError(str(Reason(Flaw.SIZE, f"{len(data)} bytes, not {size_bytes}")))
+        await asyncio.to_thread(check, data)
+        await self._keep_valid(blob, round_index)
+
+    async def fetch_index(self, request: FetchPiece) -> list[PieceEntry]:
+        """Fetch and validate a sharded update's index, and return its pieces."""
+        blob, index, commitment = request.blob, request.opened.round, request.commitment
+        size_bytes = None if commitment is None else commitment.size_bytes
+        expected = self._expect_update(request, request.epoch, blob.payload_hash, size_bytes)
+        if commitment is not None:
+            _require_possible(commitment, expected)
+
+        def check(data: memoryview) -> None:
+            if reasons := self._check_update(request, data, expected):
+                raise BlobError(str(reasons[0]))
+
+        is_new = (blob.blob_hash, index) not in self._kept
+        await self.fetch_valid(blob.blob_hash, size_bytes, index, request.holders, check)
+        view = read_layout(self._store.read(blob.blob_hash))
+        if is_new:
+            self._dispatch(_describe_received(view.header, request.slot))
+        return read_index(view)
+
+    async def fetch_pieces(
+        self, closed: ClosedRound, blob: AttestedBlob, kept_for: RoundIndex
+    ) -> None:
+        """Fetch all of an update of a closed round: its blob and, if it is sharded, its pieces."""
+        await self.fetch(blob.blob_hash, kept_for, (blob.trainer,))
+        entries = _list_pieces(self._store.read(blob.blob_hash))
+        await asyncio.gather(
+            *(
+                self.fetch(entry.blob_hash, kept_for, (*_shuffle(group.seats), blob.trainer))
+                for entry, group in zip(entries, closed.groups, strict=True)
+            )
+        )
+
     async def fetch_accepted(self, closed: ClosedRound) -> None:
-        """Fetch all updates that applying a closed round takes, those of its rollback too."""
+        """Fetch the updates or sums that applying a closed round takes, and its rollback."""
         rounds = (closed, *(past.closed for past in list_reverted(closed)))
         await asyncio.gather(*(self._fetch_round(needed, closed.round) for needed in rounds))
 
     async def _fetch_round(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
-        await asyncio.gather(
-            *(self.fetch(blob.blob_hash, kept_for, (blob.trainer,)) for blob in closed.accepted)
+        wanted = (
+            [(named.blob_hash, _shuffle(closed.groups[named.shard].seats)) for named in closed.sums]
+            if closed.groups
+            else [(blob.blob_hash, [blob.trainer]) for blob in closed.accepted]
         )
+        await asyncio.gather(*(self.fetch(blob, kept_for, likely) for blob, likely in wanted))
 
     async def fetch_past(self, request: FetchPastRounds) -> None:
         """Fetch past rounds' updates for as long as a round may last, and report the missing."""
@@ -184,7 +260,7 @@ class Contributions:
         async def find_sources() -> list[Contact]:
             members = self._directory.members()
             preferred = [members[peer] for peer in first if peer in members]
-            return preferred + [members[peer] for peer in members if peer not in first]
+            return preferred + [members[peer] for peer in _shuffle(members) if peer not in first]
 
         await self._swarm.fetch(blob, find_sources, size_bytes=size_bytes)
 
@@ -196,23 +272,29 @@ class Contributions:
         Returns the reasons to refuse it, and for a valid update the event that reports it.
         """
         commitment: Commitment = request.signed.message
-        size_bytes = len(self._store.read(commitment.blob_hash))
+        data = self._store.read(commitment.blob_hash)
+        size_bytes = len(data)
         if size_bytes != commitment.size_bytes:  # already stored, or fetched for another commitment
             cause = f"{size_bytes} bytes, its commitment says {commitment.size_bytes}"
             return [Reason(Flaw.SIZE, cause)], None
         if isinstance(request, FetchUpdate):
-            return await asyncio.to_thread(self._check_update, request, expected)
+            reasons = await asyncio.to_thread(self._check_update, request, data, expected)
+            header = None if reasons else read_layout(data).header
+            return reasons, None if header is None else _describe_received(header, request.slot)
         async with self._targets_lock:
-            reasons = await asyncio.to_thread(
-                lambda: validate_blob(self._store.read(commitment.blob_hash), expected)
-            )
-        return reasons, None
+            return await asyncio.to_thread(validate_blob, data, expected), None
 
-    async def _keep_valid(self, commitment: Commitment) -> None:
+    async def _keep_valid(self, blob: BlobHash, round_index: RoundIndex) -> None:
         """Pin a validated blob. Pinning before validation would let commitments fill the store."""
-        if not await self._keep_in_thread(commitment.blob_hash, commitment.round):
-            cause = f"blob {short_id(commitment.blob_hash)} was evicted from the store"
+        if not await self.keep_in_thread(blob, round_index):
+            cause = f"blob {short_id(blob)} was evicted from the store"
             raise Unavailable(cause, "raise the store's budget")
+
+    def keep_own(self, commitment: Commitment) -> None:
+        """Pin a blob that this peer has made, and its pieces."""
+        if self.keep(commitment.blob_hash, commitment.round):
+            for entry in _list_pieces(self._store.read(commitment.blob_hash)):
+                self.keep(entry.blob_hash, commitment.round)
 
     def keep(self, blob: BlobHash, round_index: RoundIndex) -> bool:
         """Pin a blob until its round is forgotten, and return whether it is in the store."""
@@ -220,7 +302,7 @@ class Contributions:
         self._kept.add((blob, round_index))
         return is_here
 
-    async def _keep_in_thread(self, blob: BlobHash, round_index: RoundIndex) -> bool:
+    async def keep_in_thread(self, blob: BlobHash, round_index: RoundIndex) -> bool:
         """Run `keep`'s pin in a thread: the store's lock may be held during an fsync."""
         is_here = await asyncio.to_thread(self._store.pin, blob, round_index)
         self._kept.add((blob, round_index))
@@ -232,23 +314,19 @@ class Contributions:
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
 
     def _check_update(
-        self, request: FetchUpdate, expected: Expectation
-    ) -> tuple[list[Reason], Received | None]:
-        signed, commitment = request.signed, request.signed.message
-        data = self._store.read(commitment.blob_hash)
-        reasons = validate_blob(data, expected)
-        if reasons:
-            return reasons, None
-        header, batch = read_layout(data).header, commitment.batch
+        self, request: FetchUpdate | FetchPiece, data: memoryview, expected: Expectation
+    ) -> list[Reason]:
+        if reasons := validate_blob(data, expected):
+            return reasons
+        header = read_layout(data).header
         if request.opened.learning_rate_bits != 0 and not has_signs(header):
-            return [_EMPTY_UPDATE], None
+            return [_EMPTY_UPDATE]
         fault = self._find_targets_fault(header, request)
-        if fault is not None:
-            return [Reason(Flaw.UNEXPECTED, f"targets: {fault}")], None
-        stats = (header.loss, header.tokens)
-        return [], Received(commitment.round, signed.sender, batch.start, batch.end, *stats)
+        return [] if fault is None else [Reason(Flaw.UNEXPECTED, f"targets: {fault}")]
 
-    def _find_targets_fault(self, header: BlobHeader, request: FetchUpdate) -> str | None:
+    def _find_targets_fault(
+        self, header: BlobHeader, request: FetchUpdate | FetchPiece
+    ) -> str | None:
         """Check a student's reference to its teacher's signed targets; return the fault or None.
 
         Without that reference a student's update could not be audited.
@@ -278,7 +356,8 @@ class Contributions:
     def _expect(self, request: FetchUpdate | FetchTargets) -> Expectation:
         commitment: Commitment = request.signed.message
         if isinstance(request, FetchUpdate):
-            return self._expect_update(commitment, request.opened, request.slot)
+            epoch, size_bytes = commitment.epoch, commitment.size_bytes
+            return self._expect_update(request, epoch, commitment.payload_hash, size_bytes)
         return self._expect_targets(commitment, request.signed.sender)
 
     def _expect_targets(self, commitment: Commitment, teacher: PeerId) -> Expectation:
@@ -298,12 +377,19 @@ class Contributions:
             payload_hash=commitment.payload_hash,
         )
 
-    def _expect_update(self, commitment: Commitment, opened: OpenRound, slot: Slot) -> Expectation:
+    def _expect_update(
+        self,
+        request: FetchUpdate | FetchPiece,
+        epoch: EpochIndex,
+        payload_hash: BlobHash,
+        size_bytes: int | None,
+    ) -> Expectation:
+        opened, slot = request.opened, request.slot
         return Expectation(
-            max_bytes=commitment.size_bytes,
+            max_bytes=MAX_BLOB_BYTES if size_bytes is None else size_bytes,
             kind=BlobKind.UPDATE,
             run_id=self._run_id,
-            epoch=commitment.epoch,
+            epoch=epoch,
             round=opened.round,
             batch=slot.batch,
             producer=slot.trainer,
@@ -312,14 +398,31 @@ class Contributions:
             codec=None,
             tensors=self._tensors(slot.tier),
             tokens=slot.batch.size * self._config.data.sequence_length,
-            payload_hash=commitment.payload_hash,
+            payload_hash=payload_hash,
             vocab_size=None,
+            shard_count=len(opened.groups),
         )
 
     def _tensors(self, tier: Tier) -> tuple[TensorEntry, ...]:
         if tier not in self._entries:
             self._entries[tier] = list_tensors(parameter_shapes(self._config.model, tier))
         return self._entries[tier]
+
+
+def _describe_received(header: BlobHeader, slot: Slot) -> Received:
+    batch = slot.batch
+    return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, header.tokens)
+
+
+def _list_pieces(data: memoryview) -> list[PieceEntry]:
+    view = read_layout(data)
+    return read_index(view) if view.header.shard_count else []
+
+
+def _shuffle(peers: Iterable[PeerId]) -> list[PeerId]:
+    """Return peers in a random order, so that the first few do not serve all others."""
+    listed = list(peers)
+    return random.sample(listed, len(listed))
 
 
 def _require_possible(commitment: Commitment, expected: Expectation) -> None:

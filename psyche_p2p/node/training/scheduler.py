@@ -208,6 +208,7 @@ class TrainerScheduler:
             if train.targets_commitment is None
             else encode(train.targets_commitment).hex(),
             stretch=opened.stretch,
+            shard_count=opened.shard_count,
             is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
@@ -305,7 +306,7 @@ class TrainerScheduler:
             payload_hash=BlobHash(bytes.fromhex(made.payload)),
             tokens_per_s=tokens_per_s,
         )
-        self._contributions.keep(commitment.blob_hash, commitment.round)
+        self._contributions.keep_own(commitment)
         return commitment
 
     async def _queue_audit(self, request: RepeatWork) -> None:

@@ -397,4 +397,6 @@ def _describe_round(closed: ClosedRound) -> Apply:
         closed.unproven,
         tuple((pair.delegate, pair.principal) for pair in closed.delegations),
         closed.missing_samples,
+        shard_count=closed.shard_count,
+        sums=tuple(named.blob_hash.hex() for named in closed.sums),
     )

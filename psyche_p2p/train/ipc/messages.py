@@ -86,6 +86,8 @@ class Train:
     """The round's multiplier of samples and local steps."""
     is_fresh: bool = False
     """Reset the optimizer state first, because the log omits some of this trainer's work."""
+    shard_count: int = 1
+    """With more than one, the update is stored as an index and so many pieces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +133,9 @@ class Apply:
     """The samples of trusted slots without an accepted update, which stay in the total weight."""
     reverts: tuple[Revert, ...] = ()
     """Past updates to subtract afterwards, in this order; their rounds are in the store too."""
+    shard_count: int = 1
+    sums: tuple[str, ...] = ()
+    """With several shards, these blobs are applied, and `blobs` need not be in the store."""
 
     def principal_of(self, trainer: PeerId | None) -> PeerId | None:
         """Return the name under which a trainer is reported, so a new delegate clears no record."""

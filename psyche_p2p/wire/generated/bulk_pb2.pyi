@@ -27,6 +27,14 @@ class BlobRequest(_message.Message):
     blob_hash: bytes
     def __init__(self, blob_hash: _Optional[bytes] = ...) -> None: ...
 
+class ExcerptRequest(_message.Message):
+    __slots__ = ("blob_hash", "place")
+    BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    blob_hash: bytes
+    place: int
+    def __init__(self, blob_hash: _Optional[bytes] = ..., place: _Optional[int] = ...) -> None: ...
+
 class HaveRequest(_message.Message):
     __slots__ = ("blob_hashes",)
     BLOB_HASHES_FIELD_NUMBER: _ClassVar[int]

@@ -23,8 +23,10 @@ from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BatchInterval, EpochIndex, PeerId, RoundIndex, SchemaHash, Tier
+from psyche_p2p.optim.aggregation import SignAggregator
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import MessagePipe
+from psyche_p2p.train.ipc.rounds import store_pieces
 from psyche_p2p.wire import BlobKind
 
 _FLIPPED_SIGNS = 16
@@ -40,6 +42,7 @@ class StandIn:
         self._step_s = step_s
         self._config = decode_run_config(setup.config.encode(), "the run's configuration")
         self._run_id = run_id(self._config)
+        self._aggregator = SignAggregator(self._config.model, Tier(setup.tier))
         tokens_per_s = self._config.data.sequence_length / max(sample_s, _SHORTEST_SAMPLE_S)
         self._speed = messages.Measured(tokens_per_s, step_s)
         recorded = json.loads((folder / f"tier{setup.tier}.json").read_text())
@@ -79,10 +82,13 @@ class StandIn:
         seconds = batch.size * self._sample_s + steps * self._step_s
         time.sleep(seconds)
         tokens = batch.size * self._config.data.sequence_length
+        origin = replace(self._origin(command.epoch, command.round), batch=batch)
+        signs = self._flip_signs(command.round)
         sealed = seal_update(
-            replace(self._origin(command.epoch, command.round), batch=batch),
+            origin,
             self._update.layout,
-            self._flip_signs(command.round),
+            store_pieces(self._store, self._aggregator, origin, signs, command.shard_count)
+            or signs,
             tokens=tokens,
             loss=self._loss,
         )
@@ -99,7 +105,7 @@ class StandIn:
         )
 
     def _apply(self, command: messages.Apply) -> messages.Applied:
-        blobs = [bytes.fromhex(blob) for blob in command.blobs]
+        blobs = [bytes.fromhex(blob) for blob in (*command.blobs, *command.sums)]
         self._roots = [hash_parts("stand-in root", root, *blobs) for root in self._roots]
         return messages.Applied(command.round, tuple(root.hex() for root in self._roots), 0.0)
 

@@ -1,0 +1,86 @@
+"""A round's blobs as the aggregator's inputs. Imports no torch, so that the node can reduce."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from itertools import chain
+
+from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, Update, open_update, read_layout
+from psyche_p2p.blobs.shards import (
+    Shard,
+    StripedSigns,
+    pair_stripes,
+    read_index,
+    read_sum,
+    seal_piece,
+)
+from psyche_p2p.codec import SignSource, SignUpdate, StripeSum
+from psyche_p2p.ids import BlobHash
+from psyche_p2p.optim.aggregation import Contribution, SignAggregator
+from psyche_p2p.train.ipc.messages import Apply
+from psyche_p2p.wire import BlobHeader
+
+
+def list_shards(aggregator: SignAggregator, count: int) -> list[Shard]:
+    """Return the shards of a round that has so many."""
+    return [Shard(index, count, part) for index, part in enumerate(aggregator.list_shards(count))]
+
+
+def store_pieces(
+    store: BlobStore, aggregator: SignAggregator, origin: Origin, signs: SignUpdate, count: int
+) -> list[SealedBlob]:
+    """Cut an update into pieces for `count` shards and store them; one shard needs none."""
+    shards = list_shards(aggregator, count) if count > 1 else []
+    pieces = [seal_piece(origin, shard, signs) for shard in shards]
+    for piece in pieces:
+        store.add(piece)
+    return pieces
+
+
+def open_signs(
+    store: BlobStore, aggregator: SignAggregator, blob: str, shards: Collection[int] | None = None
+) -> Update[SignSource]:
+    """Open a valid update lazily; of a sharded one, only the pieces of `shards` if it is given."""
+    view = read_layout(store.read(BlobHash(bytes.fromhex(blob))))
+    update, header = open_update(view), view.header
+    if not header.shard_count:
+        return update
+    pieces = zip(list_shards(aggregator, header.shard_count), read_index(view), strict=True)
+    stripes = [
+        pair
+        for shard, entry in pieces
+        if shards is None or shard.index in shards
+        for pair in pair_stripes(read_layout(store.read(entry.blob_hash)), shard)
+    ]
+    return Update(header, update.layout, StripedSigns(header.tier, stripes))
+
+
+def open_contributions(
+    store: BlobStore,
+    aggregator: SignAggregator,
+    settled: Apply,
+    shards: Collection[int] | None = None,
+) -> list[Contribution[SignSource]]:
+    """Open a round's updates with `open_signs`; signs stay on disk until they are aggregated."""
+    updates = (open_signs(store, aggregator, blob, shards) for blob in settled.blobs)
+    return [_describe(update.header, update.signs, settled) for update in updates]
+
+
+def open_sums(store: BlobStore, aggregator: SignAggregator, settled: Apply) -> Iterator[StripeSum]:
+    """Open all sums of a sharded round now, and decode them as they are iterated."""
+    shards = list_shards(aggregator, settled.shard_count)
+    views = [read_layout(store.read(BlobHash(bytes.fromhex(blob)))) for blob in settled.sums]
+    updates = len(settled.blobs)
+    return chain.from_iterable(read_sum(view, shards[view.header.shard], updates) for view in views)
+
+
+def _describe(header: BlobHeader, signs: SignSource, settled: Apply) -> Contribution[SignSource]:
+    assert header.batch is not None, "witnesses have compared it with the slot's"
+    return Contribution(
+        header.tier,
+        signs,
+        settled.principal_of(header.producer),
+        header.distrusted,
+        is_trusted=header.producer not in settled.unproven,
+        weight=header.batch.size,
+    )
