@@ -42,6 +42,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/round.md
+      - concepts/sharding.md
       - concepts/shares.md
       - concepts/optimizer.md
       - concepts/tiers.md

@@ -20,6 +20,7 @@ from psyche_p2p.coordinator.state.budget import (
     deal_samples,
 )
 from psyche_p2p.coordinator.state.committee import rank, select_committee
+from psyche_p2p.coordinator.state.groups import draw_groups
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
@@ -108,6 +109,7 @@ def _open_round(state: State, stretch: int) -> State:
         fault_bound=compute_fault_bound(state, slots),
         planned_ms=min(plan.planned_ms, state.rules.max_round_ms),
         samples=plan.samples,
+        groups=draw_groups(state, seed),
     )
     return replace(
         with_members(state, {guest.peer: guest for guest in guests}),

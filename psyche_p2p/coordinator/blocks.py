@@ -25,6 +25,7 @@ AnyCommand: TypeAlias = (
     | wire.OpenEpoch
     | wire.BeginTraining
     | wire.CloseRound
+    | wire.SettleRound
     | wire.Exclude
     | wire.CloseEpoch
     | wire.ConfirmRollback
@@ -43,6 +44,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.OPEN_EPOCH: wire.OpenEpoch,
     CommandKind.BEGIN_TRAINING: wire.BeginTraining,
     CommandKind.CLOSE_ROUND: wire.CloseRound,
+    CommandKind.SETTLE_ROUND: wire.SettleRound,
     CommandKind.EXCLUDE: wire.Exclude,
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
     CommandKind.CONFIRM_ROLLBACK: wire.ConfirmRollback,

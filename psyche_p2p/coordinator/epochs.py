@@ -201,6 +201,7 @@ def _make_late(state: State, applicant: Applicant) -> Member:
         tokens_per_s=0,
         max_permille=None if before is None else before.max_permille,
         largest_batch=0 if before is None else before.largest_batch,
+        strikes=0 if before is None else before.strikes,
         has_voting_rights=before is not None and before.has_voting_rights,
     )
 

@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rollbacks import is_next_step, make_confirmations
 from psyche_p2p.coordinator.rounds import MAX_CLOSED_ROUNDS, list_expected
+from psyche_p2p.coordinator.shards.statements import ShardStatement, ShardStatements
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
@@ -95,6 +96,7 @@ class Statements:
     refusals: tuple[Signed, ...] = ()
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
+    sum_attestations: tuple[Signed, ...] = ()
 
 
 class RefusedJoins:
@@ -158,6 +160,8 @@ class Mempool:
         self.witness_counts: dict[RoundIndex, int] = {}
         self._holder_counts: dict[RoundIndex, Counter[HeldBlob]] = {}
         """The number of witnesses that attest each contribution, by round."""
+        self.sharded: dict[RoundIndex, ShardStatements] = {}
+        """The statements about pieces and sums, of each open round that has groups."""
         self.forget_before(state)
 
     @property
@@ -195,11 +199,17 @@ class Mempool:
             ),
             verdicts=tuple(self._verdicts.values()),
             evidence=tuple(self._evidence.values()),
+            sum_attestations=tuple(
+                signed for said in self.sharded.values() for signed in said.attestations.values()
+            ),
         )
 
     def take(self, envelope: Envelope) -> bool:
         """Validate and store a statement. Return True if it was accepted and is new."""
         message: Any = envelope.message
+        if isinstance(message, ShardStatement):
+            said = self.sharded.get(message.round) if message.epoch == self._state.epoch else None
+            return said is not None and said.take(envelope)
         match message:
             case Commitment():
                 return self._take_commitment(envelope, message)
@@ -288,6 +298,11 @@ class Mempool:
             opened.round: frozenset(opened.committee) for opened in state.open_rounds
         }
         self._banned = _find_banned(state)
+        self.sharded = {
+            opened.round: self.sharded.get(opened.round) or ShardStatements(opened)
+            for opened in state.open_rounds
+            if opened.groups
+        }
         oldest = max(self.time_ms, state.time_ms) - JOIN_LIFE_MS
         self._joins = {
             k: v

@@ -34,6 +34,7 @@ from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
     require_closable,
 )
+from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.committee import get_present, rank
 from psyche_p2p.coordinator.state.replicated import State, state_root
 from psyche_p2p.coordinator.state.rules import (
@@ -167,6 +168,8 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
             command = wire.OpenEpoch(state.epoch)
         case Phase.WARMUP:
             command = _begin_training(state, statements)
+        case Phase.TRAIN if state.sealed is not None:
+            command = make_settle_round(state, statements.sum_attestations)
         case Phase.TRAIN if state.head_round is not None:
             return _close_round(state, state.head_round, statements)
         case Phase.COOLDOWN:
@@ -232,13 +235,13 @@ def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
 def _with_late_entrants(
     state: State, main: AnyCommand, statements: Statements
 ) -> tuple[AnyCommand, ...]:
-    """Return the phase command and, with a CloseRound, an Enter for ready mid-epoch joiners.
+    """Return the phase command and, at a round's end, an Enter for ready mid-epoch joiners.
 
     Enter goes first, so that the round that then opens has work for them. It goes second if it
     would invalidate the CloseRound, as when a returning voter raises the quorum.
     """
     is_ready = ready_statement(state)  # which a round's end does not change
-    if not isinstance(main, wire.CloseRound) or all(
+    if not isinstance(main, (wire.CloseRound, wire.SettleRound)) or all(
         signed.message != is_ready for signed in statements.warm
     ):
         return (main,)

@@ -20,7 +20,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.wire.commands import ConfirmRollback, PeerSignature
 from psyche_p2p.wire.messages import Phase, RollbackStep
-from psyche_p2p.wire.records import Account, Rollback
+from psyche_p2p.wire.records import Account, ClosedRound, Rollback
 
 STEP_ROUNDS = 8
 """Past rounds taken back with one round. Each is aggregated again, which all trainers wait for."""
@@ -59,7 +59,8 @@ def order_rollback(state: State, peers: Iterable[PeerId]) -> State:
     for account in filter(None, map(state.find_account, peers)):
         spans = [(account.unaudited_round, account.worked_round)]
         if account.peer in busy and not account.is_banned:
-            spans.append((max(account.unaudited_round, state.closed_count), window_end))
+            done = max(account.unaudited_round, account.worked_round, state.closed_count)
+            spans.append((done, window_end))
         for first, end in spans:
             if first < end:
                 rollback = Rollback(account.peer, first, end, max(end, state.closed_count))
@@ -147,15 +148,20 @@ def apply_confirm_rollback(state: State, command: ConfirmRollback, verify: Verif
     return replace(state, rollbacks=queue, rollback_steps=(step,))
 
 
+def note_work(state: State, closed: ClosedRound) -> State:
+    """Make the trainers of a round's accepted updates liable for them."""
+    accounts = filter(None, (state.find_account(blob.trainer) for blob in closed.accepted))
+    worked = {account.peer: _with_work(account, closed.round) for account in accounts}
+    return replace(state, accounts=state.accounts.updated(worked))
+
+
 def settle_rollbacks(state: State) -> State:
-    """Record the round just closed: its trainers' new work, its step, and what is given up.
+    """Record the step of the round just closed, and what is given up.
 
     A rollback is given up once its rest is out of reach, or after `rollback_rounds` rounds. That
     bounds the updates that peers keep, and the rounds by which a run is prolonged.
     """
     *earlier, closed = state.closed_rounds
-    accounts = filter(None, (state.find_account(blob.trainer) for blob in closed.accepted))
-    worked = {account.peer: _with_work(account, closed.round) for account in accounts}
     steps, queue = list(state.rollback_steps), []
     for rollback in state.rollbacks:
         is_expired = state.closed_count >= rollback.ordered_round + state.rules.rollback_rounds
@@ -165,7 +171,6 @@ def settle_rollbacks(state: State) -> State:
             queue.append(rollback)
     return replace(
         state,
-        accounts=state.accounts.updated(worked),
         closed_rounds=(*earlier, replace(closed, rollback_steps=tuple(steps))),
         rollbacks=tuple(queue),
         rollback_steps=(),

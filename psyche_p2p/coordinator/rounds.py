@@ -6,6 +6,8 @@ both count as delivered, or a free rider could get the author dropped. An update
 missing from the log is excluded too, because it could not be audited.
 
 Only trusted trainers decide when a round may close. Work on probation is kept only for its audit.
+
+A round with groups is only sealed here, and closes once its sums are settled (`shards/`).
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from psyche_p2p.coordinator.membership import (
     with_members,
 )
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
-from psyche_p2p.coordinator.rollbacks import settle_rollbacks
+from psyche_p2p.coordinator.rollbacks import note_work, settle_rollbacks
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
 from psyche_p2p.coordinator.state.committee import get_present
@@ -56,6 +58,7 @@ from psyche_p2p.wire.records import (
     Member,
     MemberStatus,
     OpenRound,
+    SealedRound,
     Slot,
     Trust,
 )
@@ -65,6 +68,7 @@ MAX_CLOSED_ROUNDS = 4
 MAX_UNSETTLED_ROUNDS = 64
 """Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
+_MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
 
 
 def apply_close_round(state: State, command: CloseRound, verify: Verify) -> State:
@@ -72,9 +76,18 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
     opened, result = require_closable(state, command, verify)
     credited = _credit(state, opened, result)
     present = _drop_missing(_note_presence(credited, opened, result))
-    closed = settle_rollbacks(_settle(present, opened, result))
-    settled = draw_audits(_eject_equivocators(closed, result))
-    continued = _continue(settled, choose_stretch(state, result.transfer_percent))
+    sealed = _seal(state, opened, result)
+    agreed = note_work(_agree_roots(present, result), sealed.closed)
+    if opened.groups and result.accepted:
+        return _eject_equivocators(replace(agreed, sealed=sealed), result.equivocators)
+    return close_sealed(agreed, sealed, result.equivocators)
+
+
+def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerId] = ()) -> State:
+    """Close the head round, whose step is now fixed, and open the next."""
+    closed = settle_rollbacks(_settle(state, sealed))
+    settled = draw_audits(_eject_equivocators(closed, equivocators))
+    continued = _continue(settled, choose_stretch(state, sealed.transfer_percent or None))
     return draw_trials(continued)
 
 
@@ -97,6 +110,8 @@ def _require_head(state: State, command: CloseRound) -> OpenRound:
     if head is None or head.round != command.round:
         expected = head.round if head else "none"
         raise Rejected(f"round {command.round} cannot be closed, {expected} is next")
+    if state.sealed is not None:
+        raise Rejected(f"round {command.round} is sealed, and waits for its sums")
     return head
 
 
@@ -159,6 +174,8 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
 
 def due_times_ms(state: State) -> tuple[int, ...]:
     """Return the times at which the head round may become closable by timeout."""
+    if state.sealed is not None:
+        return (state.sealed.deadline_ms,)
     waits = sorted({grace_ms(state), state.rules.max_round_ms})
     return tuple(state.head_since_ms + wait for wait in waits)
 
@@ -556,28 +573,43 @@ def _drop_missing(state: State) -> State:
     return with_members(state, gone)
 
 
-def _eject_equivocators(state: State, result: RoundResult) -> State:
+def _eject_equivocators(state: State, equivocators: Iterable[PeerId]) -> State:
     """Eject the equivocators that are not banned already, except the last voter."""
-    for peer in result.equivocators:
+    for peer in equivocators:
         account = state.find_account(peer)
         if account is not None and not account.is_banned and not is_last_voter(state, peer):
             state = eject(state, peer)
     return state
 
 
-def _settle(state: State, opened: OpenRound, result: RoundResult) -> State:
-    """Close the head round, and update the agreed roots and the usual round duration."""
-    closed = (*state.closed_rounds, _closed_round(state, opened, result))
-    param_round, param_roots = state.param_round, state.param_roots
-    if result.param_roots is not None and result.param_roots[0] > param_round:
-        param_round, param_roots = result.param_roots
+def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
+    most_ms = state.rules.max_round_ms
+    patience_ms = min(max(_MIN_PATIENCE_MS, grace_ms(state, result.pace_ms)), most_ms // 2)
+    return SealedRound(
+        _closed_round(state, opened, result),
+        result.pace_ms or 0,
+        result.transfer_percent or 0,
+        patience_ms,
+        state.time_ms + patience_ms + most_ms,
+    )
+
+
+def _agree_roots(state: State, result: RoundResult) -> State:
+    if result.param_roots is None or result.param_roots[0] <= state.param_round:
+        return state
+    return replace(state, param_round=result.param_roots[0], param_roots=result.param_roots[1])
+
+
+def _settle(state: State, sealed: SealedRound) -> State:
+    """Move the head round to the closed ones, and update the usual round duration."""
+    opened, batches = state.open_rounds[0], {(b.batch, b.trainer) for b in sealed.closed.accepted}
+    accepted = {i for i, slot in enumerate(opened.slots) if (slot.batch, slot.trainer) in batches}
     return replace(
-        settle_samples(state, opened, result.accepted),
+        settle_samples(state, opened, accepted),
         open_rounds=state.open_rounds[1:],
-        closed_rounds=closed[-MAX_CLOSED_ROUNDS:],
-        param_round=param_round,
-        param_roots=param_roots,
-        usual_round_ms=_estimate_round_ms(state, result),
+        closed_rounds=(*state.closed_rounds, sealed.closed)[-MAX_CLOSED_ROUNDS:],
+        sealed=None,
+        usual_round_ms=_estimate_round_ms(state, sealed.pace_ms),
         head_since_ms=state.time_ms,
     )
 
@@ -608,10 +640,11 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
             for index, slot in enumerate(opened.slots)
             if slot.trust in (Trust.TRUSTED, Trust.DELEGATED) and index not in result.accepted
         ),
+        groups=opened.groups,
     )
 
 
-def _estimate_round_ms(state: State, result: RoundResult) -> int:
+def _estimate_round_ms(state: State, pace_ms: int) -> int:
     """Update the estimate of a round's usual duration, ignoring its slowest trainers.
 
     Otherwise one deliberate straggler could make each round longer than the last. Nor does the
@@ -625,13 +658,13 @@ def _estimate_round_ms(state: State, result: RoundResult) -> int:
     estimate by at most a quarter.
     """
     usual, is_first = state.usual_round_ms, state.head_since_ms == state.epoch_since_ms
-    estimate = _update_estimate(usual, max(1, state.time_ms - state.head_since_ms), result)
+    estimate = _update_estimate(usual, max(1, state.time_ms - state.head_since_ms), pace_ms)
     return min(estimate, 5 * usual // 4) if usual and is_first else estimate
 
 
-def _update_estimate(usual: int, took_ms: int, result: RoundResult) -> int:
-    if result.pace_ms is not None:
-        pace_ms = min(result.pace_ms, max(usual, took_ms))
+def _update_estimate(usual: int, took_ms: int, pace_ms: int) -> int:
+    if pace_ms:
+        pace_ms = min(pace_ms, max(usual, took_ms))
         return (3 * usual + pace_ms) // 4 if usual else pace_ms
     return 5 * took_ms // 8 if usual and took_ms >= _GRACE * usual else usual
 

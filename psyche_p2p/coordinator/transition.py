@@ -32,6 +32,7 @@ from psyche_p2p.coordinator.misconduct import (
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.rollbacks import apply_confirm_rollback
 from psyche_p2p.coordinator.rounds import apply_close_round
+from psyche_p2p.coordinator.shards.settlement import apply_settle_round
 from psyche_p2p.coordinator.state.committee import proposer_at, proposer_order
 from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
 from psyche_p2p.coordinator.state.signed import Verify
@@ -44,7 +45,13 @@ from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.messages import Block
 
 MAX_COMMANDS = 256
-_PHASE_COMMANDS = (wire.OpenEpoch, wire.BeginTraining, wire.CloseRound, wire.CloseEpoch)
+_PHASE_COMMANDS = (
+    wire.OpenEpoch,
+    wire.BeginTraining,
+    wire.CloseRound,
+    wire.SettleRound,
+    wire.CloseEpoch,
+)
 """At most one of these per block, so that the result of each is visible in some state."""
 
 _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
@@ -54,6 +61,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.OpenEpoch: apply_open_epoch,
     wire.BeginTraining: apply_begin_training,
     wire.CloseRound: apply_close_round,
+    wire.SettleRound: apply_settle_round,
     wire.Exclude: apply_exclude,
     wire.CloseEpoch: apply_close_epoch,
     wire.ConfirmRollback: apply_confirm_rollback,

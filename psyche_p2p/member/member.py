@@ -56,7 +56,11 @@ from psyche_p2p.member.inputs import (
     ParametersChanged,
     ParametersRecounted,
     PastRoundsFetched,
+    PieceFetched,
+    ShardReduced,
     Speed,
+    SumFetched,
+    SumsChecked,
     TargetsMade,
     TimerFired,
     UpdatesExcluded,
@@ -67,9 +71,10 @@ from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.rollbacks import RollbackDuties
 from psyche_p2p.member.rounds import Rounds, compute_retry_ms
+from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
-from psyche_p2p.wire.messages import Exclusion
+from psyche_p2p.wire.messages import Exclusion, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
@@ -149,6 +154,7 @@ class Member:
             self.mempool,
             actions,
         )
+        self._shards = Shards(self._me, keys.sign, self.mempool, actions)
         self._audits = AuditDuties(self._me, self.mempool, actions)
         self._rollbacks = RollbackDuties(self._me, history, actions)
         self._membership = Membership(self._me, join, config.clock_offset_ms, self._own, actions)
@@ -224,12 +230,15 @@ class Member:
                 self._follow(self._voting.on_time())
             case BlobHeld() | BlobRefused() | BlobMissing() | PastRoundsFetched():
                 self._on_blob(event)
+            case PieceFetched() | ShardReduced() | SumFetched() | SumsChecked():
+                self._shards.on_result(event)
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
             case HeightReported(peer, height):
                 self._follow(self._voting.on_height(peer, height))
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
+                self._shards.on_commitments(commitment.round)
             case WorkRepeated(verdict):
                 self._audits.on_verdict(verdict)
             case ParametersChanged() | ParametersRecounted() | UpdatesExcluded() | Speed():
@@ -253,7 +262,9 @@ class Member:
             return True
         if not self.mempool.take(envelope):
             return isinstance(envelope.message, Join)  # its refusal may have to be reported
-        self._voting.poll_soon()
+        self._shards.on_statement(envelope)
+        if not isinstance(envelope.message, Receipt):  # no block depends on one
+            self._voting.poll_soon()
         if isinstance(envelope.message, Commitment):
             self._rounds.on_commitment(as_signed(envelope))
         elif isinstance(envelope.message, Verdict):
@@ -289,6 +300,8 @@ class Member:
         self._membership.on_state(self.state)
 
     def _finish(self) -> list[Effect]:
+        for held in self._shards.take_complete():
+            self._rounds.on_held(held)
         for refused in self.mempool.refused_joins.take():
             self._actions.do(Report(refused))
         if self._actions.has_published:
@@ -347,6 +360,7 @@ class Member:
     def _update_duties(self) -> None:
         state = self.state
         self._rounds.on_state(state)
+        self._shards.on_state(state)
         self._rollbacks.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)
@@ -367,7 +381,7 @@ class Member:
         if progress != self._progress:
             return
         rounds, membership = self._rounds.list_repeats(), self._membership.list_repeats(self.state)
-        for envelope in (*rounds, *membership):
+        for envelope in (*rounds, *self._shards.list_repeats(), *membership):
             self._actions.do(Send(envelope, is_repeat=True))
         self._update_duties()
         self._voting.poll_soon()

@@ -63,6 +63,8 @@ class _Round:
     published: dict[object, Envelope] = field(default_factory=dict)
     held_ms: int = 0
     """The time at which the last update arrived."""
+    sealed_ms: int | None = None
+    """The time at which the log fixed its updates, if it then waits for sums."""
     needed_ms: list[int] = field(default_factory=list)
     """The time each update took, from the moment that its trainer could begin."""
     slowest: dict[bool, tuple[int, Slot]] = field(default_factory=dict)
@@ -152,7 +154,7 @@ class _TransferTimeEstimator:
         known = sorted(self._percents)
         return known[len(known) // 2] if known else 0
 
-    def on_closed(self, tracked: _Round) -> None:
+    def on_closed(self, tracked: _Round, now_ms: int) -> None:
         """Record a closed round, unless fewer updates arrived than could be awaited."""
         awaited = count_awaited(tracked.opened)
         if not 0 < awaited <= len(tracked.transfer_and_train_s):
@@ -160,6 +162,8 @@ class _TransferTimeEstimator:
         fetched_s, trained_s = (
             sorted(times)[awaited - 1] for times in zip(*tracked.transfer_and_train_s, strict=True)
         )
+        if tracked.sealed_ms is not None:  # the sums travel after the pieces
+            fetched_s += max(0.0, (now_ms - tracked.sealed_ms) / 1000 - LATENCY_ALLOWANCE_S)
         trained_s = max(trained_s, tracked.opened.planned_ms / 1000)  # with the optimizer steps
         batches = tracked.opened.stretch * max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
         self._percents.append(min(max(1, round(100 * batches)), MAX_TRANSFER_PERCENT))
@@ -210,11 +214,12 @@ class Rounds:
             closed = self._rounds.get(self._closed_count)
             self._pace.on_closed(closed, self._actions.now_ms)
             if closed is not None:
-                self._transfer.on_closed(closed)
+                self._transfer.on_closed(closed, self._actions.now_ms)
             self._forget_before(state)
         self._closed_count = state.closed_count
         if self._has_lost_commitments:
             self._has_lost_commitments, self._forgotten_before = False, state.next_round
+        self._note_sealed()
         had_count, self._root_count = self._root_count, state.root_count_of(self._me)
         for tracked in self._rounds.values():
             tracked.awaited = None
@@ -224,11 +229,19 @@ class Rounds:
         for opened in state.open_rounds:
             if opened.round not in self._rounds:
                 self._rounds[opened.round] = _Round(opened, self._actions.now_ms)
+                self._note_sealed()
                 self._begin(self._rounds[opened.round])
+
+    def _note_sealed(self) -> None:
+        """End the work and the statements on a round whose updates the log has fixed."""
+        sealed = self._state.sealed
+        tracked = None if sealed is None else self._rounds.get(sealed.closed.round)
+        if tracked is not None and tracked.sealed_ms is None:
+            tracked.sealed_ms, tracked.published = self._actions.now_ms, {}
 
     def is_open(self, index: RoundIndex) -> bool:
         """Return True if this round still accepts work."""
-        return index in self._rounds
+        return index in self._rounds and self._rounds[index].sealed_ms is None
 
     def list_repeats(self) -> list[Envelope]:
         """Return this peer's statements about the open rounds, for retransmission."""
@@ -240,7 +253,7 @@ class Rounds:
 
     def _begin(self, tracked: _Round) -> None:
         """Start our work on a round, and fetch the contributions already announced."""
-        if self._closed_count >= self._forgotten_before:
+        if self._closed_count >= self._forgotten_before and tracked.sealed_ms is None:
             self._contribute(tracked)
         self._fetch_announced(tracked)
         self._attest_if_complete(tracked)
@@ -301,7 +314,7 @@ class Rounds:
         fault = find_size_fault(self._state.rules, commitment.size_bytes)
         if fault:
             self._accuse(signed, fault)
-        else:
+        elif not tracked.opened.groups:  # else `Shards` fetches a piece, and counts receipts
             self._actions.do(FetchUpdate(signed, tracked.opened, slot))
 
     def on_held(self, event: BlobHeld) -> None:
@@ -423,7 +436,7 @@ class Rounds:
         """Publish the updates held for a round, and the param roots from before it opened."""
         opened, held = tracked.opened, tracked.held
         reached = self._find_reached(opened)
-        is_new = len(held) > tracked.attested_count
+        is_new = len(held) > tracked.attested_count and tracked.sealed_ms is None
         if self._me not in opened.committee or reached is None or not is_new:
             return
         tracked.attested_count = len(held)
@@ -471,6 +484,7 @@ class Rounds:
         self._rounds = {index: tracked for index, tracked in self._rounds.items() if index >= first}
         self._distillation.forget_before(first)
         wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
+        wanted.update(held.blob_hash for closed in state.closed_rounds for held in closed.sums)
         self._actions.do(ForgetRounds(first, wanted))
 
 

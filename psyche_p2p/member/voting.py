@@ -63,7 +63,8 @@ class FollowedRun(RunApplication):
         opened = self.state.head_round
         if opened is not None:
             index, since_ms = self.witnessed
-            due_ms = self.wall_ms(since_ms if index == opened.round else now_ms)
+            is_witnessed = index == opened.round and self.state.sealed is None
+            due_ms = self.wall_ms(since_ms if is_witnessed else now_ms)
             if due_ms - block.time_ms > max(
                 MAX_BACK_DATED_MS, self.state.usual_round_ms // _SLACK_DIVISOR
             ):
@@ -224,6 +225,8 @@ class Voting:
         """
         state, count = self._run.state, self._mempool.witness_counts.get(opened.round, 0)
         quorum = compute_quorum(len(get_present(state, opened.committee)))
+        if state.sealed is not None:
+            return self._mempool.sharded[opened.round].is_held(quorum)
         if count < quorum:
             return False
         waited_ms = self._run.wall_ms(now_ms) - state.head_since_ms

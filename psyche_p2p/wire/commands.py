@@ -26,6 +26,7 @@ from psyche_p2p.wire.messages import (
     OwnerOrder,
     Revocation,
     RollbackStep,
+    ShardSum,
     Verdict,
     Vote,
     Withdraw,
@@ -50,6 +51,7 @@ class CommandKind(IntEnum):
     REVOKE = 13
     CONFIRM_ROLLBACK = 20
     EXCLUDE = 25
+    SETTLE_ROUND = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,13 +185,34 @@ class RefusedTargets:
 
 @dataclass(frozen=True, slots=True)
 class CloseRound:
-    """Settle the oldest open round."""
+    """Close the oldest open round or, if it has groups, seal it."""
 
     epoch: EpochIndex
     round: RoundIndex
     contributions: tuple[Contribution, ...]
     witnessings: tuple[Witnessing, ...]
     refused: tuple[RefusedTargets, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class SumWitnessing:
+    """A compacted SumAttestation: its sums are a bitmap over the command's."""
+
+    witness: int
+    held: bytes
+    faulty: bytes
+    time_ms: int
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
+class SettleRound:
+    """Close the sealed round with the sums that a quorum holds."""
+
+    epoch: EpochIndex
+    round: RoundIndex
+    sums: tuple[ShardSum, ...]
+    witnessings: tuple[SumWitnessing, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,10 @@ class Kind(IntEnum):
     REVOCATION = 15
     ROLLBACK_STEP = 20
     EXCLUSION = 25
+    RECEIPT = 30
+    REDUCTION = 31
+    DISPUTE = 32
+    SUM_ATTESTATION = 33
 
 
 _MESSAGE_TYPES: dict[Kind, type[Any]] = {
@@ -67,6 +71,10 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.VERDICT: messages.Verdict,
     Kind.REVOCATION: messages.Revocation,
     Kind.ROLLBACK_STEP: messages.RollbackStep,
+    Kind.RECEIPT: messages.Receipt,
+    Kind.REDUCTION: messages.Reduction,
+    Kind.DISPUTE: messages.Dispute,
+    Kind.SUM_ATTESTATION: messages.SumAttestation,
 }
 _KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 

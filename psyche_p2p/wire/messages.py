@@ -164,6 +164,53 @@ class ShardSum:
 
 
 @dataclass(frozen=True, slots=True)
+class Receipt:
+    """A reducer's statement of the updates whose pieces of its shard it holds and found valid."""
+
+    epoch: EpochIndex
+    round: RoundIndex
+    held: bytes
+    """A bitmap over the round's slots."""
+    digest: BlobHash
+    """The hash of those updates' blob hashes, since a trainer may have committed to two."""
+    time_ms: int
+    """A later receipt replaces an earlier one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reduction:
+    """A reducer's result for its shard."""
+
+    epoch: EpochIndex
+    round: RoundIndex
+    sum: ShardSum | None
+    """None if it abstains, because it cannot get a piece."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dispute:
+    """A witness's claim that a shard's sum is wrong in this stripe."""
+
+    epoch: EpochIndex
+    round: RoundIndex
+    shard: int
+    stripe: int
+
+
+@dataclass(frozen=True, slots=True)
+class SumAttestation:
+    """A witness's statement of the sums that it holds and believes."""
+
+    epoch: EpochIndex
+    round: RoundIndex
+    sums: tuple[ShardSum, ...]
+    faulty: bytes
+    """A bitmap over the seats: they gave a false receipt, or did not sign their shard's sum."""
+    time_ms: int
+    """A later attestation replaces an earlier one."""
+
+
+@dataclass(frozen=True, slots=True)
 class Refusal:
     """A witness's statement that a teacher's targets are invalid for their slot."""
 

@@ -88,6 +88,8 @@ class Member:
     """Its largest share of a round in this epoch, set once it was slower than it claimed."""
     largest_batch: int = 0
     """The samples of its largest update in the current window, by which its auditor is chosen."""
+    strikes: int = 0
+    """The rounds of this epoch in which it failed as a reducer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +242,20 @@ class ClosedRound:
 
 
 @dataclass(frozen=True, slots=True)
+class SealedRound:
+    """The head round, once its accepted updates are fixed and while its sums are not."""
+
+    closed: ClosedRound
+    pace_ms: int
+    """The witnesses' median, like `transfer_percent`; 0 if unknown."""
+    transfer_percent: int
+    patience_ms: int
+    """How long witnesses wait for a silent reducer."""
+    deadline_ms: int
+    """From this time on, the round may close with void shards."""
+
+
+@dataclass(frozen=True, slots=True)
 class Rollback:
     """The rounds of a peer that remain to be taken back; `end_round` is exclusive."""
 
@@ -321,3 +337,4 @@ class StateRecord:
     rollbacks: tuple[Rollback, ...]
     rollback_steps: tuple[RollbackStep, ...]
     """The step that is confirmed for the head round, if any."""
+    sealed: SealedRound | None

@@ -327,6 +327,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         payouts=(),
         rollbacks=(),
         rollback_steps=(),
+        sealed=None,
         rules=rules,
     )
     return note_enough(state)

@@ -24,12 +24,13 @@ from psyche_p2p.wire import (
     Vote,
     open_envelope,
 )
+from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, SumAttestation
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 
 _MAX_IDS = 7000  # capacity of a PullRequest
 _MAX_PER_SENDER = {
     Topic.COMMITMENTS: 16,
-    Topic.ATTESTATIONS: 32,
+    Topic.ATTESTATIONS: 64,
     Topic.REFUSALS: 64,
     Topic.VOTES: 128,
 }
@@ -222,8 +223,8 @@ def _key_of(opened: Envelope) -> SetKey | None:
     match opened.message:
         case Commitment(epoch=epoch, round=index):
             return SetKey(Topic.COMMITMENTS, epoch, index)
-        case Attestation(epoch=epoch, round=index):
-            return SetKey(Topic.ATTESTATIONS, epoch, index)
+        case Attestation() | Receipt() | Reduction() | Dispute() | SumAttestation() as said:
+            return SetKey(Topic.ATTESTATIONS, said.epoch, said.round)
         case Refusal(epoch=epoch, round=index):
             return SetKey(Topic.REFUSALS, epoch, index)
         case Vote(height=height) | Proposal(height=height):

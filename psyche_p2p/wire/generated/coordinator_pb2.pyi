@@ -29,6 +29,7 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
     COMMAND_KIND_CONFIRM_ROLLBACK: _ClassVar[CommandKind]
     COMMAND_KIND_EXCLUDE: _ClassVar[CommandKind]
+    COMMAND_KIND_SETTLE_ROUND: _ClassVar[CommandKind]
 
 class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -61,6 +62,7 @@ COMMAND_KIND_RECORD_VERDICT: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
 COMMAND_KIND_CONFIRM_ROLLBACK: CommandKind
 COMMAND_KIND_EXCLUDE: CommandKind
+COMMAND_KIND_SETTLE_ROUND: CommandKind
 MEMBER_STATUS_UNSPECIFIED: MemberStatus
 MEMBER_STATUS_ACTIVE: MemberStatus
 MEMBER_STATUS_WITHDRAWN: MemberStatus
@@ -232,6 +234,32 @@ class CloseRound(_message.Message):
     refused: _containers.RepeatedCompositeFieldContainer[RefusedTargets]
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[Witnessing, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedTargets, _Mapping]]] = ...) -> None: ...
 
+class SumWitnessing(_message.Message):
+    __slots__ = ("witness", "held", "faulty", "time_ms", "signature")
+    WITNESS_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    FAULTY_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    witness: int
+    held: bytes
+    faulty: bytes
+    time_ms: int
+    signature: bytes
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., faulty: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class SettleRound(_message.Message):
+    __slots__ = ("epoch", "round", "sums", "witnessings")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
+    WITNESSINGS_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    round: int
+    sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
+    witnessings: _containers.RepeatedCompositeFieldContainer[SumWitnessing]
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[SumWitnessing, _Mapping]]] = ...) -> None: ...
+
 class Exclude(_message.Message):
     __slots__ = ("exclusion", "signatures")
     EXCLUSION_FIELD_NUMBER: _ClassVar[int]
@@ -321,7 +349,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "trial_rounds", "paused_until_round", "trial_permille", "max_permille", "largest_batch")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "trial_rounds", "paused_until_round", "trial_permille", "max_permille", "largest_batch", "strikes")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -336,6 +364,7 @@ class Member(_message.Message):
     TRIAL_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     MAX_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     LARGEST_BATCH_FIELD_NUMBER: _ClassVar[int]
+    STRIKES_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
     status: MemberStatus
@@ -350,7 +379,8 @@ class Member(_message.Message):
     trial_permille: int
     max_permille: int
     largest_batch: int
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., trial_rounds: _Optional[int] = ..., paused_until_round: _Optional[int] = ..., trial_permille: _Optional[int] = ..., max_permille: _Optional[int] = ..., largest_batch: _Optional[int] = ...) -> None: ...
+    strikes: int
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., trial_rounds: _Optional[int] = ..., paused_until_round: _Optional[int] = ..., trial_permille: _Optional[int] = ..., max_permille: _Optional[int] = ..., largest_batch: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
     __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille", "is_suspect", "unaudited_round", "worked_round", "vesting")
@@ -488,6 +518,20 @@ class ClosedRound(_message.Message):
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
     def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
+class SealedRound(_message.Message):
+    __slots__ = ("closed", "pace_ms", "transfer_percent", "patience_ms", "deadline_ms")
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
+    PACE_MS_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_PERCENT_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    closed: ClosedRound
+    pace_ms: int
+    transfer_percent: int
+    patience_ms: int
+    deadline_ms: int
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., transfer_percent: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ...) -> None: ...
+
 class Delegation(_message.Message):
     __slots__ = ("delegate", "principal")
     DELEGATE_FIELD_NUMBER: _ClassVar[int]
@@ -535,7 +579,7 @@ class Audit(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "cold_since_round", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "rollbacks", "rollback_steps")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "cold_since_round", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "rollbacks", "rollback_steps", "sealed")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -576,6 +620,7 @@ class StateRecord(_message.Message):
     PAYOUTS_FIELD_NUMBER: _ClassVar[int]
     ROLLBACKS_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_STEPS_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     schema_hash: bytes
     height: int
@@ -616,4 +661,5 @@ class StateRecord(_message.Message):
     payouts: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Payout]
     rollbacks: _containers.RepeatedCompositeFieldContainer[Rollback]
     rollback_steps: _containers.RepeatedCompositeFieldContainer[_round_pb2.RollbackStep]
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., rollbacks: _Optional[_Iterable[_Union[Rollback, _Mapping]]] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ...) -> None: ...
+    sealed: SealedRound
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., rollbacks: _Optional[_Iterable[_Union[Rollback, _Mapping]]] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ...) -> None: ...

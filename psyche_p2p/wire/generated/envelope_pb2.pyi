@@ -22,6 +22,10 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_REVOCATION: _ClassVar[Kind]
     KIND_ROLLBACK_STEP: _ClassVar[Kind]
     KIND_EXCLUSION: _ClassVar[Kind]
+    KIND_RECEIPT: _ClassVar[Kind]
+    KIND_REDUCTION: _ClassVar[Kind]
+    KIND_DISPUTE: _ClassVar[Kind]
+    KIND_SUM_ATTESTATION: _ClassVar[Kind]
 KIND_UNSPECIFIED: Kind
 KIND_COMMITMENT: Kind
 KIND_ATTESTATION: Kind
@@ -37,6 +41,10 @@ KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
 KIND_ROLLBACK_STEP: Kind
 KIND_EXCLUSION: Kind
+KIND_RECEIPT: Kind
+KIND_REDUCTION: Kind
+KIND_DISPUTE: Kind
+KIND_SUM_ATTESTATION: Kind
 
 class SignedEnvelope(_message.Message):
     __slots__ = ("version", "run_id", "kind", "body", "sender", "signature", "genesis")

@@ -91,6 +91,56 @@ class ShardSum(_message.Message):
     size_bytes: int
     def __init__(self, shard: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
+class Receipt(_message.Message):
+    __slots__ = ("epoch", "round", "held", "digest", "time_ms")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    round: int
+    held: bytes
+    digest: bytes
+    time_ms: int
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., held: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
+class Reduction(_message.Message):
+    __slots__ = ("epoch", "round", "sum")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    SUM_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    round: int
+    sum: ShardSum
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sum: _Optional[_Union[ShardSum, _Mapping]] = ...) -> None: ...
+
+class Dispute(_message.Message):
+    __slots__ = ("epoch", "round", "shard", "stripe")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    STRIPE_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    round: int
+    shard: int
+    stripe: int
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., stripe: _Optional[int] = ...) -> None: ...
+
+class SumAttestation(_message.Message):
+    __slots__ = ("epoch", "round", "sums", "faulty", "time_ms")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
+    FAULTY_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    round: int
+    sums: _containers.RepeatedCompositeFieldContainer[ShardSum]
+    faulty: bytes
+    time_ms: int
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[ShardSum, _Mapping]]] = ..., faulty: _Optional[bytes] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
 class Refusal(_message.Message):
     __slots__ = ("epoch", "round", "batch", "teacher", "blob_hash")
     EPOCH_FIELD_NUMBER: _ClassVar[int]

@@ -236,7 +236,7 @@ def test_overdue_trainer_is_cut_back_for_the_epoch_if_most_witnesses_say_so(
 
 
 def test_one_disturbed_round_costs_an_honest_delegate_nothing() -> None:
-    world = start_invited(rounds=by_speed(24))
+    world = start_invited(rounds=by_speed(24), committee={"audit_fraction": 0.0})  # no pauses
     join_with(world, DELEGATE, make_code(world.run_id, MEMBER))
     begin_next_epoch(world)
     world.overdue = {member.peer: DELEGATE.peer_id for member in world.state.members}

@@ -20,7 +20,14 @@ from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, Payout, RollbackStep
-from psyche_p2p.wire.records import Audit, InvitationRecord, Rollback, StateRecord
+from psyche_p2p.wire.records import (
+    Audit,
+    ClosedRound,
+    InvitationRecord,
+    Rollback,
+    SealedRound,
+    StateRecord,
+)
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -80,6 +87,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         ),
         rollbacks=(Rollback(identity(1).peer_id, RoundIndex(0), RoundIndex(1), RoundIndex(1)),),
         rollback_steps=(RollbackStep(identity(1).peer_id, RoundIndex(0), RoundIndex(1), ()),),
+        sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, ()), 0, 0, 0, 0),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
     )

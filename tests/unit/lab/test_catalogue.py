@@ -20,6 +20,7 @@ from lab.attacks.catalogue import (
 )
 from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.sim import byzantine as simulated_peer
+from lab.sim import shards
 from lab.sim.schedule import Schedule
 from lab.sim.world import World
 from lab.trainer import byzantine as byzantine_trainer
@@ -40,7 +41,7 @@ def test_every_attack_has_a_docstring_and_an_engine() -> None:
 
 
 def test_engines_implement_the_attacks_listed_for_them() -> None:
-    assert find_named(simulated_peer) == set(SIMULATED)
+    assert find_named(simulated_peer, shards) == set(SIMULATED)
     assert tuple(POISONING_ATTACKS) == POISONING
     real = find_named(byzantine_peer, byzantine_trainer) | {Attack.NONE, *POISONING}
     assert real - {Attack.REPORTS} == set(ON_REAL_PEERS)

@@ -76,6 +76,16 @@ class Attack(Enum):
     """Withholds its verdicts, passes anything, abstains, or calls the work unauditable."""
     FALSE_JUDGE = "false-judge"
     """Inverts its verdicts as a juror."""
+    WITHHELD_PIECES = "withheld-pieces"
+    """Serves pieces of its update to no peer, to one reducer, or to all but their reducers."""
+    FALSE_RECEIPT = "false-receipt"
+    """Gives receipts for pieces without fetching them."""
+    FALSE_SUM = "false-sum"
+    """Signs a sum that is wrong in one stripe or in all, malformed, oversized or unavailable."""
+    FALSE_DISPUTE = "false-dispute"
+    """Disputes true sums, and calls all reducers faulty."""
+    IDLE_REDUCER = "idle-reducer"
+    """Gives no receipts, and abstains or signs nothing."""
 
     # Sybil keys, invalid blobs and work that was not done
     JOIN_FLOOD = "join-flood"
@@ -165,7 +175,7 @@ def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
     return attacks[attacks.index(first) : attacks.index(last) + 1]
 
 
-SIMULATED = _span(Attack.SILENT, Attack.FALSE_JUDGE)
+SIMULATED = _span(Attack.SILENT, Attack.IDLE_REDUCER)
 POISONING = _span(Attack.RANDOM_SIGNS, Attack.REPORTS)
 ON_REAL_PEERS = (
     Attack.NONE,

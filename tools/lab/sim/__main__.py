@@ -16,7 +16,14 @@ import click
 
 from lab.attacks.catalogue import SIMULATED
 from lab.sim.network import LinkModel
-from lab.sim.schedule import DISTILLATION_ATTACKS, Schedule, conviction_schedule, random_schedule
+from lab.sim.schedule import (
+    DISTILLATION_ATTACKS,
+    SHARD_ATTACKS,
+    Schedule,
+    conviction_schedule,
+    random_schedule,
+    sharded_schedule,
+)
 from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
 from lab.sim.trace import Trace
@@ -27,6 +34,7 @@ from psyche_p2p.files import write_atomically
 
 LIMIT_MS = 600_000
 PROGRESS_S = 2.0
+_KINDS = {"convictions": conviction_schedule, "shards": sharded_schedule}
 
 
 def _indices(_context: click.Context, _option: click.Parameter, value: str) -> tuple[int, ...]:
@@ -66,8 +74,15 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
 )
 @click.option(
     "--convictions",
-    is_flag=True,
+    "kind",
+    flag_value="convictions",
     help="With --random: short runs of 4 to 7 peers, aimed at convictions and rollbacks.",
+)
+@click.option(
+    "--shards",
+    "kind",
+    flag_value="shards",
+    help="With --random: runs of 8 to 13 peers in groups, aimed at sharded aggregation.",
 )
 @click.option("--clean-links", is_flag=True, help="With --random: links that only delay.")
 def simulate(
@@ -83,7 +98,7 @@ def simulate(
     schedules: int,
     without: tuple[int, ...],
     honest: tuple[int, ...],
-    convictions: bool,
+    kind: str | None,
     clean_links: bool,
 ) -> None:
     """Simulate a run on virtual time and check every invariant at every event.
@@ -93,12 +108,12 @@ def simulate(
     exits = click.get_current_context().exit
 
     def draw(seed: int) -> Schedule:
-        if convictions:
-            return conviction_schedule(seed, rounds or 4)
+        if kind:
+            return _KINDS[kind](seed, rounds or 4)
         return random_schedule(seed, peers, byzantine, rounds or 4)
 
     if is_random and schedules > 1:
-        exits(_search(range(seed, seed + schedules), draw, is_convicting=convictions))
+        exits(_search(range(seed, seed + schedules), draw, kind or ""))
     if is_random:
         schedule = reduce_schedule(draw(seed), without, honest, clean_links)
     else:
@@ -120,7 +135,7 @@ def _plain_schedule(
         click.echo(
             f"warning: {peers} peers tolerate {most} Byzantine peers, not {byzantine}", err=True
         )
-    ways = [attack for attack in SIMULATED if attack not in DISTILLATION_ATTACKS]
+    ways = [attack for attack in SIMULATED if attack not in DISTILLATION_ATTACKS + SHARD_ATTACKS]
     cheating = tuple(
         (peers - 1 - number, (ways[number % len(ways)], ways[(number + 1) % len(ways)]))
         for number in reversed(range(min(byzantine, peers)))
@@ -129,7 +144,7 @@ def _plain_schedule(
     return Schedule(seed=seed, peers=peers, rounds=rounds, links=links, byzantine=cheating)
 
 
-def _search(seeds: range, draw: Callable[[int], Schedule], *, is_convicting: bool) -> int:
+def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
     """Run random schedules until one fails, then shrink it and print its replay command."""
     printed_s, counts = time.monotonic(), Counter[str]()
     for seed in seeds:
@@ -139,7 +154,7 @@ def _search(seeds: range, draw: Callable[[int], Schedule], *, is_convicting: boo
         if result.violations:
             smallest = shrink(schedule, _fails)
             click.echo(describe(smallest))
-            click.echo(f"again: {replay_command(smallest, schedule, is_convicting=is_convicting)}")
+            click.echo(f"again: {replay_command(smallest, schedule, kind)}")
             return ExitCode.INVALID
         if time.monotonic() - printed_s > PROGRESS_S:
             printed_s = time.monotonic()
@@ -163,6 +178,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a payout": any(peer.state.payouts for peer in world.peers),
     }
+    features |= {f"with {name}": count for name, count in sorted(world.shards.counts.items())}
     return {feature: int(bool(value)) for feature, value in features.items()}
 
 

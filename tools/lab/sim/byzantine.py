@@ -12,6 +12,7 @@ from typing import Any
 from lab.attacks.catalogue import SIMULATED, Attack
 from lab.sim import duties
 from lab.sim.peer import Disk, Environment, SimPeer
+from lab.sim.shards import ByzantineDataPlane
 from psyche_p2p.coordinator import (
     Signed,
     build_block,
@@ -75,6 +76,9 @@ class ByzantinePeer(SimPeer):
             world, index, FalseKeys(keys) if Attack.FALSE_PARAMETERS in attacks else keys, disk
         )
         self._attacks = frozenset(attacks)
+        self._data: ByzantineDataPlane = ByzantineDataPlane(
+            self, keys.peer, world.shards, self._attacks
+        )
         self._rng = random.Random(seed)
         self._twins: dict[BlockHash, BlockHash] = {}
         self._remembered: list[Envelope] = []
@@ -90,14 +94,14 @@ class ByzantinePeer(SimPeer):
 
     def perform(self, effect: Effect) -> None:
         if Attack.LAZY_WITNESS in self._attacks and isinstance(effect, FetchUpdate):
-            self._later(1, self.handle, BlobHeld(effect.signed))  # attests without fetching
+            self.later(1, self.handle, BlobHeld(effect.signed))  # attests without fetching
         else:
             super().perform(effect)
 
     def _fetch_past(self, request: FetchPastRounds) -> None:
         """Fetch nothing, and claim at once to hold a random half of the past rounds."""
         rounds = (closed.round for closed in request.rounds if self._rng.random() < 0.5)
-        self._later(1, self.handle, PastRoundsFetched(request.step, frozenset(rounds)))
+        self.later(1, self.handle, PastRoundsFetched(request.step, frozenset(rounds)))
 
     def accepts_targets(self, blob: BlobHash) -> bool:
         is_good = super().accepts_targets(blob)
@@ -112,6 +116,8 @@ class ByzantinePeer(SimPeer):
             self.world.false_work.add(work)
         if Attack.UNAUDITABLE_WORK in self._attacks:
             self.world.unauditable_work.add(work)
+        if Attack.WITHHELD_PIECES in self._attacks:
+            self._data.withhold(honest.blob_hash, self.state, train.opened.round)
         if Attack.COPYING_TRAINER in self._attacks:
             others = [signed.message for signed in self._commitments_of(train.opened)]
             payload = self._rng.choice([honest, *others]).payload_hash
@@ -213,8 +219,11 @@ class ByzantinePeer(SimPeer):
 
     def _send_statement(self, envelope: Envelope, *, is_repeat: bool) -> None:
         """Send a round statement, and a conflicting one when equivocating."""
-        message = envelope.message
-        super().send(envelope, is_repeat=is_repeat)
+        message = self._data.tamper(envelope.message)
+        if message is None:
+            return
+        sent = envelope if message is envelope.message else self.keys.seal(message)
+        super().send(sent, is_repeat=is_repeat)
         if isinstance(message, Commitment) and Attack.EQUIVOCATING_TRAINER in self._attacks:
             other = replace(message, blob_hash=BlobHash(hash_bytes(message.blob_hash)))
             self._send_half(self.keys.seal(other), self._half())
@@ -318,7 +327,7 @@ class ByzantinePeer(SimPeer):
     def _flood(self) -> None:
         for envelope in self._invent():
             self.world.send_all(self.index, envelope)
-        self._later(FLOOD_INTERVAL_MS, self._flood)
+        self.later(FLOOD_INTERVAL_MS, self._flood)
 
     def _invent(self) -> list[Envelope]:
         """Return replays, forgeries under other ids, and votes for far heights and views."""

@@ -60,7 +60,7 @@ class Earnings:
     def credit(self, before: State, command: CloseRound, after: State) -> None:
         opened, rules = before.open_rounds[0], before.rules
         slots = {slot.trainer: slot for slot in opened.slots}
-        for blob in after.closed_rounds[-1].accepted:
+        for blob in _get_newest(after).accepted:
             tokens = (blob.batch.end - blob.batch.start) * rules.sequence_length
             points = tokens * rules.active_parameters[slots[blob.trainer].tier] // 10**6
             self.unvested[before.epoch, blob.trainer, opened.round, True] = points
@@ -201,7 +201,7 @@ class Monitor:
         earnings = self.earnings
         if isinstance(command, CloseRound):
             earnings.credit(before, command, after)
-            closed = after.closed_rounds[-1]
+            closed = _get_newest(after)
             places = duties.list_excluded(closed) if self.knows_exclusions else ()
             earnings.exclude(before.epoch, closed, places)
         elif isinstance(command, Exclude):
@@ -380,6 +380,11 @@ class Monitor:
         kept = sum(account.earned_points for account in state.accounts)
         if state.points_issued != kept + state.points_forfeited:
             self.report("points are conserved", f"height {state.height}")
+
+
+def _get_newest(state: State) -> ClosedRound:
+    """Return the round whose updates the last CloseRound accepted."""
+    return state.closed_rounds[-1] if state.sealed is None else state.sealed.closed
 
 
 def _holders(members: Iterable[Member], place: int) -> set[PeerId]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol
 
 from lab.sim import duties
 from lab.sim.monitor import Monitor
 from lab.sim.network import Blocks, EventLoop, Network, Pull
 from lab.sim.schedule import Schedule
+from lab.sim.shards import DataPlane, ShardTruth
 from lab.sim.signing import Notary
 from lab.sim.trace import Mark, Trace
 from lab.sim.transfers import GIVE_UP_MS, Transfers
@@ -21,13 +23,17 @@ from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
     AskForBlocks,
+    CheckSums,
     Effect,
     FetchPastRounds,
+    FetchPiece,
+    FetchSum,
     FetchTargets,
     FetchUpdate,
     MakeTargets,
     PersistCommitments,
     RecountParameters,
+    ReduceShard,
     RepeatWork,
     ReplaceParameters,
     Report,
@@ -118,6 +124,7 @@ class Environment(Protocol):
     transfers: Transfers
     notary: Notary
     monitor: Monitor
+    shards: ShardTruth
     trace: Trace
     unavailable: set[BlobHash]
     bad_targets: set[BlobHash]
@@ -162,6 +169,7 @@ class SimPeer:
         self._timer_ms: int | None = None
         self._busy_until_ms = 0
         self._pull_offset = 0
+        self._data = DataPlane(self, keys.peer, world.shards)
 
     @property
     def now_ms(self) -> int:
@@ -184,18 +192,14 @@ class SimPeer:
         self._received_ms, self._reverted = {}, [0]
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
         self._busy_until_ms = self.now_ms
+        self._data.restart()
         world.monitor.on_restart(self.keys.peer)
         history = RoundHistory()
         for state in disk.states:
             history.on_state(state)
         setting = MemberConfig(
             self.keys,
-            duties.make_join(
-                0,
-                world.schedule.tier_of(self.index),
-                self._claimed_speed,
-                world.make_ticket(self.index),
-            ),
+            world.schedule.make_join(self.index, 0, world.make_ticket(self.index)),
             world.config.distillation,
             SignatureChecker(world.genesis.genesis, world.notary.verify),
             world.clock_offset_ms(self.index),
@@ -204,7 +208,7 @@ class SimPeer:
         written = PersistedState(tuple(disk.statements), disk.commitments, disk.is_whole)
         self._member = Member(setting, disk.state, history, written)
         self._perform_all(self.member.start(self.now_ms))
-        self._later(LOAD_MS, self._note_parameters)
+        self.later(LOAD_MS, self._note_parameters)
         self._pull_again()
 
     def stop(self) -> None:
@@ -259,7 +263,7 @@ class SimPeer:
         if self.world.peer_count > 1:
             self._pull_offset = self._pull_offset % (self.world.peer_count - 1) + 1
             self.pull_from((self.index + self._pull_offset) % self.world.peer_count)
-        self._later(max(PULL_MS, self.world.schedule.batch_ms // 20), self._pull_again)
+        self.later(max(PULL_MS, self.world.schedule.batch_ms // 20), self._pull_again)
 
     def pull_from(self, target: int) -> None:
         """Ask a peer for missing blocks, and for its height if our disk was lost."""
@@ -295,6 +299,8 @@ class SimPeer:
                 self._append(effect)
             case FetchUpdate() | FetchTargets() | FetchPastRounds():
                 self._fetch(effect)
+            case FetchPiece() | ReduceShard() | FetchSum() | CheckSums():
+                self._data.perform(effect)
             case Train() | MakeTargets() | RepeatWork():
                 self._compute(effect)
             case ApplyRounds() | ReplaceParameters() | RecountParameters():
@@ -372,7 +378,7 @@ class SimPeer:
             else:
                 missing.add(closed.round)
         fetched = PastRoundsFetched(request.step, frozenset(missing))
-        self._later(GIVE_UP_MS if missing else APPLY_MS, self.handle, fetched)
+        self.later(GIVE_UP_MS if missing else APPLY_MS, self.handle, fetched)
 
     def _can_fetch_from(self, source: SimPeer) -> bool:
         is_reachable = source.is_online and self.world.network.is_connected(
@@ -387,11 +393,11 @@ class SimPeer:
     def _compute(self, effect: Train | MakeTargets | RepeatWork) -> None:
         match effect:
             case Train():
-                self._train(effect)
+                self._data.after_sums(partial(self._train, effect))
             case MakeTargets():
-                self._later(TEACH_MS, self._teach, effect)
+                self.later(TEACH_MS, self._teach, effect)
             case RepeatWork(audit):
-                self._later(REPEAT_MS * audit.rounds, self._finish_audit, audit)
+                self.later(REPEAT_MS * audit.rounds, self._finish_audit, audit)
 
     def _train(self, train: Train) -> None:
         """Queue a batch; a student without valid targets contributes nothing."""
@@ -399,7 +405,7 @@ class SimPeer:
         if is_student and (train.targets is None or train.targets in self.world.bad_targets):
             return
         self._busy_until_ms = max(self.now_ms, self._busy_until_ms) + self.training_ms(train)
-        self._later(self._busy_until_ms - self.now_ms, self._on_trained, train)
+        self.later(self._busy_until_ms - self.now_ms, self._on_trained, train)
 
     def training_ms(self, train: Train) -> int:
         """Return the duration of a batch that starts now."""
@@ -450,11 +456,11 @@ class SimPeer:
         self, effect: ApplyRounds | ReplaceParameters | RecountParameters
     ) -> None:
         if isinstance(effect, RecountParameters):
-            self._later(RECOUNT_MS, self._recount, effect)
+            self.later(RECOUNT_MS, self._recount, effect)
             return
         if isinstance(effect, ReplaceParameters):
             self._corrupt_from = None
-        self._later(APPLY_MS, self._note_parameters)
+        self._data.after_sums(partial(self.later, APPLY_MS, self._note_parameters))
 
     def _recount(self, effect: RecountParameters) -> None:
         """Recompute the roots, if an honest online holder can serve the last agreed weights."""
@@ -496,7 +502,7 @@ class SimPeer:
         if self.is_online:
             self.handle(ParametersChanged(applied, roots))
 
-    def _later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
+    def later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
         """Call after a delay, unless the peer has stopped by then."""
         self.world.loop.call_at(self.now_ms + delay_ms, self._while_alive(call), *arguments)
 

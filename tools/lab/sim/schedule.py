@@ -9,9 +9,10 @@ from enum import Enum
 from itertools import accumulate
 
 from lab.attacks.catalogue import SIMULATED, Attack
-from lab.sim.duties import BLOB_BYTES, TOKENS_PER_S
+from lab.sim.duties import BLOB_BYTES, TOKENS_PER_S, make_join
 from lab.sim.network import LinkModel
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.wire.messages import Join, Ticket
 
 DISTILLATION_ATTACKS = (Attack.BAD_TEACHER, Attack.FRAMING_WITNESS)
 STATEMENT_ATTACKS = (Attack.FALSE_SIZE,)
@@ -27,6 +28,13 @@ AUDIT_ATTACKS = (
     Attack.FALSE_ACCUSER,
     Attack.FALSE_JUDGE,
     Attack.OBSTRUCTING_JUDGE,
+)
+SHARD_ATTACKS = (
+    Attack.WITHHELD_PIECES,
+    Attack.FALSE_RECEIPT,
+    Attack.FALSE_SUM,
+    Attack.FALSE_DISPUTE,
+    Attack.IDLE_REDUCER,
 )
 
 
@@ -117,6 +125,12 @@ class Schedule:
     batch_ms: int = 0
     """Every peer's training time for a batch; by default each draws a short one."""
     max_round_s: float = 8.0
+    group_size: int = 256
+    """The reducers of a shard; by default too many for aggregation to be sharded."""
+    sum_bytes: int = 3 * BLOB_BYTES
+    """The size of all shards' sums together."""
+    reduce_ms: int = 20
+    stripe_count: int = 128
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -135,6 +149,12 @@ class Schedule:
 
     def uplink_of(self, peer: int) -> int:
         return self.uplinks[peer] if self.uplinks else 1 << 40
+
+    def make_join(self, peer: int, nonce: int, ticket: Ticket | None = None) -> Join:
+        """Build a peer's join request, with the speed and the uplink that it states."""
+        join = make_join(nonce, self.tier_of(peer), self.claimed_speed_of(peer), ticket)
+        uplink_mbps = self.uplinks[peer] // 125 if self.uplinks else 0
+        return replace(join, capabilities=replace(join.capabilities, uplink_mbps=uplink_mbps))
 
     def tier_of(self, peer: int) -> int | None:
         return self.tiers[peer] if peer < len(self.tiers) else 0
@@ -237,6 +257,36 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
     )
 
 
+def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a schedule with groups of four, whose attackers aim at sharded aggregation.
+
+    A third have one attacker and at most one crash, which no shard may notice. The others have as
+    many attackers as consensus tolerates, and half of those have partitions and storms too.
+    """
+    rng = random.Random(f"shards {seed}")
+    is_mild, has_outages = seed % 3 == 0, seed % 3 == 1
+    count = rng.choice((8, 8, 9) if is_mild else (8, 10, 10, 13))
+    drawn = random_schedule(seed, count, 1 if is_mild else max_faulty(count), rounds)
+    shared = [attack for attack in SHARD_ATTACKS if rng.random() < _FALSE_SHARE]
+    byzantine = []
+    for index, others in drawn.byzantine:
+        attacks = (*shared, rng.choice(SHARD_ATTACKS), *(others if rng.random() < _RARE else ()))
+        byzantine.append((index, tuple(dict.fromkeys(attacks))))
+    honest = rng.choice(sorted(set(range(count)) - drawn.byzantine_indices))
+    crash = Fault(
+        FaultKind.CRASH, rng.randint(500, 4000), rng.randint(1, 8000), (honest,), rng.randint(0, 30)
+    )
+    outages = [replace(fault, duration_ms=1 + fault.duration_ms // 2) for fault in drawn.faults[:2]]
+    return replace(
+        drawn,
+        group_size=4,
+        links=replace(drawn.links, loss=min(drawn.links.loss, 0.1 if has_outages else 0.02)),
+        byzantine=tuple(byzantine),
+        faults=tuple(outages) if has_outages else (crash,) * (rng.random() >= _RARE),
+        checks_determinism=False,
+    )
+
+
 def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
     """Give a quarter of the runs an owner that amends, which ends epochs, and pays."""
     if rng.random() >= _OWNED_SHARE:
@@ -328,6 +378,7 @@ def _random_attacks(rng: random.Random, apart: random.Random) -> tuple[Attack, .
         *PRESENCE_ATTACKS,
         *STATEMENT_ATTACKS,
         *AUDIT_ATTACKS,
+        *SHARD_ATTACKS,
     )
     older = [attack for attack in SIMULATED if attack not in younger]
     attacks: list[Attack] = rng.sample(older, rng.randint(1, 3))

@@ -33,11 +33,11 @@ def describe(schedule: Schedule) -> str:
     return "\n".join(lines)
 
 
-def replay_command(schedule: Schedule, original: Schedule, *, is_convicting: bool = False) -> str:
-    """Return the `tools/sim` command that replays a shrunk random schedule."""
+def replay_command(schedule: Schedule, original: Schedule, kind: str = "") -> str:
+    """Return the `tools/sim` command that replays a shrunk random schedule of this kind."""
     command = f"tools/sim --random --seed {original.seed}"
     size = f" --peers {original.peers} --byzantine {len(original.byzantine)}"
-    command += " --convictions" if is_convicting else size
+    command += f" --{kind}" if kind else size
     command += f" --rounds {schedule.rounds}"
     gone = [i for i, fault in enumerate(original.faults) if fault not in schedule.faults]
     honest = sorted(original.byzantine_indices - schedule.byzantine_indices)

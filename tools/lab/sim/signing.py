@@ -27,11 +27,15 @@ from psyche_p2p.wire import (
 )
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
 from psyche_p2p.wire.messages import (
+    Dispute,
     Exclusion,
     OwnerOrder,
+    Receipt,
     Recount,
+    Reduction,
     Refusal,
     RollbackStep,
+    SumAttestation,
     Verdict,
     WarmupDone,
     Withdraw,
@@ -53,6 +57,10 @@ _KINDS: dict[type[Any], Kind] = {
     RollbackStep: Kind.ROLLBACK_STEP,
     Verdict: Kind.VERDICT,
     Withdraw: Kind.WITHDRAW,
+    Receipt: Kind.RECEIPT,
+    Reduction: Kind.REDUCTION,
+    Dispute: Kind.DISPUTE,
+    SumAttestation: Kind.SUM_ATTESTATION,
 }
 
 

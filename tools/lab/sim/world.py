@@ -14,6 +14,7 @@ from lab.sim.network import EventLoop, Network, size_bytes
 from lab.sim.owner import OWNER_INDEX, SimOwner
 from lab.sim.peer import Disk, SimPeer
 from lab.sim.schedule import Fault, FaultKind, Schedule
+from lab.sim.shards import ShardTruth
 from lab.sim.signing import CountedKeys, Notary, make_identity
 from lab.sim.trace import Mark, Trace
 from lab.sim.transfers import Transfers
@@ -118,15 +119,13 @@ class World:
             if index not in schedule.byzantine_indices
         )
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
+        self.shards = ShardTruth(schedule, self.monitor, self.index_of)
         is_faultless = schedule.is_calm and not schedule.byzantine
         self.monitor.knows_exclusions = is_faultless and bool(schedule.orders)
         delegates = keys[schedule.founders :] if schedule.has_delegates else []
         self.monitor.earnings.principals = {delegate.peer: keys[0].peer for delegate in delegates}
         founders = keys[: schedule.founders]
-        joins = [
-            duties.make_join(START_MS, schedule.tier_of(index), schedule.claimed_speed_of(index))
-            for index in range(len(founders))
-        ]
+        joins = [schedule.make_join(index, START_MS) for index in range(len(founders))]
         self.genesis = make_genesis_state(self.config, founders, joins, self.notary)
 
     def run(self, limit_ms: int) -> Result:
@@ -221,6 +220,8 @@ class World:
         height, view = decided.block.height, decided.certificate.view
         now_ms, monitor = self.loop.now_ms, self.monitor
         monitor.now_ms = now_ms
+        if height not in monitor.blocks:
+            self.shards.on_block(before, after)
         monitor.on_applied(peer.keys.peer, before, decided.block, after)
         monitor.on_decided(decided)
         if after.height >= len(monitor.blocks):
@@ -368,6 +369,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         "committee": {
             "audit_fraction": schedule.audit_fraction,
             "rollback_rounds": schedule.rollback_rounds,
+            "group_size": schedule.group_size,
         },
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
     }

@@ -1,0 +1,1 @@
+"""Sharded aggregation: the statements about pieces and sums, and the settlement of sums."""

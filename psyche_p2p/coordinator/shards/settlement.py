@@ -1,0 +1,109 @@
+"""Settling a sealed round: name the sums that a quorum holds, give strikes, and close it.
+
+The log does not judge sums. Witnesses do (`member/sums.py`), and it counts their attestations.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from psyche_p2p.coordinator.membership import with_members
+from psyche_p2p.coordinator.rounds import close_sealed, encode_held, list_held
+from psyche_p2p.coordinator.shards.statements import is_bitmap, is_well_formed
+from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.groups import list_seats
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.require import require_epoch, require_rising
+from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
+from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.wire.commands import SettleRound, SumWitnessing
+from psyche_p2p.wire.messages import ShardSum, SumAttestation
+
+_MAX_SUMS = 512
+"""Sums that fit in a block: Byzantine witnesses may attest any."""
+
+
+def apply_settle_round(state: State, command: SettleRound, verify: Verify) -> State:
+    """Close the sealed round with its sums. A shard without one is void, after the deadline."""
+    sums, faulty = require_settleable(state, command, verify)
+    assert state.sealed is not None, "it is settleable"
+    struck = {m.peer: replace(m, strikes=m.strikes + 1) for m in state.members if m.peer in faulty}
+    sealed = replace(state.sealed, closed=replace(state.sealed.closed, sums=sums))
+    return close_sealed(with_members(state, struck), sealed)
+
+
+def require_settleable(
+    state: State, command: SettleRound, verify: Verify
+) -> tuple[tuple[ShardSum, ...], set[PeerId]]:
+    """Return the sums that a quorum holds, and the reducers that more than f witnesses fault."""
+    require_epoch(state, command.epoch)
+    if state.sealed is None or state.sealed.closed.round != command.round:
+        raise Rejected(f"round {command.round} is not waiting for its sums")
+    opened = state.open_rounds[0]
+    present = get_present(state, opened.committee)
+    require_rising([(s.shard, s.blob_hash, s.size_bytes) for s in command.sums], "sums")
+    require_rising([witnessing.witness for witnessing in command.witnessings], "witnesses")
+    holders, faults = Counter[int](), Counter[int]()
+    for witnessing in command.witnessings:
+        _require_attested(state, command, witnessing, present, verify)
+        holders.update(list_held(witnessing.held))
+        faults.update(list_held(witnessing.faulty))
+    quorum = compute_quorum(len(present))
+    sums = tuple(held for i, held in enumerate(command.sums) if holders[i] >= quorum)
+    if len(sums) < opened.shard_count and state.time_ms < state.sealed.deadline_ms:
+        raise Rejected(f"{len(sums)} of {opened.shard_count} sums are held before the deadline")
+    seats = list_seats(opened.groups)
+    return sums, {seats[i] for i, count in faults.items() if count > max_faulty(len(present))}
+
+
+def _require_attested(
+    state: State,
+    command: SettleRound,
+    witnessing: SumWitnessing,
+    present: frozenset[PeerId],
+    verify: Verify,
+) -> None:
+    """Rebuild a witness's attestation, and check its form and signature."""
+    opened = state.open_rounds[0]
+    witness = next(iter(opened.committee[witnessing.witness :]), None)
+    if witness is None or witness not in present:
+        raise Rejected(f"witness {witnessing.witness} is not on the committee of this round")
+    if not is_bitmap(witnessing.held, len(command.sums)):
+        raise Rejected(f"{short_id(witness)}'s bits are not those of {len(command.sums)} sums")
+    sums = tuple(command.sums[index] for index in list_held(witnessing.held))
+    attestation = SumAttestation(
+        command.epoch, command.round, sums, witnessing.faulty, witnessing.time_ms
+    )
+    if not is_well_formed(opened, attestation):
+        raise Rejected(f"{short_id(witness)} attests other shards or seats than this round has")
+    require_signed(verify, state.genesis, witness, attestation, witnessing.signature)
+
+
+def make_settle_round(state: State, attestations: Iterable[Signed]) -> SettleRound:
+    """Build the sealed round's SettleRound from the mempool's attestations of its sums."""
+    opened = state.open_rounds[0]
+    present = get_present(state, opened.committee)
+    usable = {
+        opened.committee.index(signed.sender): signed
+        for signed in attestations
+        if signed.sender in present and signed.message.round == opened.round
+    }
+    support = Counter(held for signed in usable.values() for held in signed.message.sums)
+    kept = sorted(sorted(support, key=lambda held: (-support[held], held))[:_MAX_SUMS])
+    places = {held: index for index, held in enumerate(kept)}
+    witnessings = tuple(
+        SumWitnessing(
+            witness,
+            encode_held((places[held] for held in signed.message.sums), len(kept)),
+            signed.message.faulty,
+            signed.message.time_ms,
+            signed.signature,
+        )
+        for witness, signed in sorted(usable.items())
+        if places.keys() >= set(signed.message.sums)
+    )
+    return SettleRound(state.epoch, opened.round, tuple(kept), witnessings)

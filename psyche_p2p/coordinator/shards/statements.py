@@ -1,0 +1,85 @@
+"""The mempool's part for one sharded round: at most one statement per sender and kind."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from psyche_p2p.coordinator.state.signed import Signed, as_signed
+from psyche_p2p.ids import PeerId
+from psyche_p2p.wire import Envelope
+from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
+from psyche_p2p.wire.records import OpenRound
+
+ShardStatement = Receipt | Reduction | Dispute | SumAttestation
+
+
+class ShardStatements:
+    """The statements of a round's reducers and witnesses about its pieces and sums."""
+
+    def __init__(self, opened: OpenRound) -> None:
+        self._opened = opened
+        self.shards = {peer: i for i, group in enumerate(opened.groups) for peer in group.seats}
+        """The shard of each reducer."""
+        self.receipts: dict[PeerId, Receipt] = {}
+        self.sums: dict[PeerId, ShardSum | None] = {}
+        """The first sum that each reducer signed; None while it abstains."""
+        self.disputes: dict[PeerId, Dispute] = {}
+        self.attestations: dict[PeerId, Signed] = {}
+
+    def take(self, envelope: Envelope) -> bool:
+        """Validate and store a statement. Return True if it was accepted and is new."""
+        sender, message = envelope.sender, envelope.message
+        if isinstance(message, Receipt):
+            return sender in self.shards and self._take_receipt(sender, message)
+        if isinstance(message, Reduction):
+            return sender in self.shards and self._take_sum(sender, message.sum)
+        if sender not in self._opened.committee:
+            return False
+        if isinstance(message, Dispute):
+            is_new = message.shard < self._opened.shard_count and sender not in self.disputes
+            return is_new and self.disputes.setdefault(sender, message) is message
+        known = self.attestations.get(sender)
+        if known is not None and known.message.time_ms >= message.time_ms:
+            return False
+        if not is_well_formed(self._opened, message):
+            return False
+        self.attestations[sender] = as_signed(envelope)
+        return True
+
+    def is_held(self, quorum: int) -> bool:
+        """Return True if a quorum of witnesses holds one sum of every shard."""
+        if len(self.attestations) < quorum:
+            return False
+        counts = Counter(s for signed in self.attestations.values() for s in signed.message.sums)
+        held = {shard_sum.shard for shard_sum, count in counts.items() if count >= quorum}
+        return len(held) == self._opened.shard_count
+
+    def _take_receipt(self, sender: PeerId, receipt: Receipt) -> bool:
+        known = self.receipts.get(sender)
+        is_new = known is None or known.time_ms < receipt.time_ms
+        if not is_new or not is_bitmap(receipt.held, len(self._opened.slots)):
+            return False
+        self.receipts[sender] = receipt
+        return True
+
+    def _take_sum(self, sender: PeerId, shard_sum: ShardSum | None) -> bool:
+        """Let a sum replace an abstention, but no other sum: each costs the witnesses a fetch."""
+        if sender in self.sums and (shard_sum is None or self.sums[sender] is not None):
+            return False
+        if shard_sum is not None and shard_sum.shard != self.shards[sender]:
+            return False
+        self.sums[sender] = shard_sum
+        return True
+
+
+def is_well_formed(opened: OpenRound, attestation: SumAttestation) -> bool:
+    """Return True if it has at most one sum of each shard, in order, and one bit for each seat."""
+    shards = [shard_sum.shard for shard_sum in attestation.sums]
+    seat_count = sum(len(group.seats) for group in opened.groups)
+    is_in_order = shards == sorted(set(shards).intersection(range(opened.shard_count)))
+    return is_in_order and is_bitmap(attestation.faulty, seat_count)
+
+
+def is_bitmap(bits: bytes, count: int) -> bool:
+    """Return True for the one encoding of a bitmap of `count` bits."""
+    return len(bits) == (count + 7) // 8 and not int.from_bytes(bits, "little") >> count

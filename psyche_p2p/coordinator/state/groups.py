@@ -1,0 +1,57 @@
+"""Drawing the groups of reducers (docs/reference/protocol.md, "Sharded aggregation")."""
+
+from __future__ import annotations
+
+from statistics import median_low
+
+from psyche_p2p.coordinator.state.committee import rank
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.ids import PeerId
+from psyche_p2p.wire.records import Group
+
+MAX_STRIKES = 2
+"""A voter with so many strikes has no seat for the rest of the epoch."""
+
+
+def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
+    """Return the groups of the round that opens next; none if the voters fill fewer than two.
+
+    Every draw is a chance for attackers to get a whole group. So an epoch's groups stay while their
+    number does, and a spare voter takes a vacated seat.
+    """
+    size, weak = state.rules.group_size, list_weak(state)
+    able = {voter.peer for voter in state.active_voters if voter.strikes < MAX_STRIKES} - weak
+    count = len(able) // size
+    if count < 2:
+        return ()
+    earlier = (state.open_rounds or state.closed_rounds)[-1:]
+    kept = next((last.groups for last in earlier if last.round >= state.epoch_since_round), ())
+    seats = list_seats(kept) if len(kept) == count else [None] * (count * size)
+    spares = iter(rank(able.difference(seats), seed, "seat"))
+    filled = [peer if peer and peer in able else next(spares) for peer in seats]
+    if filled == seats:
+        return kept
+    return tuple(Group(tuple(filled[i : i + size])) for i in range(0, len(filled), size))
+
+
+def list_weak(state: State) -> frozenset[PeerId]:
+    """Return the members whose stated uplink is below half of the voters' median.
+
+    A fast uplink earns no further seats, because any peer can claim one.
+    """
+    median = median_low([v.join.capabilities.uplink_mbps for v in state.active_voters] or [0])
+    return frozenset(
+        member.peer
+        for member in state.active_members
+        if 0 < 2 * member.join.capabilities.uplink_mbps < median
+    )
+
+
+def list_seats(groups: tuple[Group, ...]) -> list[PeerId]:
+    """Return all reducers, group after group."""
+    return [peer for group in groups for peer in group.seats]
+
+
+def count_needed(group: Group) -> int:
+    """Return the receipts that vouch for a piece, and the signatures that a sum needs."""
+    return (len(group.seats) + 1) // 2

@@ -1,0 +1,293 @@
+"""The pieces of one sharded round: fetch those of our shard, give receipts, and count the others'.
+
+A witness attests an update once every piece of it is vouched for: by the receipts of half of its
+group, or because the witness holds it. So a group that is dead or censors a trainer only makes the
+witnesses fetch its pieces themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from psyche_p2p import events
+from psyche_p2p.coordinator import Signed, State
+from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.rounds import list_expected
+from psyche_p2p.coordinator.state.groups import count_needed, list_weak
+from psyche_p2p.coordinator.state.rules import find_size_fault
+from psyche_p2p.hashing import hash_parts
+from psyche_p2p.ids import BlobHash, PeerId
+from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.effects import FetchPiece, Report
+from psyche_p2p.member.inputs import BlobHeld, PieceFetched
+from psyche_p2p.wire import AttestedBlob, Commitment, Envelope
+from psyche_p2p.wire.messages import Receipt
+from psyche_p2p.wire.records import OpenRound
+
+_MAX_MARGIN_MS = 2000
+"""Allowance for late receipts beyond the poll interval, in rounds that are long enough for it."""
+
+
+class Fetch(Enum):
+    """The state of a blob that this peer has asked for."""
+
+    PENDING = auto()
+    HELD = auto()
+    MISSING = auto()
+    """No peer served it; the next poll asks again."""
+    INVALID = auto()
+
+
+@dataclass(slots=True)
+class _Update:
+    """The first update that a slot's trainer committed to."""
+
+    signed: Signed
+    blob: AttestedBlob
+    seen_ms: int
+    vouched_count: int = 0
+    half_ms: int | None = None
+    """The time at which half of its pieces were vouched for."""
+
+
+class Pieces:
+    """Tracks who holds which piece of a round. Sets of slots are integers, one bit for each."""
+
+    def __init__(
+        self, me: PeerId, state: State, opened: OpenRound, mempool: Mempool, actions: Actions
+    ) -> None:
+        self._me = me
+        self._state = state
+        self._opened = opened
+        self._mempool = mempool
+        self._statements = mempool.sharded[opened.round]
+        self._actions = actions
+        self._weak = list_weak(state)
+        self._places = {(slot.batch, slot.trainer): i for i, slot in enumerate(opened.slots)}
+        self._expected = _to_bits(list_expected(state, opened, ())[1])
+        self._related: dict[PeerId, int] = {}
+        """The slots of each principal's machines, for which its own receipt counts for nothing."""
+        for place, slot in enumerate(opened.slots):
+            principal = state.principal_of(slot.trainer)
+            self._related[principal] = self._related.get(principal, 0) | 1 << place
+        self._updates: dict[int, _Update] = {}
+        self._known = 0
+        self._fetches: dict[tuple[int, AttestedBlob], Fetch] = {}
+        self._failed: set[tuple[int, AttestedBlob]] = set()
+        """The pieces whose last finished fetch failed."""
+        self._held = [0] * opened.shard_count
+        self._vouched = [0] * opened.shard_count
+        self._receipted: dict[PeerId, int] = {}
+        self._unverified: set[PeerId] = set()
+        """Reducers whose latest receipt covers commitments that have not arrived here."""
+        self._deferred: set[int] = set()
+        """Slots of weak trainers, whose pieces another seat of our group fetches first."""
+        self._complete: list[BlobHeld] = []
+        self._is_witness = me in opened.committee
+        self.shard = self._statements.shards.get(me)
+        """The shard in whose group this peer has a seat."""
+        self.receipt: Envelope | None = None
+        """Our latest receipt."""
+        self.is_sealed = False
+
+    def take_complete(self) -> list[BlobHeld]:
+        """Return and clear the other trainers' updates whose last piece was just vouched for."""
+        complete, self._complete = self._complete, []
+        return complete
+
+    # Before the round is sealed
+
+    def on_commitment(self, signed: Signed) -> None:
+        """Note a slot's first commitment, and fetch its piece of our shard."""
+        commitment: Commitment = signed.message
+        place = self._places.get((commitment.batch, signed.sender))
+        if place is None or place in self._updates or self.is_sealed:
+            return
+        if find_size_fault(self._state.rules, commitment.size_bytes):
+            return
+        blob = AttestedBlob(
+            commitment.batch, signed.sender, commitment.blob_hash, commitment.payload_hash
+        )
+        self._updates[place] = _Update(signed, blob, self._actions.now_ms)
+        self._known |= 1 << place
+        if self.shard is not None:
+            seats = self._opened.groups[self.shard].seats
+            if signed.sender in self._weak and seats[place % len(seats)] != self._me:
+                self._deferred.add(place)
+            else:
+                self._fetch(self.shard, blob, commitment)
+        for reducer in sorted(self._unverified):
+            self.on_receipt(reducer)
+
+    def on_receipt(self, reducer: PeerId) -> None:
+        """Count a reducer's latest receipt, if it is for the same updates that we know.
+
+        Only a witness needs that certainty; to other peers receipts are hints.
+        """
+        receipt = self._statements.receipts[reducer]
+        held = int.from_bytes(receipt.held, "little")
+        self._unverified.discard(reducer)
+        if held & ~self._known:
+            self._unverified.add(reducer)
+        elif not self._is_witness or receipt.digest == self._hash_updates(held):
+            self._receipted[reducer] = self._receipted.get(reducer, 0) | held
+            self._count_vouched(self._statements.shards[reducer])
+            if self._deferred and self._statements.shards[reducer] == self.shard:
+                self._fetch_deferred()
+
+    def poll(self, interval_ms: int) -> None:
+        """Retry our shard's missing pieces, give a receipt, and stand in for late groups."""
+        if self.shard is not None:
+            self._fetch_deferred()
+            for shard, blob in [key for key in self._fetches if key[0] == self.shard]:
+                self._fetch_committed(shard, self._places[blob.batch, blob.trainer])
+            self._give_receipt(self.shard)
+        for place, update in self._updates.items() if self._is_witness else ():
+            if self._is_overdue(update, interval_ms):
+                for shard, vouched in enumerate(self._vouched):
+                    if not vouched >> place & 1:
+                        self._fetch_committed(shard, place)
+
+    def _is_overdue(self, update: _Update, interval_ms: int) -> bool:
+        """Return True if some pieces take over three times as long as half of them took."""
+        if update.vouched_count == len(self._vouched) or update.signed.sender == self._me:
+            return False
+        waited_ms = self._actions.now_ms - update.seen_ms
+        if update.half_ms is not None:
+            margin_ms = interval_ms + min(_MAX_MARGIN_MS, self._state.usual_round_ms // 8)
+            if waited_ms >= 3 * (update.half_ms - update.seen_ms) + margin_ms:
+                return True
+        return 2 * waited_ms >= self._state.rules.max_round_ms
+
+    def _fetch_deferred(self) -> None:
+        """Fetch weak trainers' pieces once our group has them, or the other groups do."""
+        assert self.shard is not None, "only reducers defer"
+        for place in sorted(self._deferred):
+            if self._updates[place].half_ms is not None or self._list_holders(self.shard, place):
+                self._deferred.remove(place)
+                self._fetch_committed(self.shard, place)
+
+    def _give_receipt(self, shard: int) -> None:
+        """Publish the pieces that we hold, if they have changed.
+
+        An equivocator's is left out, or witnesses that know its other update could count none.
+        """
+        held = _to_bits(
+            place
+            for place in _list_bits(self._held[shard])
+            if not self._mempool.is_convicted(self._opened.slots[place].trainer)
+        )
+        bits = held.to_bytes((len(self._opened.slots) + 7) // 8, "little")
+        last = self._statements.receipts.get(self._me)
+        if held and (self.receipt is None or self.receipt.message.held != bits):
+            time_ms = max(self._mempool.time_ms, last.time_ms + 1 if last else 0)
+            digest = self._hash_updates(held)
+            receipt = Receipt(self._state.epoch, self._opened.round, bits, digest, time_ms)
+            self.receipt = self._actions.publish(receipt)
+
+    def _hash_updates(self, slots: int) -> BlobHash:
+        hashes = b"".join([self._updates[place].blob.blob_hash for place in _list_bits(slots)])
+        return BlobHash(hash_parts("receipt", hashes))
+
+    def _count_vouched(self, shard: int) -> None:
+        group = self._opened.groups[shard]
+        at_least = [-1] + [0] * count_needed(group)  # the slots with at least so many receipts
+        for seat in group.seats:
+            related = self._related.get(self._state.principal_of(seat), 0)
+            receipted = self._receipted.get(seat, 0) & ~related
+            for count in reversed(range(1, len(at_least))):
+                at_least[count] |= at_least[count - 1] & receipted
+        new = (at_least[-1] | self._held[shard]) & ~self._vouched[shard]
+        self._vouched[shard] |= new
+        now_ms, shard_count = self._actions.now_ms, len(self._vouched)
+        for place in _list_bits(new):
+            update = self._updates[place]
+            update.vouched_count += 1
+            if update.vouched_count == (shard_count + 1) // 2:
+                update.half_ms = now_ms
+            if update.vouched_count == shard_count and update.signed.sender != self._me:
+                self._complete.append(BlobHeld(update.signed, (now_ms - update.seen_ms) / 1000))
+
+    # Fetching
+
+    def _fetch_committed(self, shard: int, place: int) -> None:
+        update = self._updates[place]
+        self._fetch(shard, update.blob, update.signed.message)
+
+    def _fetch(self, shard: int, blob: AttestedBlob, commitment: Commitment | None) -> None:
+        """Ask the reducers with receipts first, which spares the trainer's uplink."""
+        if self._fetches.get((shard, blob), Fetch.MISSING) is not Fetch.MISSING:
+            return
+        self._fetches[shard, blob] = Fetch.PENDING
+        opened, place = self._opened, self._places[blob.batch, blob.trainer]
+        holders = (*self._list_holders(shard, place), blob.trainer)
+        if (shard, blob) in self._failed:
+            holders += opened.groups[shard].seats + opened.committee
+        others = tuple(peer for peer in dict.fromkeys(holders) if peer != self._me)
+        slot, epoch = opened.slots[place], self._state.epoch
+        self._actions.do(FetchPiece(epoch, opened, slot, blob, shard, others, commitment))
+
+    def _list_holders(self, shard: int, place: int) -> list[PeerId]:
+        seats = self._opened.groups[shard].seats
+        return [seat for seat in seats if self._receipted.get(seat, 0) >> place & 1]
+
+    def on_fetched(self, fetched: PieceFetched) -> None:
+        """Record the result of a fetch; give a receipt at once if it completes our shard."""
+        key, blob = (fetched.shard, fetched.blob), fetched.blob
+        if not fetched.is_held:
+            self._failed.add(key)
+            self._fetches[key] = Fetch.INVALID if fetched.fault else Fetch.MISSING
+            if fetched.fault:
+                fault = f"round {fetched.round}: {fetched.fault}"
+                self._actions.do(Report(events.PeerFaulted(blob.trainer, fault)))
+            return
+        self._failed.discard(key)
+        self._fetches[key] = Fetch.HELD
+        if not self.is_sealed:
+            self._held[fetched.shard] |= 1 << self._places[blob.batch, blob.trainer]
+            self._count_vouched(fetched.shard)
+            if fetched.shard == self.shard and not self._expected & ~self._held[fetched.shard]:
+                self._give_receipt(fetched.shard)
+
+    # Once it is sealed
+
+    def seal(self) -> None:
+        """Stop giving receipts. A piece that failed only a check of its commitment counts now."""
+        self.is_sealed = True
+        self._fetches = {k: v for k, v in self._fetches.items() if v is not Fetch.INVALID}
+        self._deferred.clear()
+
+    def fetch_accepted(self, shard: int, accepted: Iterable[AttestedBlob]) -> None:
+        """Fetch the accepted updates' pieces of a shard that are neither here nor on their way."""
+        for blob in accepted:
+            self._fetch(shard, blob, None)
+
+    def holds(self, shard: int, accepted: Iterable[AttestedBlob]) -> bool:
+        """Return True if all these updates' pieces of a shard are here."""
+        return all(self._fetches.get((shard, blob)) is Fetch.HELD for blob in accepted)
+
+    def forget(self, shard: int) -> None:
+        """Have a shard's pieces fetched again, because the store may have lost some."""
+        self._fetches = {key: state for key, state in self._fetches.items() if key[0] != shard}
+
+    def list_false_receipts(self, shard: int, accepted: Iterable[AttestedBlob]) -> set[PeerId]:
+        """Return the reducers that gave a receipt for an invalid or unavailable piece."""
+        return {
+            seat
+            for blob in accepted
+            if (shard, blob) in self._failed
+            for seat in self._list_holders(shard, self._places[blob.batch, blob.trainer])
+        }
+
+
+def _to_bits(places: Iterable[int]) -> int:
+    return sum(1 << place for place in places)
+
+
+def _list_bits(bits: int) -> Iterator[int]:
+    while bits:
+        lowest = bits & -bits
+        yield lowest.bit_length() - 1
+        bits ^= lowest

@@ -1,0 +1,111 @@
+"""A member's duties in the rounds with groups: routes their inputs, and keeps their timers."""
+
+from __future__ import annotations
+
+from psyche_p2p.coordinator import Sign, State
+from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.state.signed import as_signed
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.inputs import BlobHeld, PieceFetched, ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.member.pieces import Pieces
+from psyche_p2p.member.sums import Sums
+from psyche_p2p.wire import Commitment, Envelope
+from psyche_p2p.wire.messages import Dispute, Receipt, Reduction
+
+_MIN_POLL_MS = 200
+_POLL_DIVISOR = 16
+"""A phase is polled after this part of its age, so that long rounds need few receipts."""
+
+
+class Shards:
+    """Holds the `Pieces` of every open round that has groups, and the `Sums` of a sealed one."""
+
+    def __init__(self, me: PeerId, sign: Sign, mempool: Mempool, actions: Actions) -> None:
+        self._me = me
+        self._sign = sign
+        self._mempool = mempool
+        self._actions = actions
+        self._pieces: dict[RoundIndex, Pieces] = {}
+        self._sums: dict[RoundIndex, Sums] = {}
+
+    def on_state(self, state: State) -> None:
+        """Drop the rounds that have closed, and begin those that have opened or were sealed."""
+        self._pieces = {k: v for k, v in self._pieces.items() if k >= state.closed_count}
+        self._sums = {k: v for k, v in self._sums.items() if k >= state.closed_count}
+        mempool, actions = self._mempool, self._actions
+        for opened in state.open_rounds:
+            index = opened.round
+            if opened.groups and index not in self._pieces:
+                self._pieces[index] = Pieces(self._me, state, opened, mempool, actions)
+                self._poll_pieces(index, actions.now_ms)
+        if state.sealed is not None and (index := state.sealed.closed.round) not in self._sums:
+            self._pieces[index].seal()
+            self._sums[index] = Sums(self._me, state, self._pieces[index], mempool, actions)
+            secret = hash_bytes(self._sign("spot-check", state.open_rounds[0].seed))
+            self._sums[index].begin(int.from_bytes(secret, "little"))
+            actions.after(_MIN_POLL_MS, self._poll_sums, index, actions.now_ms)
+
+    def on_commitments(self, index: RoundIndex) -> None:
+        """Handle all of a round's commitments in the mempool, including ours."""
+        if index in self._pieces:
+            for signed in list(self._mempool.commitments_of(index)):
+                self._pieces[index].on_commitment(signed)
+
+    def on_statement(self, envelope: Envelope) -> None:
+        """Handle a statement that the mempool has just accepted."""
+        message = envelope.message
+        if not self._pieces or not isinstance(message, (Commitment, Receipt, Reduction, Dispute)):
+            return
+        pieces, sums = self._pieces.get(message.round), self._sums.get(message.round)
+        if pieces is not None and isinstance(message, Receipt):
+            pieces.on_receipt(envelope.sender)
+        elif pieces is not None and isinstance(message, Commitment):
+            pieces.on_commitment(as_signed(envelope))
+        elif sums is not None and isinstance(message, Reduction):
+            sums.on_shard(self._mempool.sharded[message.round].shards[envelope.sender])
+        elif sums is not None and isinstance(message, Dispute):
+            sums.on_dispute(message)
+
+    def on_result(self, event: PieceFetched | ShardReduced | SumFetched | SumsChecked) -> None:
+        """Handle the driver's answer to an effect, unless its round has closed."""
+        sums = self._sums.get(event.round)
+        if isinstance(event, PieceFetched) and event.round in self._pieces:
+            self._pieces[event.round].on_fetched(event)
+        if sums is None:
+            return
+        match event:
+            case PieceFetched():
+                sums.on_shard(event.shard)
+            case ShardReduced():
+                sums.on_reduced(event)
+            case SumFetched():
+                sums.on_fetched(event)
+            case SumsChecked():
+                sums.on_checked(event)
+
+    def take_complete(self) -> list[BlobHeld]:
+        """Return and clear the updates that a witness may now attest."""
+        return [held for pieces in self._pieces.values() for held in pieces.take_complete()]
+
+    def list_repeats(self) -> list[Envelope]:
+        """Return this peer's statements about the open rounds, for retransmission."""
+        receipts = [pieces.receipt for pieces in self._pieces.values() if pieces.receipt]
+        return receipts + [e for sums in self._sums.values() for e in sums.published.values()]
+
+    def _poll_pieces(self, index: RoundIndex, began_ms: int) -> None:
+        if index in self._pieces and index not in self._sums:
+            interval_ms = self._compute_interval_ms(began_ms)
+            self.on_commitments(index)
+            self._pieces[index].poll(interval_ms)
+            self._actions.after(interval_ms, self._poll_pieces, index, began_ms)
+
+    def _poll_sums(self, index: RoundIndex, began_ms: int) -> None:
+        if index in self._sums:
+            self._sums[index].poll()
+            interval_ms = self._compute_interval_ms(began_ms)
+            self._actions.after(interval_ms, self._poll_sums, index, began_ms)
+
+    def _compute_interval_ms(self, began_ms: int) -> int:
+        return max(_MIN_POLL_MS, (self._actions.now_ms - began_ms) // _POLL_DIVISOR)

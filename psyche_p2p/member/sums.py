@@ -1,0 +1,254 @@
+"""The sums of a sealed round: reduce our shard, fetch the others', and judge them as a witness.
+
+A witness believes a sum that half of its group signed and no seat contradicts, once all live seats
+have spoken or its patience is over. Of two sums, recomputing one stripe refutes one. In every other
+case, such as an abstention or a dead group, the witness reduces the shard itself.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from psyche_p2p import events
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.rounds import encode_held
+from psyche_p2p.coordinator.state.groups import count_needed, list_seats
+from psyche_p2p.coordinator.state.rules import find_size_fault
+from psyche_p2p.ids import PeerId
+from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.effects import CheckSums, FetchSum, ReduceShard, Report
+from psyche_p2p.member.inputs import ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.member.pieces import Fetch, Pieces
+from psyche_p2p.wire import Envelope, Role
+from psyche_p2p.wire.messages import Dispute, Reduction, ShardSum, SumAttestation
+
+_Check: TypeAlias = tuple[tuple[ShardSum, ...], int | None]
+
+
+@dataclass(slots=True)
+class _Shard:
+    """This peer's progress towards the sum of one shard."""
+
+    index: int
+    seats: tuple[PeerId, ...]
+    needed: int
+    own: ShardSum | None = None
+    """The sum that this peer computed."""
+    is_collecting: bool = False
+    """True once this peer fetches the pieces, to reduce the shard."""
+    is_reducing: bool = False
+    fetches: dict[ShardSum, Fetch] = field(default_factory=dict)
+    """The signed sums that were asked for; a refuted one is `INVALID`."""
+    stripes: list[int | None] = field(default_factory=list)
+    """The disputed stripes, and None for our spot check."""
+    checks: set[_Check] = field(default_factory=set)
+    checking: _Check | None = None
+    believed: ShardSum | None = None
+
+
+class Sums:
+    """A peer's duties from the block that seals a round to the one that settles it."""
+
+    def __init__(
+        self, me: PeerId, state: State, pieces: Pieces, mempool: Mempool, actions: Actions
+    ) -> None:
+        assert state.sealed is not None, "only a sealed round has sums"
+        self._me = me
+        self._state = state
+        self._closed = state.sealed.closed
+        self._pieces = pieces
+        self._mempool = mempool
+        self._statements = mempool.sharded[self._closed.round]
+        self._actions = actions
+        self._abstain_ms = actions.now_ms + state.sealed.patience_ms // 2
+        self._impatient_ms = actions.now_ms + state.sealed.patience_ms
+        self._is_witness = me in state.open_rounds[0].committee
+        member = state.find_member(me)
+        self._is_trainer = member is not None and Role.TRAINER in member.join.roles
+        self._responsive = {m.peer for m in state.active_members if not m.silent_rounds}
+        self._shards = [
+            _Shard(index, group.seats, count_needed(group))
+            for index, group in enumerate(self._closed.groups)
+        ]
+        self.published: dict[type, Envelope] = {}
+
+    def begin(self, secret: int) -> None:
+        """Start on all shards; `secret` selects the one that a witness spot-checks."""
+        self._shards[secret % len(self._shards)].stripes.append(None)
+        for dispute in self._statements.disputes.values():
+            self._shards[dispute.shard].stripes.append(dispute.stripe)
+        self.poll()
+
+    def poll(self) -> None:
+        """Retry failed fetches, and act on the timeouts."""
+        for shard in self._shards:
+            self._advance(shard, is_retry=True)
+        own = None if self._pieces.shard is None else self._shards[self._pieces.shard]
+        is_starved = own is not None and own.own is None and not own.is_reducing
+        if is_starved and self._actions.now_ms >= self._abstain_ms and not self._has(Reduction):
+            self._publish(Reduction(self._state.epoch, self._closed.round, None))
+        if self._is_witness and self._is_impatient:
+            self._attest()
+
+    # Inputs
+
+    def on_shard(self, index: int) -> None:
+        """Handle a new statement or piece of a shard."""
+        self._advance(self._shards[index])
+
+    def on_dispute(self, dispute: Dispute) -> None:
+        """Recompute the stripe in which another witness claims to have found a false sum."""
+        self._shards[dispute.shard].stripes.append(dispute.stripe)
+        self.on_shard(dispute.shard)
+
+    def on_reduced(self, reduced: ShardReduced) -> None:
+        shard = self._shards[reduced.shard]
+        shard.own, shard.is_reducing = reduced.sum, False
+        if reduced.sum is None:
+            self._pieces.forget(shard.index)
+            return
+        if shard.index == self._pieces.shard:
+            self._publish(Reduction(self._state.epoch, self._closed.round, reduced.sum))
+        self._advance(shard)
+
+    def on_fetched(self, fetched: SumFetched) -> None:
+        shard = self._shards[fetched.sum.shard]
+        shard.fetches[fetched.sum] = Fetch.HELD if fetched.is_held else Fetch.MISSING
+        if fetched.fault:
+            self._refute(shard, fetched.sum, fetched.fault)
+        self._advance(shard)
+
+    def on_checked(self, checked: SumsChecked) -> None:
+        """Drop the refuted sums. Tell the other witnesses what our spot check found."""
+        shard = self._shards[checked.shard]
+        check, shard.checking = shard.checking, None
+        for false in checked.refuted:
+            self._refute(shard, false, f"stripe {checked.stripe} is wrong")
+        is_spot_check = check == (checked.refuted, None) and len(checked.refuted) == 1
+        if is_spot_check and checked.stripe is not None and not self._has(Dispute):
+            epoch = self._state.epoch
+            self._publish(Dispute(epoch, checked.round, checked.shard, checked.stripe))
+        self._advance(shard)
+
+    def _refute(self, shard: _Shard, false: ShardSum, reason: str) -> None:
+        shard.fetches[false] = Fetch.INVALID
+        fault = f"round {self._closed.round}: its sum of shard {shard.index}: {reason}"
+        for signer in self._list_signers(shard, false):
+            self._actions.do(Report(events.PeerFaulted(signer, fault)))
+
+    # One shard
+
+    @property
+    def _is_impatient(self) -> bool:
+        return self._actions.now_ms >= self._impatient_ms
+
+    def _advance(self, shard: _Shard, *, is_retry: bool = False) -> None:
+        is_over = self._is_impatient or self._have_all_spoken(shard)
+        if shard.own is not None:
+            shard.believed = shard.own if is_over else None
+        elif shard.index == self._pieces.shard:
+            self._reduce(shard, is_retry=is_retry)
+        elif self._is_witness or self._is_trainer:
+            signed = self._fetch_signed(shard, is_retry=is_retry)
+            if self._is_witness:
+                self._judge(shard, signed, is_over=is_over, is_retry=is_retry)
+        if self._is_witness and shard.believed and all(s.believed for s in self._shards):
+            self._attest()
+
+    def _have_all_spoken(self, shard: _Shard) -> bool:
+        """Return True if every seat that shows any sign of life has signed a sum."""
+        said = self._statements
+        return all(
+            said.sums.get(seat)
+            for seat in shard.seats
+            if seat in self._responsive or seat in said.receipts or seat in said.sums
+        )
+
+    def _list_signers(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
+        return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
+
+    def _reduce(self, shard: _Shard, *, is_retry: bool) -> None:
+        accepted = self._closed.accepted
+        if is_retry or not shard.is_collecting:
+            shard.is_collecting = True
+            self._pieces.fetch_accepted(shard.index, accepted)
+        if not shard.is_reducing and self._pieces.holds(shard.index, accepted):
+            shard.is_reducing = True
+            self._actions.do(ReduceShard(self._state.epoch, self._closed, shard.index))
+
+    def _fetch_signed(self, shard: _Shard, *, is_retry: bool) -> Counter[ShardSum]:
+        """Fetch the sums that may be believed or must be compared; count the unrefuted ones."""
+        sums = filter(None, map(self._statements.sums.get, shard.seats))
+        signed = Counter(s for s in sums if shard.fetches.get(s) is not Fetch.INVALID)
+        for shard_sum, count in list(signed.items()):
+            known = shard.fetches.get(shard_sum)
+            is_wanted = count >= shard.needed or (self._is_witness and len(signed) > 1)
+            if fault := find_size_fault(self._state.rules, shard_sum.size_bytes):
+                self._refute(shard, shard_sum, fault)
+                del signed[shard_sum]
+            elif is_wanted and (known is None or (is_retry and known is Fetch.MISSING)):
+                shard.fetches[shard_sum] = Fetch.PENDING
+                holders = self._list_signers(shard, shard_sum)
+                self._actions.do(FetchSum(self._state.epoch, self._closed, shard_sum, holders))
+        return signed
+
+    def _judge(
+        self, shard: _Shard, signed: Counter[ShardSum], *, is_over: bool, is_retry: bool
+    ) -> None:
+        """Believe the one sum that is left, wait, or reduce the shard."""
+        held = tuple(s for s in signed if shard.fetches.get(s) is Fetch.HELD)
+        self._check(shard, held)
+        has_abstention = any(self._statements.sums.get(seat, True) is None for seat in shard.seats)
+        is_agreed = len(signed) == 1 and signed.total() >= shard.needed and not has_abstention
+        is_fetching = any(shard.fetches.get(s) is Fetch.PENDING for s in signed)
+        is_checking = shard.checking is not None and not self._is_impatient
+        is_believed = is_agreed and held and is_over and not is_checking
+        shard.believed = held[0] if is_believed else None
+        is_busy = is_checking or (is_fetching and (is_agreed or not self._is_impatient))
+        if has_abstention or (is_over and not is_believed and not is_busy):
+            self._reduce(shard, is_retry=is_retry)
+
+    def _check(self, shard: _Shard, held: tuple[ShardSum, ...]) -> None:
+        """Start the next recomputation of a stripe, one at a time."""
+        if shard.checking is None and held:
+            wanted: list[_Check] = [(held[:2], None)] * (len(held) > 1)
+            wanted += [(held[:1], stripe) for stripe in shard.stripes]
+            shard.checking = next((check for check in wanted if check not in shard.checks), None)
+            if shard.checking is not None:
+                shard.checks.add(shard.checking)
+                epoch = self._state.epoch
+                self._actions.do(CheckSums(epoch, self._closed, shard.index, *shard.checking))
+
+    # Statements
+
+    def _attest(self) -> None:
+        """Publish the sums that we believe and the seats that failed, if either has changed."""
+        sums = tuple(shard.believed for shard in self._shards if shard.believed)
+        seats, faulty = list_seats(self._closed.groups), set(self._list_faulty())
+        bits = encode_held((i for i, seat in enumerate(seats) if seat in faulty), len(seats))
+        last = self._statements.attestations.get(self._me)
+        if (
+            last
+            and self._has(SumAttestation)
+            and (last.message.sums, last.message.faulty) == (sums, bits)
+        ):
+            return
+        time_ms = max(self._mempool.time_ms, last.message.time_ms + 1 if last else 0)
+        self._publish(SumAttestation(self._state.epoch, self._closed.round, sums, bits, time_ms))
+
+    def _list_faulty(self) -> Iterator[PeerId]:
+        for shard in self._shards:
+            if shard.believed is None:
+                yield from self._pieces.list_false_receipts(shard.index, self._closed.accepted)
+            else:
+                yield from set(shard.seats).difference(self._list_signers(shard, shard.believed))
+
+    def _has(self, kind: type) -> bool:
+        return kind in self.published
+
+    def _publish(self, message: Reduction | Dispute | SumAttestation) -> None:
+        self.published[type(message)] = self._actions.publish(message)
