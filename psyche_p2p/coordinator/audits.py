@@ -7,6 +7,7 @@ followed the run can re-execute them. Whole windows are sampled after the work i
 - It passes the work: the audit is clean.
 - It accuses: a jury re-executes the same work, and only a quorum of it convicts.
 - It could not re-execute the work: the audit goes to the next voter.
+- It stays silent until the audit expires: another voter audits the trainer's newest window.
 
 A trial reverses the burden of proof. The window of a new key, or of a trainer that its limit holds
 back, is always audited. Only a clean audit lets the key's updates into the model, or raises the
@@ -21,6 +22,7 @@ from dataclasses import replace
 from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS, appoint, record_batches, with_pause
 from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_members
 from psyche_p2p.coordinator.rollbacks import mark_audited, order_rollback
+from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
@@ -31,7 +33,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, RecordVerdict
-from psyche_p2p.wire.messages import AuditOutcome, Role, Verdict
+from psyche_p2p.wire.messages import AuditOutcome, Phase, Role, Verdict
 from psyche_p2p.wire.records import WHOLE_PERMILLE, Audit, Member
 
 MIN_JUDGES = 4
@@ -61,16 +63,20 @@ def draw_window(state: State, end: int) -> State:
     have left are included, or a cheater could leave to evade its audit.
     """
     first, oldest = _find_window(state, end - 1), end - count_open_rounds(state.rules)
+    expired = [audit for audit in state.audits if audit.first_round < oldest]
     state = replace(state, audits=tuple(a for a in state.audits if a.first_round >= oldest))
+    silent = {a.peer: (a.auditor,) for a in expired if a.auditor not in a.declined}
     for audit in state.audits:
+        silent.pop(audit.peer, None)  # or unanswered audits would multiply
         if all(member.peer != audit.auditor for member in _list_candidates(state, audit)):
             state = _hand_over(state, audit)
     chance = int.from_bytes(hash_parts("audit", state.seed)[:8], "little") % WHOLE_PERMILLE
+    is_drawn = chance < state.rules.audit_permille
     sampled = [
-        _order_audit(state, member, first, end)
+        replace(_order_audit(state, member, first, end), declined=silent.get(member.peer, ()))
         for member in state.members
         if member.largest_batch
-        and (chance < state.rules.audit_permille or is_suspect(state, member.peer))
+        and (is_drawn or member.peer in silent or is_suspect(state, member.peer))
         and not state.is_on_probation(member.peer)
         and find_audit(state, member.peer, first) is None
     ]
@@ -175,6 +181,18 @@ def _list_able(state: State, peer: PeerId, tier: Tier) -> list[PeerId]:
 def count_open_rounds(rules: Rules) -> int:
     """Return the age of a window's first round up to which its audits survive a draw."""
     return AUDIT_WINDOWS * rules.reset_interval_rounds
+
+
+def is_awaiting_audits(state: State) -> bool:
+    """Return True while the run's end waits for an audit that could lead to a conviction."""
+    is_last = state.phase is Phase.COOLDOWN and is_spent(state)
+    return is_last and any(a.auditor not in a.declined and has_jury(state, a) for a in state.audits)
+
+
+def compute_cooldown_ms(state: State) -> int:
+    """Return the cooldown's least duration; awaited audits get the time of their usual life."""
+    rounds = count_open_rounds(state.rules) if is_awaiting_audits(state) else 0
+    return state.rules.cooldown_ms + rounds * state.usual_round_ms
 
 
 def count_past_rounds(rules: Rules) -> int:

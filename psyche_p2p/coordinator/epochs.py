@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import draw_window
+from psyche_p2p.coordinator.audits import compute_cooldown_ms, draw_window, has_jury
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
@@ -207,7 +207,14 @@ def _make_late(state: State, applicant: Applicant) -> Member:
 
 
 def enter_cooldown(state: State) -> State:
-    """TRAIN -> COOLDOWN, once the last open round is settled."""
+    """TRAIN -> COOLDOWN, once the last open round is settled.
+
+    The run's last window is drawn now, since no peer stays after the cooldown. Audits without a
+    jury could not change the outcome any more.
+    """
+    if is_spent(state):
+        state = draw_window(state, state.closed_count)
+        state = replace(state, audits=tuple(a for a in state.audits if has_jury(state, a)))
     return replace(
         state,
         phase=Phase.COOLDOWN,
@@ -220,9 +227,10 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     """COOLDOWN -> waiting, paused or finished, with the agreed final param roots."""
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
-    require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
+    reason = "members may still save or audit"
+    require_elapsed(state, state.phase_since_ms, compute_cooldown_ms(state), reason)
     require_final_roots(state, command, verify)
-    if not is_spent(state):  # or no peer would stay to audit
+    if not is_spent(state):
         state = draw_window(state, state.closed_count)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from psyche_p2p.coordinator.audits import is_of_use, make_judgements
+from psyche_p2p.coordinator.audits import is_awaiting_audits, is_of_use, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
@@ -174,7 +174,8 @@ class Mempool:
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
         excluded = make_exclusions(self._state, self._exclusions.values())
         confirmed = make_confirmations(self._state, self._steps.values())
-        return bool(is_any or confirmed) or self._is_settled or any(excluded)
+        is_awaited = self._verdicts and is_awaiting_audits(self._state)
+        return bool(is_any or confirmed or is_awaited) or self._is_settled or any(excluded)
 
     @property
     def has_joins(self) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from psyche_p2p.coordinator.audits import make_judgements
+from psyche_p2p.coordinator.audits import compute_cooldown_ms, is_awaiting_audits, make_judgements
 from psyche_p2p.coordinator.blocks import (
     AnyCommand,
     encode_command,
@@ -117,7 +117,7 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
-            return (state.phase_since_ms + state.rules.cooldown_ms,)
+            return (state.phase_since_ms + compute_cooldown_ms(state),)
         case _:
             return ()
 
@@ -207,6 +207,8 @@ def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
     yield from make_confirmations(state, statements.rollback_steps)
     yield from statements.evidence
     yield from make_judgements(state, statements.verdicts)
+    if is_awaiting_audits(state):
+        yield from _record_verdicts(statements)
     orders = [order for order in statements.orders if order.sender == state.rules.owner]
     for signed in sorted(orders, key=lambda order: order.message.nonce):
         yield wire.OwnerCommand(signed.message, signed.signature)
@@ -217,13 +219,17 @@ def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
     yield from make_exclusions(state, statements.exclusions)
 
 
+def _record_verdicts(statements: Statements) -> Iterator[wire.RecordVerdict]:
+    for signed in statements.verdicts:
+        yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
+
+
 def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
     """Yield the commands that can wait for a block: single verdicts, then joins.
 
     Known peers' joins come first, so that Sybil keys cannot crowd them out.
     """
-    for signed in statements.verdicts:
-        yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
+    yield from _record_verdicts(statements)
 
     def rank(signed: Signed) -> tuple[bool, int, PeerId]:
         return state.is_unknown_key(signed.sender), signed.message.nonce, signed.sender

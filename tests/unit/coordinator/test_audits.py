@@ -22,6 +22,7 @@ from psyche_p2p.coordinator.audits import (
 from psyche_p2p.coordinator.epochs import ready_statement
 from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.misconduct import find_misconduct
+from psyche_p2p.coordinator.rollbacks import find_audited_round
 from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.require import require_account
 from psyche_p2p.errors import Rejected
@@ -43,10 +44,10 @@ WINDOW = 2
 DRAWS = 9000
 
 
-def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW) -> World:
+def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW, rounds: int = 100) -> World:
     """Start a run in which, by default, every trainer is audited in every window."""
     config = make_config(
-        run={"total_rounds": 100},
+        run={"total_rounds": rounds},
         committee={"audit_fraction": share},
         optimizer={"reset_interval_rounds": window},
         rounds={"epoch_s": 100_000.0},
@@ -289,6 +290,60 @@ def test_audit_of_an_auditor_that_left_is_handed_over() -> None:
     handed = find_audit(world.state, audit.peer, audit.first_round)
     assert handed is not None
     assert deliver_verdicts(world, handed, list_judges(world.state, handed))
+
+
+def test_expired_audit_of_a_silent_auditor_is_replaced_by_one_of_another() -> None:
+    world = audited()
+    answered, *silent = world.state.audits
+    record(world, answered, answered.auditor, AuditOutcome.PASS)
+    world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=0))
+    world.run_until(Phase.TRAIN, rounds=(AUDIT_WINDOWS + 1) * WINDOW + 1)
+    assert len(world.state.audits) == len(silent)
+    for expired in silent:
+        audit = audit_of(world, expired.peer)
+        assert audit.first_round == AUDIT_WINDOWS * WINDOW
+        assert audit.auditor != expired.auditor
+
+
+def end_with_audits(peers: int = 5) -> World:
+    """Return a run in its last cooldown, with the usual time of a cooldown over."""
+    world = audited(peers, window=8, rounds=12)
+    world.run_until(Phase.COOLDOWN)
+    world.state = replace(world.state, usual_round_ms=10_000)
+    world.wait(world.state.rules.cooldown_ms / 1000 + 1)
+    return world
+
+
+def test_run_ends_with_the_last_verdict_and_its_last_window_is_audited() -> None:
+    world = end_with_audits()
+    assert {audit.first_round for audit in world.state.audits} == {0, 8}
+    for audit in world.state.audits:
+        assert not world.step()
+        passing = verdict(audit, is_failed=False)
+        mempool = Mempool(world.state)
+        assert mempool.take(world.envelope(audit.auditor, passing))
+        assert mempool.has_urgent
+        world.pool = replace(world.pool, verdicts=mempool.statements().verdicts)
+        assert world.step()
+    assert world.state.phase is Phase.FINISHED
+    assert find_audited_round(world.state) == world.state.closed_count
+
+
+def test_cheater_in_the_last_window_is_rolled_back_before_the_run_ends() -> None:
+    world = end_with_audits()
+    audit = audit_of(world)
+    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
+    world.wait(AUDIT_WINDOWS * 8 * 10)  # the other auditors are silent
+    world.run_until(Phase.TRAIN)
+    assert world.state.rollbacks[0].peer == audit.peer
+    world.run_until(Phase.FINISHED)
+    assert not world.state.rollbacks
+
+
+def test_run_without_a_jury_does_not_wait_for_audits() -> None:
+    world = end_with_audits(4)
+    assert world.step()
+    assert world.state.phase is Phase.FINISHED
 
 
 def test_last_rounds_of_an_epoch_are_audited_even_if_their_trainer_leaves() -> None:
