@@ -349,7 +349,9 @@ class Audited(Event):
     differing: float
     """The largest fraction of signs that differed in any round."""
     verdict: str
-    """`pass`, `fail`, `unauditable` (the work lacks an input) or `abstain` (this peer does)."""
+    """`pass`, `fail`, `inconclusive` (rounding would hide a cheat), `unauditable` (the work lacks
+    an input) or `abstain` (this peer does).
+    """
     seconds: float
 
 

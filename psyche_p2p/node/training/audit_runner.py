@@ -188,16 +188,18 @@ class AuditRunner:
     def _report(
         self, request: RepeatWork, outcome: AuditOutcome, results: list[Reexecuted]
     ) -> None:
-        audit, skipped = request.audit, 0
+        """Publish a verdict. An inconclusive pass is not clean, but in a trial shows real work."""
+        audit, skipped, verdict = request.audit, 0, outcome.name.lower()
         if outcome is AuditOutcome.PASS and not request.is_accused:
             proven = list(takewhile(lambda result: result.is_conclusive, results))
             if len(proven) < len(results):
                 _log.warning(
                     "an audit is inconclusive: local steps amplify rounding too much; "
-                    "a lower learning rate or fewer local steps would help",
+                    "the owner should lower the learning rate with `run amend`",
                     peer=short_id(audit.peer),
                     from_round=results[len(proven)].round,
                 )
+                proven, verdict = proven if audit.is_trial else [], "inconclusive"
             end = proven[-1].round + 1 if proven else audit.first_round
             skipped = max(0, audit.first_round + audit.rounds - end)
         self._dispatch(
@@ -206,7 +208,7 @@ class AuditRunner:
                 first_round=audit.first_round,
                 rounds=len(results),
                 differing=round(max((result.differing for result in results), default=0.0), 6),
-                verdict=outcome.name.lower(),
+                verdict=verdict,
                 seconds=round(sum(result.seconds for result in results), 3),
             )
         )

@@ -95,7 +95,7 @@ def test_with_16_local_steps_honest_trainers_pass_and_a_cheater_fails(
 ) -> None:
     monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
     honest = [Participant(precision) for precision in Precision]
-    cheater = Participant(Precision.BFLOAT16, cheats_in=2, swapped=1)
+    cheater = Participant(Precision.BFLOAT16, cheats_in=(2,), swapped=1)
     results = AuditedRun(tmp_path, make_config(TINY, 2), (*honest, cheater)).play(3)
     for participant in honest:
         assert [result.is_same for result in results[participant]] == [True] * 3
@@ -105,7 +105,7 @@ def test_with_16_local_steps_honest_trainers_pass_and_a_cheater_fails(
 
 def test_rounding_that_local_steps_amplify_does_not_fail_a_float32_model(tmp_path: Path) -> None:
     """The bf16 trainer stands in for float32 errors that hundreds of steps have amplified."""
-    noisy, cheater = Participant(Precision.BFLOAT16), Participant(Precision.FLOAT32, cheats_in=1)
+    noisy, cheater = Participant(Precision.BFLOAT16), Participant(Precision.FLOAT32, cheats_in=(1,))
     results = AuditedRun(tmp_path, make_config(TINY, 2), (noisy, cheater)).play(2)
     assert results[noisy][-1].differing > SAME
     assert [rounds[-1].is_same for rounds in results.values()] == [True, False]

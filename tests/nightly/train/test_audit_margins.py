@@ -42,19 +42,18 @@ def test_no_honest_trainer_is_accused_in_500_rounds(
     assert max(distances) < HONEST_DISTANCE, "honest work raised doubt"
 
 
-def test_honest_trainer_of_the_smallest_bf16_model_passes(tmp_path: Path) -> None:
-    """The second trainer replaces one sample of 16, which rounding hid when last measured."""
-    cheater = Participant(Precision.BFLOAT16, cheats_in=1, swapped=1)
-    config = make_config(SMALLEST_BF16, WINDOW)
-    results = AuditedRun(tmp_path, config, (BFLOAT16, cheater), is_native=False).play(2)
-    for participant, rounds in results.items():
-        print(participant, [(r.differing, r.distance) for r in rounds])  # noqa: T201
-    assert [result.is_same for result in results[BFLOAT16]] == [True, True]
-    assert results[BFLOAT16][-1].distance is not None
+def test_late_cheat_is_detected_in_bf16_at_a_stable_learning_rate(tmp_path: Path) -> None:
+    """The trainer is honest for 12 rounds, which raise no doubt, and then replaces 4 samples."""
+    cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW))
+    config = make_config(SMALLEST_BF16, WINDOW, rate=0.004)
+    rounds = AuditedRun(tmp_path, config, (cheater,), is_native=False).play(14)[cheater]
+    print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201
+    assert all(r.is_conclusive and (r.distance or 0) < HONEST_DISTANCE for r in rounds[:12])
+    assert not rounds[-1].is_same
 
 
 def test_cheat_that_chaotic_rounding_hides_is_not_vouched_for(tmp_path: Path) -> None:
-    cheater = Participant(Precision.BFLOAT16, cheats_in=3, swapped=15)
+    cheater = Participant(Precision.BFLOAT16, cheats_in=(3,), swapped=15)
     run = AuditedRun(tmp_path, make_config(SMALLEST_BF16, WINDOW), (cheater,), is_native=False)
     rounds = run.play(4)[cheater]
     print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
@@ -30,17 +30,19 @@ from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
 LOCAL_STEPS, SAMPLES = 16, 16
+_DETUNED_ULPS = 1024
 TINY = {"hidden_size": 32, "intermediate_size": 128, "num_layers": 1}
 """33k parameters: a test must lower `FLOAT32_PARAMETERS` for audits to consider bf16."""
 SMALLEST_BF16 = {"hidden_size": 256, "intermediate_size": 1024, "num_layers": 4}
 """4.3M parameters, just above `FLOAT32_PARAMETERS`."""
 
 
-def make_config(model: Mapping[str, int], window: int) -> RunConfig:
-    """Return the nano run, at its peak learning rate, with this model and short samples."""
+def make_config(model: Mapping[str, int], window: int, rate: float = 0.012) -> RunConfig:
+    """Return the nano run, at a constant learning rate, with this model and short samples."""
     config = load_run_config(ROOT / "configs" / "nano.toml")
-    changes: dict[str, Mapping[str, int]] = {
+    changes: dict[str, Mapping[str, float]] = {
         "model": {**model, "max_seq_len": 32},
+        "schedule": {"learning_rate": rate},
         "data": {"sequence_length": 32},
         "optimizer": {"local_steps": LOCAL_STEPS, "reset_interval_rounds": window},
     }
@@ -50,10 +52,10 @@ def make_config(model: Mapping[str, int], window: int) -> RunConfig:
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A trainer; in `cheats_in`, it trains its last `swapped` samples on other data."""
+    """A trainer; in the rounds `cheats_in`, it trains its last `swapped` samples on other data."""
 
     precision: Precision
-    cheats_in: int | None = None
+    cheats_in: Container[int] = ()
     swapped: int = SAMPLES // 4
 
 
@@ -61,7 +63,8 @@ class AuditedRun:
     """Trainers that are one round stale, and an auditor.
 
     With `is_native` the trainers use torch's bf16 kernels even where the auditor emulates them, so
-    that their rounding errors differ from its own.
+    that their rounding errors differ from its own. Without it, a learning rate that is off by 1e-4
+    has that effect.
     """
 
     def __init__(
@@ -121,8 +124,9 @@ class AuditedRun:
 
     def _make_update(self, number: int, index: int, start: int) -> str:
         participant = self._participants[number]
-        command = Train(0, index, start, start + SAMPLES, self._rate_bits)
-        if index != participant.cheats_in:
+        rate_bits = self._rate_bits + (0 if self._is_native else _DETUNED_ULPS)
+        command = Train(0, index, start, start + SAMPLES, rate_bits)
+        if index not in participant.cheats_in:
             return self._trainers[number].train(command).blob
         samples = self._states[number].samples
         honest = samples.train_samples(BatchInterval(start, start + SAMPLES + participant.swapped))

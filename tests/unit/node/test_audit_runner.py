@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from psyche_p2p import events
 from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
@@ -158,11 +160,13 @@ def test_audit_that_is_due_passes_the_rounds_reproduced_so_far() -> None:
         assert result.skipped_rounds == 3 - rounds
 
 
-def test_pass_does_not_vouch_for_the_rounds_from_an_inconclusive_one_on() -> None:
+@pytest.mark.parametrize(("is_trial", "skipped"), [(False, 3), (True, 2)])
+def test_inconclusive_pass_is_not_clean_except_in_a_trial(is_trial: bool, skipped: int) -> None:
     harness = Harness()
     harness.chaotic_round = 3
-    (result,) = harness.play(harness.about(1, rounds=3))
-    assert (result.outcome, result.skipped_rounds) == (PASS, 2)
+    request = harness.about(1, rounds=3)
+    (result,) = harness.play(replace(request, audit=replace(request.audit, is_trial=is_trial)))
+    assert (result.outcome, result.skipped_rounds) == (PASS, skipped)
     assert len(harness.commands) == 3, "noise in a later round would still have failed"
 
 

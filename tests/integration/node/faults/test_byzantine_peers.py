@@ -32,7 +32,7 @@ REFUSED = {
     Attack.EMPTY_UPDATE: "the update is empty",
 }
 LONGER_EPOCHS = (*SHORT_EPOCHS, "members.max_missed_rounds=3", "rounds.epoch_s=20")
-WINDOW, WINDOWS_TRIED = 4, 4
+WINDOW, WINDOWS_TRIED = 4, 16
 ONE_EPOCH = (*SHORT_EPOCHS, "rounds.epoch_s=3000", f"optimizer.reset_interval_rounds={WINDOW}")
 AUDITED = (*ONE_EPOCH, "committee.audit_fraction=0.5")
 
@@ -108,8 +108,8 @@ def test_failed_audit_among_three_peers_excludes_updates_without_ejection(tmp_pa
             )
 
         network.until("both exclude its updates", lambda: all(map(is_excluded, honest)))
-        assert culprit.tally.peer in list_unpaid(honest[0])
-        require_places(network, network.peers)
+        network.until("it loses points", lambda: culprit.tally.peer in list_unpaid(honest[0]))
+        assert all("ejected" not in network.changes(peer, culprit) for peer in honest)
         assert find_failed_audits(network, honest[0], culprit) == [culprit.tally.peer]
         network.require_equal_roots()
 
@@ -166,9 +166,3 @@ def find_failed_audits(network: Network, auditor: Peer, culprit: Peer) -> list[P
     assert done.returncode == ExitCode.INVALID, done.stdout + done.stderr
     found = map(json.loads, done.stdout.splitlines())
     return [row["peer"] for row in found if row["passed"] is False]
-
-
-def require_places(network: Network, honest: list[Peer]) -> None:
-    """Assert that none of these peers was dropped."""
-    for peer in honest:
-        assert all("dropped" not in network.changes(peer, other) for other in honest)

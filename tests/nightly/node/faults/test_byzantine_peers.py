@@ -6,7 +6,8 @@ from pathlib import Path
 
 from lab.attacks.catalogue import Attack, set_attack
 
-from tests.integration.node.faults.test_byzantine_peers import ONE_EPOCH, require_places
+from psyche_p2p.localnet.peer import Peer
+from tests.integration.node.faults.test_byzantine_peers import ONE_EPOCH
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS
 from tests.support.node.faults.network import Network, faulty_peer
 
@@ -49,3 +50,9 @@ def count_copies(network: Network) -> int:
     everyone = len(network.peers)
     accepted = first.tally.accepted.values()
     return sum(copier.tally.peer in trainers and len(trainers) < everyone for trainers in accepted)
+
+
+def require_places(network: Network, honest: list[Peer]) -> None:
+    """Assert that none of these peers was dropped."""
+    for peer in honest:
+        assert all("dropped" not in network.changes(peer, other) for other in honest)
