@@ -373,8 +373,8 @@ class Member:
     def _repeat_later(self, progress: tuple[object, ...]) -> None:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
         is_active = any(member.peer == self._me for member in self.state.active_members)
-        delay_ms = compute_retry_ms(self.state, REPEAT_MS) if is_active else REPEAT_MS
-        self._actions.after(delay_ms, self._repeat, progress)
+        delay_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
+        self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:
         """Retransmit this peer's statements if there has been no progress since."""

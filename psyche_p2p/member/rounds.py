@@ -78,15 +78,16 @@ class _Round:
         self.slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
 
 
-def compute_retry_ms(state: State, least_ms: int) -> int:
+def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
     """Return the interval of retransmissions and partial attestations: an eighth of a round.
 
     An attestation lists every update, so at a fixed interval those of a large run with long rounds
-    would outweigh the updates.
+    would outweigh the updates. Until a round has been measured, its age stands for its length.
     """
     if not state.open_rounds:
         return least_ms
-    round_ms = max(state.usual_round_ms, state.open_rounds[0].planned_ms)
+    usual_ms = state.usual_round_ms or wall_ms - state.head_since_ms
+    round_ms = max(usual_ms, state.open_rounds[0].planned_ms)
     return max(least_ms, min(round_ms, state.rules.max_round_ms) // _RETRIES_A_ROUND)
 
 
@@ -208,7 +209,7 @@ class Rounds:
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened."""
-        self._epoch = state.epoch
+        self._epoch, is_new = state.epoch, state is not self._state
         self._state = state
         if state.closed_count > self._closed_count:
             closed = self._rounds.get(self._closed_count)
@@ -222,7 +223,7 @@ class Rounds:
         self._note_sealed()
         had_count, self._root_count = self._root_count, state.root_count_of(self._me)
         for tracked in self._rounds.values():
-            tracked.awaited = None
+            tracked.awaited = None if is_new else tracked.awaited
             if self._root_count != had_count:
                 tracked.attested_count = -1
             self._drop_convicted(tracked)
@@ -429,7 +430,7 @@ class Rounds:
             self._attest_later(index)
 
     def _attest_later(self, index: RoundIndex) -> None:
-        timeout_ms = compute_retry_ms(self._state, ATTEST_TIMEOUT_MS)
+        timeout_ms = compute_retry_ms(self._state, self._mempool.time_ms, ATTEST_TIMEOUT_MS)
         self._actions.after(timeout_ms, self._attest_late, index)
 
     def _attest(self, tracked: _Round) -> None:

@@ -170,8 +170,10 @@ def test_commitment_is_retransmitted_while_there_is_no_progress() -> None:
 def test_long_rounds_retransmit_eight_times() -> None:
     state = Bench().world.state
     long = replace(state, usual_round_ms=160_000, rules=replace(state.rules, max_round_ms=600_000))
-    assert compute_retry_ms(long, REPEAT_MS) == 20_000
-    assert compute_retry_ms(replace(long, usual_round_ms=1000), REPEAT_MS) == REPEAT_MS
+    assert compute_retry_ms(long, 0, REPEAT_MS) == 20_000
+    assert compute_retry_ms(replace(long, usual_round_ms=1000), 0, REPEAT_MS) == REPEAT_MS
+    first = replace(long, usual_round_ms=0)
+    assert compute_retry_ms(first, first.head_since_ms + 80_000, REPEAT_MS) == 10_000
 
 
 def test_work_for_a_closed_round_is_not_published() -> None:
