@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import compress
 
 from psyche_p2p import events
 from psyche_p2p.coordinator import Signed, State
@@ -73,6 +74,7 @@ class Pieces:
             principal = state.principal_of(slot.trainer)
             self._related[principal] = self._related.get(principal, 0) | 1 << place
         self._updates: dict[int, _Update] = {}
+        self._hashes = [b""] * len(opened.slots)
         self._known = 0
         self._fetches: dict[tuple[int, AttestedBlob], Fetch] = {}
         self._failed: set[tuple[int, AttestedBlob]] = set()
@@ -80,6 +82,8 @@ class Pieces:
         self._held = [0] * opened.shard_count
         self._vouched = [0] * opened.shard_count
         self._receipted: dict[PeerId, int] = {}
+        self._counted: dict[PeerId, int] = {}
+        """The slots in each reducer's receipts that are not related to it."""
         self._unverified: set[PeerId] = set()
         """Reducers whose latest receipt covers commitments that have not arrived here."""
         self._deferred: set[int] = set()
@@ -111,6 +115,7 @@ class Pieces:
             commitment.batch, signed.sender, commitment.blob_hash, commitment.payload_hash
         )
         self._updates[place] = _Update(signed, blob, self._actions.now_ms)
+        self._hashes[place] = blob.blob_hash
         self._known |= 1 << place
         if self.shard is not None:
             seats = self._opened.groups[self.shard].seats
@@ -133,6 +138,8 @@ class Pieces:
             self._unverified.add(reducer)
         elif not self._is_witness or receipt.digest == self._hash_updates(held):
             self._receipted[reducer] = self._receipted.get(reducer, 0) | held
+            related = self._related.get(self._state.principal_of(reducer), 0)
+            self._counted[reducer] = self._receipted[reducer] & ~related
             self._count_vouched(self._statements.shards[reducer])
             if self._deferred and self._statements.shards[reducer] == self.shard:
                 self._fetch_deferred()
@@ -141,7 +148,8 @@ class Pieces:
         """Retry our shard's missing pieces, give a receipt, and stand in for late groups."""
         if self.shard is not None:
             self._fetch_deferred()
-            for shard, blob in [key for key in self._fetches if key[0] == self.shard]:
+            missing = (key for key, fetch in self._fetches.items() if fetch is Fetch.MISSING)
+            for shard, blob in [key for key in missing if key[0] == self.shard]:
                 self._fetch_committed(shard, self._places[blob.batch, blob.trainer])
             self._give_receipt(self.shard)
         for place, update in self._updates.items() if self._is_witness else ():
@@ -188,17 +196,15 @@ class Pieces:
             self.receipt = self._actions.publish(receipt)
 
     def _hash_updates(self, slots: int) -> BlobHash:
-        hashes = b"".join([self._updates[place].blob.blob_hash for place in _list_bits(slots)])
-        return BlobHash(hash_parts("receipt", hashes))
+        return BlobHash(hash_parts("receipt", b"".join(compress(self._hashes, _to_flags(slots)))))
 
     def _count_vouched(self, shard: int) -> None:
         group = self._opened.groups[shard]
         at_least = [-1] + [0] * count_needed(group)  # the slots with at least so many receipts
         for seat in group.seats:
-            related = self._related.get(self._state.principal_of(seat), 0)
-            receipted = self._receipted.get(seat, 0) & ~related
-            for count in reversed(range(1, len(at_least))):
-                at_least[count] |= at_least[count - 1] & receipted
+            if counted := self._counted.get(seat, 0):
+                for count in range(len(at_least) - 1, 0, -1):
+                    at_least[count] |= at_least[count - 1] & counted
         new = (at_least[-1] | self._held[shard]) & ~self._vouched[shard]
         self._vouched[shard] |= new
         now_ms, shard_count = self._actions.now_ms, len(self._vouched)
@@ -284,6 +290,11 @@ class Pieces:
 
 def _to_bits(places: Iterable[int]) -> int:
     return sum(1 << place for place in places)
+
+
+def _to_flags(bits: int) -> bytes:
+    """Return a byte for each bit, lowest first, which is zero unless the bit is set."""
+    return bin(bits)[:1:-1].encode().replace(b"0", b"\0")
 
 
 def _list_bits(bits: int) -> Iterator[int]:

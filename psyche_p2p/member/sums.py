@@ -81,18 +81,26 @@ class Sums:
         self._shards[secret % len(self._shards)].stripes.append(None)
         for dispute in self._statements.disputes.values():
             self._shards[dispute.shard].stripes.append(dispute.stripe)
+        for shard in self._shards:
+            self._advance(shard)
         self.poll()
 
     def poll(self) -> None:
         """Retry failed fetches, and act on the timeouts."""
         for shard in self._shards:
-            self._advance(shard, is_retry=True)
+            if self._may_need_poll(shard):
+                self._advance(shard, is_retry=True)
         own = None if self._pieces.shard is None else self._shards[self._pieces.shard]
         is_starved = own is not None and own.own is None and not own.is_reducing
         if is_starved and self._actions.now_ms >= self._abstain_ms and not self._has(Reduction):
             self._publish(Reduction(self._state.epoch, self._closed.round, None))
         if self._is_witness and self._is_impatient:
             self._attest()
+
+    def _may_need_poll(self, shard: _Shard) -> bool:
+        """Return False if only a new statement or an answer of the driver can advance a shard."""
+        has_duty = self._is_witness or shard.index == self._pieces.shard
+        return has_duty or Fetch.MISSING in shard.fetches.values()
 
     # Inputs
 
@@ -172,11 +180,13 @@ class Sums:
         return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
 
     def _reduce(self, shard: _Shard, *, is_retry: bool) -> None:
+        if shard.is_reducing:
+            return
         accepted = self._closed.accepted
         if is_retry or not shard.is_collecting:
             shard.is_collecting = True
             self._pieces.fetch_accepted(shard.index, accepted)
-        if not shard.is_reducing and self._pieces.holds(shard.index, accepted):
+        if self._pieces.holds(shard.index, accepted):
             shard.is_reducing = True
             self._actions.do(ReduceShard(self._state.epoch, self._closed, shard.index))
 

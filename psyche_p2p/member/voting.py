@@ -26,6 +26,7 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Height, PeerId, RoundIndex, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, Stop
+from psyche_p2p.member.rounds import compute_retry_ms
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase
 from psyche_p2p.wire.envelope import Outcome
 from psyche_p2p.wire.records import OpenRound
@@ -184,7 +185,11 @@ class Voting:
         is_due = self._run.is_due(now_ms)
         self._not_due_until_ms = self._run.next_due_ms(now_ms)
         if not self._run.state.usual_round_ms:  # the first round's attestations set its timeout
-            self._not_due_until_ms = now_ms + POLL_INTERVAL_MS
+            wall_ms = self._run.wall_ms(now_ms)
+            retry_ms = compute_retry_ms(self._run.state, wall_ms, POLL_INTERVAL_MS)
+            self._not_due_until_ms = min(
+                now_ms + retry_ms, self._not_due_until_ms or now_ms + retry_ms
+            )
         self._may_be_due_since = (self._run.height, now_ms)
         return is_due
 
