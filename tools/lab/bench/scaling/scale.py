@@ -24,8 +24,11 @@ from lab.sim.world import SEQUENCE_LENGTH, World
 from psyche_p2p.errors import LocalError
 
 MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_SLOWDOWN = 3.3, 1.15, 0.9, 1.5
-UPDATE_BITS = 0.45
+UPDATE_BITS, SUM_BITS = 0.45, 1.2
 """Bits a parameter, as `tools/bench gate` measures them with local steps."""
+REDUCE_S = 13e-9
+"""A peer's time for its shard, per parameter of the whole model."""
+_STRIPE = 1 << 19
 _BYTES_PER_MS = 125  # at 1 Mbit/s
 _MAX_ROUND_S = 86_400.0
 
@@ -43,6 +46,7 @@ class Scenario:
     uplink: int = 20
     slow_uplink: int = 0
     """The uplink of a quarter of the peers, in Mbit/s like the others; 0 if they are equal."""
+    group_size: int = 4
     seed: int = 0
 
     def make_schedule(self) -> Schedule:
@@ -55,6 +59,10 @@ class Scenario:
             links=LinkModel(bandwidth_bytes_per_ms=self.downlink * _BYTES_PER_MS),
             uplinks=tuple(uplink * _BYTES_PER_MS for uplink in uplinks),
             update_bytes=round(self.parameters * UPDATE_BITS / 8),
+            sum_bytes=round(self.parameters * SUM_BITS / 8),
+            reduce_ms=round(self.parameters * REDUCE_S * 1000),
+            stripe_count=max(self.peers, round(self.parameters / _STRIPE)),
+            group_size=self.group_size,
             batch_ms=round(1000 * self.batch_s),
             samples=self.peers * max(1, round(self.batch_s * TOKENS_PER_S / SEQUENCE_LENGTH)),
             max_round_s=_MAX_ROUND_S,
@@ -144,6 +152,13 @@ def _measure_and_report(scenario: Scenario) -> Figures:
     default=5,
     show_default=True,
     help="Run again with a quarter of the peers at so many Mbit/s; 0 to skip that.",
+)
+@click.option(
+    "--group-size",
+    type=click.IntRange(2, 256),
+    default=4,
+    show_default=True,
+    help="Reducers of a shard; with 256 every peer fetches every update.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
 @click.option(
