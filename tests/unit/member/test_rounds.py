@@ -383,7 +383,7 @@ def test_witness_without_any_update_attests_an_empty_set() -> None:
     bench.member.start()
     half_ms = bench.world.state.rules.max_round_ms // 2
     assert published(Attestation, bench.member.wait(half_ms - 1)) == []
-    attestations = published(Attestation, bench.member.wait(ATTEST_TIMEOUT_MS))
+    attestations = published(Attestation, bench.member.wait(half_ms // 4))
     assert {attestation.round for attestation in attestations} == {
         opened.round for opened in bench.world.state.open_rounds
     }
