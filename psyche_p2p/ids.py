@@ -58,6 +58,18 @@ class BatchInterval:
         return f"[{self.start}, {self.end})"
 
 
+@dataclass(frozen=True, slots=True)
+class Helper:
+    """Helper mode: a holder of tier 0 trains the FFN prefix of `tier` and `percent` of the rest."""
+
+    tier: Tier
+    percent: int
+
+    def __post_init__(self) -> None:
+        if not (0 < self.tier <= MAX_TIER and 0 < self.percent <= 100):
+            raise ValueError(f"no helper trains tier {self.tier} and {self.percent}% of its suffix")
+
+
 @lru_cache(maxsize=4096)
 def peer_id_from_public_key(public_key: PublicKey) -> PeerId:
     """The PeerId that libp2p derives from an Ed25519 public key."""

@@ -21,6 +21,7 @@ from psyche_p2p.ids import (
     BatchInterval,
     BlobHash,
     EpochIndex,
+    Helper,
     PeerId,
     RoundIndex,
     RunId,
@@ -65,13 +66,14 @@ class Origin:
     schema_hash: SchemaHash
     batch: BatchInterval | None = None
     producer: PeerId | None = None
+    helper: Helper | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
     """The properties that the block log and the commitment require of a blob.
 
-    None accepts any value. No field defaults to it, so that callers must skip a check explicitly.
+    None accepts any value, but for `helper`. Callers must skip a check explicitly.
     """
 
     max_bytes: int
@@ -89,6 +91,8 @@ class Expectation:
     payload_hash: BlobHash | None
     vocab_size: int | None
     shard_count: int | None = 0
+    helper: Helper | None = None
+    """Checked whenever `tier` is, so None then means that the blob is no helper's."""
 
     @property
     def most_header_bytes(self) -> int:
@@ -194,6 +198,7 @@ def draft_header(
         param_round=param_round,
         is_fresh=is_fresh,
         distrusted=distrusted,
+        helper=origin.helper,
     )
 
 

@@ -103,6 +103,8 @@ def _check_expected(header: BlobHeader, expected: Expectation) -> Iterator[Reaso
         wanted, actual = getattr(expected, name), getattr(header, name)
         if wanted is not None and actual != wanted:
             yield Reason(Flaw.UNEXPECTED, f"{name} {_show(actual)}, expected {_show(wanted)}")
+    if expected.tier is not None and header.helper != expected.helper:
+        yield Reason(Flaw.UNEXPECTED, f"helper {header.helper}, expected {expected.helper}")
     if expected.tensors is not None and header.tensors != expected.tensors:
         difference = _first_difference(header.tensors, expected.tensors)
         yield Reason(Flaw.UNEXPECTED, f"tensors: {difference}")

@@ -31,7 +31,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
-from psyche_p2p.ids import MAX_TIER
+from psyche_p2p.ids import MAX_TIER, Helper
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.network.invite_code import (
@@ -165,6 +165,14 @@ _TRAINER = (
         show_default=True,
         help="The MatFormer sub-model to train: 0 is the full model, 1 has half the FFN width, "
         "2 a quarter, and so on.",
+    ),
+    click.option(
+        "--helper-fraction",
+        type=float,
+        default=0.0,
+        metavar="0..1",
+        help="With --tier 1 or more: also train this fraction of the FFN neurons that the tier "
+        "lacks, other ones in each optimizer window. The full weights stay in host memory.",
     ),
     click.option(
         "--device",
@@ -446,8 +454,24 @@ def _options(args: dict[str, Any], selection: dict[str, Any]) -> PeerOptions:
         parameters_bytes_per_s=(args["max_sync_upload_mbit"] or math.inf) * 1e6 / 8,
         **_find_hosts(args.get("allowed_hosts", ())),
         **selection,
-        **{name: args[name] for name in _PASSED_THROUGH if name in args},
+        **{name: args[name] for name in _PASSED_THROUGH if name in args} | _parse_helper(args),
     )
+
+
+def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that --helper-fraction changes."""
+    fraction, tier = args.get("helper_fraction", 0), args["tier"]
+    given = f"--helper-fraction {fraction:g}"
+    if not 0 <= fraction <= 1:
+        raise ConfigError(f"{given} is not between 0 and 1", "use 0.5 for half of the FFN suffix")
+    if not fraction or tier is None:
+        return {}
+    if tier == 0:
+        raise ConfigError(f"{given}: tier 0 trains the whole FFN already", "add --tier 1")
+    if "," in args["device"] or args.get("remote_ranks") or args["offload"] == "on":
+        cause = f"{given} works on one device, without offload"
+        raise ConfigError(cause, "leave it out, or start a peer for each device")
+    return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction))), "offload": "off"}
 
 
 def _find_hosts(allowed: tuple[str, ...]) -> dict[str, Any]:

@@ -36,6 +36,8 @@ class Stripe:
     parts: Mapping[int, slice]
     """The stripe's slice of each tier's vector."""
     largest: VectorLayout
+    rows: Mapping[str, slice]
+    """The rows that it takes from each tensor."""
 
     def narrow(self, values_n: NDArray[_ValueT], tier: int) -> NDArray[_ValueT]:
         """Restrict values in the largest tier's layout to `tier`."""
@@ -110,7 +112,7 @@ def cut_stripes(layouts: Mapping[int, VectorLayout], shards: int = 1) -> Iterato
             cut[tier] = VectorLayout(shapes)
             parts[tier] = slice(ends[tier], ends[tier] + cut[tier].size)
             ends[tier] = parts[tier].stop
-        yield Stripe(cut, parts, cut[largest])
+        yield Stripe(cut, parts, cut[largest], rows)
 
 
 def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterator[dict[str, slice]]:

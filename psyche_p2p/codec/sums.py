@@ -5,8 +5,8 @@ An exact sum takes half a bit more for each doubling of the peers. Instead, a ro
     s = sign(x) where |x| > 0.61 * rms(x), else 0        level = sum x^2 / sum |x * s|
 
 which is the best ternary quantizer of a normal distribution (J. Max, 1960), with the level at which
-the projection of `level * s` on x keeps its length. There is no error feedback. All arithmetic is
-on integers, so every reducer gets the same bytes.
+the projection of `level * s` on x keeps its length. There is no error feedback. The sums are
+rounded to fixed point first, so every reducer gets the same bytes.
 
 Tiers hold leading columns of some matrices, and more peers add to those. A row is therefore cut
 into `Band`s, each with its own level.
@@ -15,7 +15,6 @@ into `Band`s, each with its own level.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -32,7 +31,7 @@ LEVEL_BITS = 16
 LEVELS = np.array([0, *((16 + code % 16) << (code // 16) for code in range(1, 256))], np.int64)
 """The step that a level's byte stands for, in step sizes: sixteen levels an octave, up to 15.5."""
 _MIDPOINTS = LEVELS[:-1] + LEVELS[1:]
-_MEAN_BITS, _SCALE_BITS = 8, 28
+_STEP_BITS = 10
 _ValueT = TypeVar("_ValueT", bound=np.generic)
 
 
@@ -103,13 +102,10 @@ def list_bands(stripe: Stripe) -> list[Band]:
 
 
 def requantize(
-    stripe: Stripe, sums_n: NDArray[np.signedinteger], scales: Mapping[int, float]
+    stripe: Stripe, steps_n: NDArray[np.float32]
 ) -> tuple[NDArray[np.int8], NDArray[np.uint8]]:
-    """Return the dense signs and the levels that stand for `sums_n` times `scales`.
-
-    Args:
-        scales: For each tier of the stripe, the step per unit of what it holds and no smaller does.
-    """
+    """Return the dense signs and the levels that stand for these steps, given in step sizes."""
+    sums_n = np.rint(steps_n * np.float32(1 << _STEP_BITS)).astype(np.int32)
     signs_n, levels = np.zeros(len(sums_n), np.int8), []
     for band in list_bands(stripe):
         sums_rc = band.view(sums_n)
@@ -119,24 +115,12 @@ def requantize(
         limits_r = np.sqrt(means_r).astype(sums_n.dtype)  # the exact integer root, below 2^52
         is_sent_rc = sizes_rc > limits_r[:, None]
         sent_r = np.einsum("rc,rc->r", sizes_rc, is_sent_rc, dtype=np.int64)
-        units_r = (squares_r << _MEAN_BITS) // np.maximum(sent_r, 1)
-        steps_r = units_r * _list_row_scales(stripe, band, scales)
-        doubled_r = steps_r >> (_MEAN_BITS + _SCALE_BITS - LEVEL_BITS - 1)
+        doubled_r = (squares_r << (LEVEL_BITS + 1 - _STEP_BITS)) // np.maximum(sent_r, 1)
         levels_r = np.searchsorted(_MIDPOINTS, doubled_r).astype(np.uint8)
         is_sent_rc[levels_r == 0] = False
         band.view(signs_n)[...] = np.sign(sums_rc) * is_sent_rc
         levels.append(levels_r)
     return signs_n, np.concatenate(levels)
-
-
-def _list_row_scales(stripe: Stripe, band: Band, scales: Mapping[int, float]) -> NDArray[np.int64]:
-    """Return, in fixed point, the scale of the smallest tier that holds each row of a band."""
-    scales_r = np.zeros(band.rows, np.int64)
-    for tier, layout in sorted(stripe.layouts.items()):
-        rows, columns = _as_matrix(layout.shapes[band.name])
-        if columns >= band.columns.stop:
-            scales_r[:rows] = round(math.ldexp(scales[tier], _SCALE_BITS))
-    return scales_r
 
 
 def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:

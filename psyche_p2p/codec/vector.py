@@ -76,11 +76,15 @@ def copy_common(
 
 
 def map_positions(
-    positions: NDArray[np.int64], source: VectorLayout, target: VectorLayout
+    positions: NDArray[np.int64],
+    source: VectorLayout,
+    target: VectorLayout,
+    indices: NDArray[np.int64] | None = None,
 ) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
     """Map increasing positions to another tier's vector; also return the mask of those it holds.
 
-    A smaller tier's tensors are the leading rows and columns of a larger tier's.
+    A smaller tier's tensors are the leading rows and columns of a larger tier's. Or else `indices`
+    has the target's index for each row or column that differs: out of range if it has none.
     """
     if source.shapes == target.shapes:
         return positions, np.ones(len(positions), np.bool_)
@@ -93,6 +97,10 @@ def map_positions(
         shape, wanted = source.shapes[name], target.shapes[name]
         if shape != wanted:
             row, column = np.divmod(inside, shape[1])
+            if indices is not None:
+                row, column = (
+                    (row, indices[column]) if shape[0] == wanted[0] else (indices[row], column)
+                )
             held[begin:end] = (row < wanted[0]) & (column < wanted[1])
             inside = row * wanted[1] + column
         mapped[begin:end] = inside + first

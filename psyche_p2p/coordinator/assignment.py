@@ -191,7 +191,8 @@ def _make_slots(state: State, shares: Sequence[Share], seed: bytes) -> Iterator[
             trust = Trust.DELEGATED
         batch = BatchInterval(0, share.samples)
         teacher = _select_teacher(state.rules, teachers, share.member, seed)
-        yield Slot(batch, share.peer, share.member.join.tier, teacher, trust, is_trial)
+        join = share.member.join
+        yield Slot(batch, share.peer, join.tier, teacher, trust, is_trial, helper=join.helper)
 
 
 def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from operator import attrgetter
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import compute_cooldown_ms, draw_window, has_jury
@@ -35,9 +36,10 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
-from psyche_p2p.wire.messages import Phase, Role, WarmupDone
-from psyche_p2p.wire.records import Applicant, Member, MemberStatus
+from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
+from psyche_p2p.wire.records import Applicant, Member, MemberStatus, Slot
 
+_WIDTH = attrgetter("tier", "helper")
 _MAX_LATE_PER_BLOCK = 8
 """Maximum number of trainers that enter mid-epoch in one block."""
 
@@ -147,17 +149,18 @@ def _list_retained(state: State) -> Iterator[Member]:
 def list_late(state: State) -> dict[PeerId, Applicant]:
     """Return the waiting trainers that could enter this epoch.
 
-    An audit replays a window at one tier, so a trainer with work in it cannot return at another.
+    An audit replays a window at one tier and in one helper mode, so a trainer with work in it
+    cannot return with others.
     """
     active = {member.peer for member in state.active_members}
-    tiers = {member.peer: member.join.tier for member in state.members if member.largest_batch}
-    tiers |= {slot.trainer: slot.tier for opened in state.open_rounds for slot in opened.slots}
+    bound: dict[PeerId, Join | Slot] = {m.peer: m.join for m in state.members if m.largest_batch}
+    bound |= {slot.trainer: slot for opened in state.open_rounds for slot in opened.slots}
     return {
         applicant.peer: applicant
         for applicant in state.applicants
         if Role.TRAINER in applicant.join.roles
         and applicant.peer not in active
-        and tiers.get(applicant.peer, applicant.join.tier) == applicant.join.tier
+        and _WIDTH(bound.get(applicant.peer, applicant.join)) == _WIDTH(applicant.join)
     }
 
 

@@ -468,7 +468,7 @@ def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
     earned: Counter[PeerId] = Counter()
     for slot_index in result.accepted:
         slot = opened.slots[slot_index]
-        earned[slot.trainer] += contribution_points(state.rules, slot.batch.size, slot.tier)
+        earned[slot.trainer] += contribution_points(state.rules, slot.batch.size, slot.paid_tier)
     for witness, count in result.attested.items():
         earned[witness] += count * POINTS_PER_ATTESTED_BATCH
     return credit(state, earned)
@@ -633,7 +633,7 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
         probation,
         tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
         points=tuple(
-            contribution_points(state.rules, slot.batch.size, slot.tier) for slot in slots
+            contribution_points(state.rules, slot.batch.size, slot.paid_tier) for slot in slots
         ),
         missing_samples=sum(
             slot.batch.size

@@ -40,7 +40,7 @@ from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.sync.orders import resolve_run_file
 from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
-from psyche_p2p.node.training.local_model import LocalModel, load_model
+from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient
 from psyche_p2p.wire.messages import Ticket
 
@@ -178,6 +178,7 @@ async def _prepare_run(
     trainer: TrainerClient | None,
 ) -> LocalRun:
     """Get the operator's consent, create the run's directory and start loading the model."""
+    options = settle_helper(config, options)
     footprint = await obtain_consent(config, options, local.confirm)
     folder = local.home.run_folder(run_id(config))
     if not options.store_bytes:

@@ -10,7 +10,7 @@ from pathlib import Path
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import BlockHash, Height, Tier
+from psyche_p2p.ids import BlockHash, Height, Helper, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.text import is_printable
 from psyche_p2p.wire.messages import InviteCode
@@ -72,6 +72,8 @@ class PeerOptions:
     """The host to advertise, if it is not one of this machine's own addresses."""
     events: Path
     data_dir: Path | None
+    helper: Helper | None = None
+    """The part that a helper trains; `tier`, which it holds, is then 0."""
     checkpoint: Path | None = None
     """The checkpoint that a resumed run starts from; its founders need it."""
     load_strategy: str = "auto"

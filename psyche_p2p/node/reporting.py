@@ -24,6 +24,7 @@ from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tiers import helper_width
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.traffic import TrafficMeter
@@ -105,6 +106,9 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
         fields["tier"] = f"{tier} ({'a MatFormer sub-model' if tier else 'the full model'})"
         if model.architecture != "custom":
             width, full = model.intermediate_size >> tier, model.intermediate_size
+            if (helper := options.helper) is not None:
+                fields["tier"] = f"{helper.tier}, and as a helper {helper.percent}% of the suffix"
+                width = helper_width(model, helper)
             fields["ffn_width"] = f"{width} / {full} ({width / full:.0%})"
     get_logger(CONFIGURATION_LOGGER).info("configuration", **fields)
 

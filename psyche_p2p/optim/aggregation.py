@@ -5,7 +5,8 @@ With signs s_p in {-1, 0, +1} and weights b_p, the samples behind each update:
     w += gain * step_size / sqrt(T * W) * sum_p b_p * s_p
 
 W is the weight of the included updates and of the missing trusted ones, and T that of the included
-trusted updates that hold the parameter. The gain is `compute_gain` of the trusted weights.
+trusted updates that hold the parameter (`holders.py`).
+The gain is `compute_gain` of the trusted weights.
 
 The integer sum is independent of order. One multiplication and one addition follow, each correctly
 rounded by numpy. They must not be fused: an FMA rounds once, not twice.
@@ -28,6 +29,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
@@ -46,14 +48,14 @@ from psyche_p2p.codec import (
     VectorLayout,
     cut_stripes,
     read_together,
-    take_corner,
 )
 from psyche_p2p.codec.sums import LEVEL_BITS, LEVELS, list_bands, requantize
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.spec.memory import MAX_CACHED_SUMS
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tiers import UNIVERSAL, Neurons, matformer_prefix_dim
+from psyche_p2p.optim.holders import Holders
 from psyche_p2p.optim.spectral_norm import find_strips
 
 MIN_CONTRIBUTORS = 3
@@ -81,6 +83,7 @@ outweighs two honest peers, and the norms go to 0.
 MAX_TOTAL_WEIGHT = (1 << 15) - 1
 """Largest sum of the integer weights, so that every weighted sum of signs fits int16."""
 _GAIN_STEPS = 64
+_MAX_SIZE_RATIO = 4  # of the parts of a stripe whose spectral norms are compared
 _LEVEL_STEPS = 31  # to which levels are rounded for a spectral norm
 
 
@@ -97,6 +100,12 @@ class Contribution(Generic[SignsT_co]):
     is_trusted: bool = True
     weight: int = 1
     """The number of samples in its slot."""
+    neurons: Neurons = ()
+    """The FFN neurons that a helper trained; empty for all of its tier."""
+
+    def list_neurons(self, width: int) -> Neurons:
+        """Return the neurons that it trained, of a full FFN of `width`."""
+        return self.neurons or (range(width >> self.tier),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +114,9 @@ class Aggregate:
 
     included: tuple[bool, ...]
     """For each contribution, False if it is excluded."""
-    scales: Mapping[Tier, float]
-    """The step per unit of `sums`, in step sizes, for what a tier holds and no smaller one does."""
+    holders: Holders
+    scales: Sequence[float]
+    """The step per unit of `sums`, in step sizes, for each band of `holders`."""
     sums: Iterable[tuple[Stripe, NDArray[np.signedinteger]]]
     """The weighted sum of signs for each local parameter, by stripe; iterate only once."""
 
@@ -138,6 +148,7 @@ class SignAggregator:
         }
         self._shards: dict[int, list[list[Stripe]]] = {}
         self._tier = tier
+        self._width = model.intermediate_size
 
     @property
     def layout(self) -> VectorLayout:
@@ -169,23 +180,24 @@ class SignAggregator:
             local_steps: The round's H; an update of fewer samples took one step for each.
             only: Sum this update alone, with the filters, rows and scales of the whole round.
         """
-        evidence = _Evidence(contributions, self._layouts, self._tier, observer, local_steps)
+        holders = self._find_holders(contributions)
+        evidence = _Evidence(contributions, holders, self._tier, observer, local_steps)
         weighting, kept = _Weighting(contributions, missing_samples, only), []
         has_room = self.layout.size * weighting.dtype.itemsize <= MAX_CACHED_SUMS
         for stripe, signs_pn in self._read(contributions):
             evidence.observe(stripe, signs_pn)
             if has_room:
                 kept.append((stripe, weighting.sum_stripe(stripe, signs_pn, self._tier)))
-        included = _cap_untrusted(contributions, evidence.find_included(fault_bound))
+        included = _cap_untrusted(contributions, holders, evidence.find_included(fault_bound))
         chosen = list(compress(contributions, included))
         weighting = _Weighting(chosen, missing_samples, only)
         recomputed = (
             (stripe, weighting.sum_stripe(stripe, signs_pn, self._tier))
             for stripe, signs_pn in self._read(chosen)
         )
-        tiers = {self._tier, *(update.tier for update in chosen if update.tier > self._tier)}
-        scales = {tier: weighting.compute_scale(tier) for tier in tiers}
-        return Aggregate(included, scales, kept if has_room and all(included) else recomputed)
+        scales = weighting.compute_scales(holders.is_held_pb[list(included)])
+        sums = kept if has_room and all(included) else recomputed
+        return Aggregate(included, holders, scales, sums)
 
     def reduce(
         self,
@@ -200,18 +212,18 @@ class SignAggregator:
 
         Each result depends only on the updates' signs in that stripe, so it can be checked alone.
         """
-        sources = [(update.tier, update.signs) for update in contributions]
-        for stripe, signs_pn in read_together(self._layouts, sources, stripes):
-            evidence = _Evidence(
-                contributions, stripe.layouts, UNIVERSAL, None, local_steps, is_local=True
-            )
+        holders = self._find_holders(contributions)
+        for stripe, signs_pn in self._read(contributions, stripes):
+            evidence = _Evidence(contributions, holders, UNIVERSAL, None, local_steps, alone=stripe)
             evidence.observe(stripe, signs_pn)
-            included = _cap_untrusted(contributions, evidence.find_included(fault_bound))
+            included = _cap_untrusted(contributions, holders, evidence.find_included(fault_bound))
             weighting = _Weighting(list(compress(contributions, included)), missing_samples, None)
             chosen_pn = signs_pn if all(included) else signs_pn[list(included)]
-            scales = {tier: weighting.compute_scale(Tier(tier)) for tier in self._layouts}
-            sums_n = weighting.sum_stripe(stripe, chosen_pn, UNIVERSAL)
-            signs_n, levels = requantize(stripe, sums_n, scales)
+            scales = weighting.compute_scales(holders.is_held_pb[list(included)])
+            steps_n = weighting.sum_stripe(stripe, chosen_pn, UNIVERSAL).astype(np.float32)
+            for _, band, piece in holders.cut(stripe, steps_n):
+                piece *= np.float32(scales[band])
+            signs_n, levels = requantize(stripe, steps_n)
             result = StripeSum(stripe, SignUpdate.of(signs_n), levels, included)
             if is_too_sharp(result):  # every peer would refuse it
                 result = StripeSum(stripe, SignUpdate.of(0 * signs_n), 0 * levels, included)
@@ -238,25 +250,30 @@ class SignAggregator:
     def apply(self, vector: ArrayLike, aggregate: Aggregate, step_size: float) -> None:
         """Add the scaled sums of signs to `vector` in place."""
         moved = np.asarray(vector)
-        steps = {tier: step_size * scale for tier, scale in sorted(aggregate.scales.items())}
         for stripe, sums_n in aggregate.sums:
-            layout = stripe.layouts[self._tier]
-            sums, moves_n = layout.split(sums_n), np.empty(layout.size, np.float32)
-            for name, moves in layout.split(moves_n).items():
-                # each smaller tier has a corner of the one before, which more peers hold
-                shapes = {stripe.layouts[tier].shapes[name]: step for tier, step in steps.items()}
-                for shape, step in shapes.items():
-                    own = np.float32(step * VECTOR_UNIT if len(shape) < 2 else step)
-                    np.multiply(take_corner(sums[name], shape), own, out=take_corner(moves, shape))
+            moves_n = sums_n.astype(np.float32)
+            for _, band, piece in aggregate.holders.cut(stripe, moves_n, self._tier):
+                step = step_size * aggregate.scales[band]
+                piece *= np.float32(step * VECTOR_UNIT if piece.ndim < 2 else step)
             moved[stripe.parts[self._tier]] += moves_n
 
     def _read(
-        self, contributions: Sequence[Contribution[SignSource]]
+        self,
+        contributions: Sequence[Contribution[SignSource]],
+        stripes: Iterable[Stripe] | None = None,
     ) -> Iterator[tuple[Stripe, NDArray[np.int8]]]:
         """Decode in the full model's stripes, whatever the tiers: spectral norms depend on them."""
         sources = [(update.tier, update.signs) for update in contributions]
         tiers = {UNIVERSAL, self._tier, *(tier for tier, _ in sources)}
-        return read_together({tier: self._layouts[tier] for tier in tiers}, sources)
+        layouts = {tier: layout for tier, layout in self._layouts.items() if tier in tiers}
+        holders = self._find_holders(contributions)
+        for stripe, signs_pn in read_together(layouts, sources, stripes):
+            if any(update.neurons for update in contributions):
+                holders.drop_others(stripe, signs_pn)
+            yield stripe, signs_pn
+
+    def _find_holders(self, contributions: Sequence[Contribution[SignSource]]) -> Holders:
+        return Holders([update.list_neurons(self._width) for update in contributions], self._width)
 
 
 class _Weighting:
@@ -292,22 +309,20 @@ class _Weighting:
                 sums_n[part].reshape(tokens, -1)[self._find_frozen_rows(is_updated_pt)] = 0
         return stripe.narrow(sums_n, tier)
 
-    def compute_scale(self, tier: Tier) -> float:
-        """Return gain / sqrt(T * W) for the parameters that `tier` holds and no smaller tier does.
+    def compute_scales(self, is_held_pb: NDArray[np.bool_]) -> list[float]:
+        """Return gain / sqrt(T * W) for each band of `Holders`.
 
         The mean of few samples is noisier, so parameters with few holders move less and all get the
         same noise. Likewise missing, untrusted and useless updates shrink the step by a square
         root, and leave its noise as it is.
         """
-        held = sum(
-            weight
-            for weight, update in zip(self._weights, self._updates, strict=True)
-            if update.is_trusted and update.tier <= tier
-        )
-        if not held:
-            return 0.0
-        gain = compute_gain([update.weight for update in self._updates if update.is_trusted])
-        return gain * math.sqrt(self._samples / (held * sum(self._weights) * self._assigned))
+        trusted = [index for index, update in enumerate(self._updates) if update.is_trusted]
+        held_b = np.array(self._weights, np.int64)[trusted] @ is_held_pb[trusted]
+        gain = compute_gain([self._updates[index].weight for index in trusted])
+        total = sum(self._weights) * self._assigned
+        return [
+            held and gain * math.sqrt(self._samples / (held * total)) for held in held_b.tolist()
+        ]
 
     def _find_frozen_rows(self, is_updated_pt: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Mark the token rows that too few trusted members, with too few samples, update.
@@ -382,32 +397,39 @@ class _Evidence:
     def __init__(
         self,
         contributions: Sequence[Contribution[SignSource]],
-        layouts: Mapping[int, VectorLayout],
+        holders: Holders,
         tier: Tier,
         observer: UpdateObserver | None,
         local_steps: int,
         *,
-        is_local: bool = False,
+        alone: Stripe | None = None,
     ) -> None:
+        """`alone` is the only stripe that will be observed, if not all are."""
         peers = len(contributions)
         self._contributions = contributions
-        self._layouts = layouts
+        self._holders = holders
+        self._is_local = alone is not None
         self._tier = tier
         self._observer = observer
         self._steps = np.array([min(local_steps, update.weight) for update in contributions])
         self._weights = np.array([update.weight for update in contributions])
-        has_tokens = is_local and bool(layouts[tier].shapes.keys() & TOKEN_TENSORS)
+        has_tokens = alone is not None and bool(alone.largest.shapes.keys() & TOKEN_TENSORS)
         self._density_work = self._weights if has_tokens else self._steps
         """More samples have more tokens, which shows in a stripe but not in a whole update."""
-        self._counts = np.zeros((peers, len(layouts)), np.int64)
-        """Sign counts by peer and tier, for the peer's own tier and smaller ones."""
+        self._counts_pb = np.zeros(holders.is_held_pb.shape, np.int64)
+        self._sizes_b = np.zeros(holders.is_held_pb.shape[1], np.int64)
         self._spectral_norms = np.zeros(peers)
 
     def observe(self, stripe: Stripe, signs_pn: NDArray[np.int8]) -> None:
         if len(signs_pn) < MIN_CONTRIBUTORS:
             return
+        sizes = defaultdict[str, NDArray[np.int64]](lambda: np.zeros(len(signs_pn), np.int64))
+        for name, band, piece_p in self._holders.cut(stripe, signs_pn):
+            self._sizes_b[band] += piece_p[0].size
+            self._counts_pb[:, band] += [np.count_nonzero(piece) for piece in piece_p]
+            sizes[name] += piece_p[0].size * self._holders.is_held_pb[:, band]
         for peer, signs_n in enumerate(signs_pn):
-            self._observe_peer(peer, stripe, signs_n)
+            self._observe_peer(peer, stripe, signs_n, sizes)
 
     def find_included(self, fault_bound: int) -> tuple[bool, ...]:
         """Check each update against the objections and reports of the other trusted members.
@@ -434,18 +456,23 @@ class _Evidence:
         needed_reports_p = np.maximum(needed_p, np.minimum(fault_bound + 2, judges_p))
         return tuple(((objections_p < needed_p) & (reports_p < needed_reports_p)).tolist())
 
-    def _observe_peer(self, peer: int, stripe: Stripe, signs_n: NDArray[np.int8]) -> None:
+    def _observe_peer(
+        self,
+        peer: int,
+        stripe: Stripe,
+        signs_n: NDArray[np.int8],
+        sizes: Mapping[str, NDArray[np.int64]],
+    ) -> None:
+        """`sizes` has, for each tensor, the number of its elements that each update holds."""
         contribution, observer = self._contributions[peer], self._observer
-        held = {tier: stripe.narrow(signs_n, tier) for tier in stripe.layouts}
-        for tier, held_n in held.items():
-            self._counts[peer, tier] += np.count_nonzero(held_n) if tier >= contribution.tier else 0
+        held = {tier: stripe.narrow(signs_n, tier) for tier in {self._tier, contribution.tier}}
         if observer is not None:
             observer.observe_signs(contribution, stripe.parts[self._tier].start, held[self._tier])
         layout, start = stripe.layouts[contribution.tier], stripe.parts[contribution.tier].start
         for name, strip in find_strips(layout.split(held[contribution.tier])):
-            self._spectral_norms[peer] = max(
-                self._spectral_norms[peer], float(strip.measure_spectral_norm())
-            )
+            hidden = strip.signs_rc.shape[0 if matformer_prefix_dim(name) else 1]
+            norm = strip.measure_spectral_norm((int(sizes[name][peer]) // hidden, hidden))
+            self._spectral_norms[peer] = max(self._spectral_norms[peer], float(norm))
             if observer is not None:
                 observer.observe_matrix(
                     contribution, start + layout.parts[name].start, strip.signs_rc
@@ -458,42 +485,45 @@ class _Evidence:
         More local steps go further, so both limits grow with the ratio of the two updates' steps.
         Each operation on floats is correctly rounded, and thus the same on every machine.
         """
-        tiers_p, norms_p = np.array([u.tier for u in self._contributions]), self._spectral_norms
-        shared_op = np.maximum.outer(tiers_p, tiers_p)
-        others_op = np.take_along_axis(self._counts, shared_op, 1)
-        sizes_op = np.array([self._layouts[tier].size for tier in sorted(self._layouts)])[shared_op]
+        is_held_pb, norms_p = self._holders.is_held_pb, self._spectral_norms
+        others_op = self._counts_pb @ is_held_pb.T
+        sizes_op = (self._sizes_b * is_held_pb) @ is_held_pb.T
         reach_op, density_reach_op = (
             np.maximum(1, work_p / work_p[:, None]) for work_p in (self._steps, self._density_work)
         )
         density_limit_op = MAX_DENSITY_RATIO * others_op + DENSITY_MARGIN * sizes_op
         spectral_limit_op = MAX_SPECTRAL_RATIO * norms_p[:, None] + SPECTRAL_MARGIN
         too_dense_op = density_reach_op * density_limit_op < others_op.T
-        return np.asarray(too_dense_op | (norms_p > reach_op * spectral_limit_op))
+        too_sharp_op = norms_p > reach_op * spectral_limit_op
+        if self._is_local:  # a small tier may hold next to nothing of a stripe
+            too_sharp_op &= _MAX_SIZE_RATIO * sizes_op.diagonal()[:, None] >= sizes_op.diagonal()
+        return np.asarray(too_dense_op | too_sharp_op)
 
 
 def _cap_untrusted(
-    contributions: Sequence[Contribution[SignSource]], passed: Sequence[bool]
+    contributions: Sequence[Contribution[SignSource]], holders: Holders, passed: Sequence[bool]
 ) -> tuple[bool, ...]:
     """Keep the first untrusted updates that stay below a third of every parameter's holders.
 
     The coordinator's slots alone do not ensure that: trusted updates may be missing or excluded.
     """
-    kept = [update for update in compress(contributions, passed) if update.is_trusted]
-    included = list(passed)
+    included = [is_in and u.is_trusted for u, is_in in zip(contributions, passed, strict=True)]
     for index, update in enumerate(contributions):
-        if included[index] and not update.is_trusted:
-            widened = [*kept, update]
-            included[index] = all(
-                _is_mostly_trusted([holder for holder in widened if holder.tier <= tier])
-                for tier in {guest.tier for guest in widened if not guest.is_trusted}
-            )
-            kept = widened if included[index] else kept
+        if passed[index] and not update.is_trusted:
+            included[index] = True
+            is_held_pb = holders.is_held_pb[included][:, holders.is_held_pb[index]]
+            included[index] = _is_mostly_trusted([*compress(contributions, included)], is_held_pb)
     return tuple(included)
 
 
-def _is_mostly_trusted(updates: Sequence[Contribution[SignSource]]) -> bool:
-    """Return whether untrusted updates have less than a third of the members and of the weight."""
-    trusted, untrusted = _group_by_member(updates), _group_by_member(updates, is_trusted=False)
-    weight = sum(update.weight for update in updates if not update.is_trusted)
-    total = sum(update.weight for update in updates)
-    return 2 * len(untrusted) < len(trusted) and 3 * weight < total
+def _is_mostly_trusted(
+    updates: Sequence[Contribution[SignSource]], is_held_pb: NDArray[np.bool_]
+) -> bool:
+    """Return whether untrusted updates have under a third of each band's members and weight."""
+    trusted_b, untrusted_b = (
+        sum(is_held_pb[member].any(0) for member in _group_by_member(updates, is_trusted=kind))
+        for kind in (True, False)
+    )
+    total_b = [update.weight for update in updates] @ is_held_pb
+    weight_b = [update.weight * (not update.is_trusted) for update in updates] @ is_held_pb
+    return bool(np.all((2 * untrusted_b < trusted_b) & (3 * weight_b < total_b)))

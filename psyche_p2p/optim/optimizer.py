@@ -31,11 +31,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.codec import SignSource, SignUpdate, StripeSum, join_signs
+from psyche_p2p.codec import SignSource, SignUpdate, StripeSum, VectorLayout, join_signs
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.optim.aggregation import VECTOR_UNIT, Aggregate, Contribution, SignAggregator
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.reputation import GradientSignSample, Reputation, RoundObservation
@@ -98,9 +98,11 @@ class SignMuon:
                 only in tests and simulations.
         """
         self._config = config
-        self._tier = tier
+        self._model = model
+        self._width = tier_width(model, tier)
+        """The number of FFN neurons that this peer trains."""
         self._aggregator = SignAggregator(model, tier)
-        layout = self._aggregator.layout
+        layout = self.layout = VectorLayout.of({name: p.shape for name, p in parameters.items()})
         first = torch.cat([parameters[name].detach().reshape(-1) for name in layout.shapes])
         if places is None:
             self._working = layout.split(first)
@@ -157,11 +159,7 @@ class SignMuon:
         if self._lookahead_weights is None:
             self._send_working(share)
             return
-        masters = (
-            self._masters
-            if self._lookahead_weights.is_cpu
-            else self._lookahead_weights.copy_(self._masters)
-        )
+        masters = self._read_masters(self._lookahead_weights)
         torch.add(masters, self._residual, alpha=share, out=self._lookahead_weights)
         for pending in self._pending.values():
             _move(self._lookahead_weights, pending.signs, share * pending.step_size)
@@ -171,7 +169,7 @@ class SignMuon:
         """Take one local step. `gradients` are overwritten with the step."""
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
-        layout, decay = self._aggregator.layout, self._config.momentum
+        layout, decay = self.layout, self._config.momentum
         self._gradient_sample = self._gradient_sample or GradientSignSample.of(
             gradients, layout, self._rng
         )
@@ -252,7 +250,9 @@ class SignMuon:
         """
         pending, observation = self._pending.get(round_index), None
         if pending is not None and pending.gradient_sample is not None:
-            observation = self.reputation.watch(pending.gradient_sample, self._tier, contributions)
+            observation = self.reputation.watch(
+                pending.gradient_sample, self._can_judge, contributions
+            )
         aggregate = self._aggregate(
             contributions, stretch, fault_bound, missing_samples, observation
         )
@@ -378,6 +378,13 @@ class SignMuon:
             missing_samples=missing_samples,
             local_steps=self._config.local_steps * stretch,
         )
+
+    def _read_masters(self, working: Tensor) -> Tensor:
+        """Return the masters on the device of `working`, which may be overwritten with them."""
+        return self._masters if working.is_cpu else working.copy_(self._masters)
+
+    def _can_judge(self, update: Contribution[SignSource]) -> bool:
+        return sum(map(len, update.list_neurons(self._model.intermediate_size))) <= self._width
 
     @property
     def _threshold(self) -> float:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -123,7 +123,8 @@ class RoundObservation:
     """The `UpdateObserver` of a round that this peer trained in."""
 
     gradient_sample: GradientSignSample
-    tier: Tier
+    can_judge: Callable[[Contribution[SignSource]], bool]
+    """The test for a model no wider than ours: the local gradient says nothing about others."""
     rng: np.random.Generator
     trackers: defaultdict[PeerId, dict[tuple[Tier, int], Drift]]
     """Shared with `Reputation`; they outlast the round."""
@@ -139,7 +140,7 @@ class RoundObservation:
         if contribution.peer is None or self.watched[contribution.peer] is not contribution:
             return
         gains = self.gains.setdefault(contribution.peer, np.zeros(2, np.int64))
-        if contribution.tier >= self.tier:  # the local gradient says nothing about a larger tier
+        if self.can_judge(contribution):
             gains += self.gradient_sample.count_gains(place, signs_n)
 
     def observe_matrix(
@@ -194,7 +195,7 @@ class Reputation:
     def watch(
         self,
         gradient_sample: GradientSignSample,
-        tier: Tier,
+        can_judge: Callable[[Contribution[SignSource]], bool],
         contributions: Sequence[Contribution[SignSource]],
     ) -> RoundObservation:
         """Create the observer for a round whose first gradient gave `gradient_sample`.
@@ -208,7 +209,7 @@ class Reputation:
                 samples[update.peer] += update.weight
                 if self._rng.integers(samples[update.peer]) < update.weight:
                     watched[update.peer] = update
-        return RoundObservation(gradient_sample, tier, self._rng, self._trackers, watched)
+        return RoundObservation(gradient_sample, can_judge, self._rng, self._trackers, watched)
 
     def on_failed_audit(self, peer: PeerId) -> None:
         """Record that re-executing the peer's training gave a different update."""

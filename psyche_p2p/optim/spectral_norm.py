@@ -13,7 +13,7 @@ the same bits in any order of summation.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 
 import numpy as np
@@ -37,11 +37,13 @@ class Strip:
         self._signs = signs
         self.signs_rc = signs.astype(dtype).reshape(len(signs), -1)
 
-    def measure_spectral_norm(self) -> Fraction:
-        """Return the normalized squared spectral norm; for random signs, about their density."""
-        rows, columns = self.signs_rc.shape
-        square = _estimate_square(self.signs_rc, _draw_probes(self._signs, columns))
-        return square / count_by_chance(rows, columns)
+    def measure_spectral_norm(self, held: Sequence[int] = ()) -> Fraction:
+        """Return the normalized squared spectral norm; for random signs, about their density.
+
+        `held` counts the rows and the columns that can have signs, if not all can.
+        """
+        square = _estimate_square(self.signs_rc, _draw_probes(self._signs, self.signs_rc.shape[1]))
+        return square / count_by_chance(*held or self.signs_rc.shape)
 
 
 def find_strips(

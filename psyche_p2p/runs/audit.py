@@ -11,7 +11,7 @@ from psyche_p2p.blobs import BlobStore
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.errors import ModelError, StorageError
-from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.storage.block_log import copied_log
@@ -20,9 +20,10 @@ from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.training.audit_runner import list_work, make_replay_start
 from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.train.audit import Auditor, find_tier
+from psyche_p2p.train.audit import Auditor, read_header
 from psyche_p2p.train.ipc.messages import Reexecuted, Setup, Work
 from psyche_p2p.train.state import TrainingState, open_training_state
+from psyche_p2p.wire import BlobHeader
 from psyche_p2p.wire.requests import ParameterOffer
 
 
@@ -146,9 +147,9 @@ class _AuditWindow:
                 f"no work of {short_id(peer)} is in the window of round {self.first}",
                 "choose another --round, or leave this peer out",
             )
-        tier = self._find_tier(works[0])
+        header = self._read_header(works[0])
         replay_start = make_replay_start(self._history, peer, self.first, self._snapshot)
-        auditor, results = Auditor(partial(self._open, tier), self._store, works[0]), []
+        auditor, results = Auditor(partial(self._open, header), self._store, works[0]), []
         auditor.begin(replay_start)
         with progress.track_steps(short_id(peer), len(works)) as advance:
             for work in works:
@@ -162,22 +163,23 @@ class _AuditWindow:
                 advance(1)
         return PeerAudit(peer, tuple(results), results[-1].is_same)
 
-    def _find_tier(self, work: Work) -> Tier:
-        tier = find_tier(self._store, work)
-        if tier < self._snapshot.tier:
+    def _read_header(self, work: Work) -> BlobHeader:
+        header = read_header(self._store, work)
+        if (tier := header.tier) < self._snapshot.tier:
             raise StorageError(
                 f"the trainer is at tier {tier}, the snapshot at tier {self._snapshot.tier}",
                 f"give the directory of a trainer at tier {tier} with --home",
             )
-        return tier
+        return header
 
-    def _open(self, tier: Tier, precision: BasePrecision) -> TrainingState:
+    def _open(self, header: BlobHeader, precision: BasePrecision) -> TrainingState:
         setup = Setup(
             config=canonical_bytes(self._config).decode(),
             store=str(self._folder.store),
             store_bytes=0,  # nothing is added
-            peer="",
-            tier=tier,
+            peer=header.producer or "",
+            tier=header.tier,
+            helper=header.helper,
             threads=self._threads,
             data_dir=str(self._data_dir or ""),
             download_dir=str(self._folder.data),

@@ -27,10 +27,10 @@ from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout, read_up
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.errors import LocalError, ResourceError
-from psyche_p2p.ids import BatchInterval, BlobHash, Tier
+from psyche_p2p.ids import BatchInterval, BlobHash, PeerId
 from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
 from psyche_p2p.model.spec.lora import BasePrecision
-from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.model.spec.tiers import as_tier, slice_state, tier_width
 from psyche_p2p.optim.optimizer import OptimizerState
 from psyche_p2p.train.devices.memory import require_audit_memory, return_freed_memory
 from psyche_p2p.train.gradients import GradientAccumulator
@@ -47,6 +47,7 @@ from psyche_p2p.train.slices import SlicedCall
 from psyche_p2p.train.state import TrainingState, open_beside
 from psyche_p2p.train.targets_io import load_student_batch
 from psyche_p2p.train.trainer import Trainer, apply_round, undo_round
+from psyche_p2p.wire import BlobHeader
 
 SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
@@ -93,14 +94,14 @@ class AuditExecutor:
         replay_start, store = command.replay_start, self._state.store
         if replay_start is not None:
             self._auditor = None  # it takes more memory than our own model
-            open_state = partial(self._open, find_tier(store, command.work), command.micro_batch)
+            open_state = partial(self._open, read_header(store, command.work), command.micro_batch)
             self._auditor = Auditor(open_state, store, command.work, self._call.pause)
             self._auditor.begin(replay_start)
         if self._auditor is None:
             raise LocalError(f"round {command.work.round} cannot be re-executed without a start")
         result = self._auditor.reexecute(command.work)
         if not result.is_same:
-            producer = read_layout(store.read(_hash(command.work.update))).header.producer
+            producer = read_header(store, command.work).producer
             culprit = command.work.settled.principal_of(producer)
             assert culprit is not None, "the log has no update without its trainer"
             self._state.optimizer.reputation.on_failed_audit(culprit)
@@ -108,14 +109,17 @@ class AuditExecutor:
             self._auditor = None
         return result
 
-    def _open(self, tier: Tier, micro_batch: int, base: BasePrecision) -> TrainingState:
+    def _open(self, header: BlobHeader, micro_batch: int, base: BasePrecision) -> TrainingState:
+        tier, helper = header.tier, header.helper
         if tier < self._state.tier:
             raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
         gc.collect()
         return_freed_memory(self._state.device)
-        require_audit_memory(self._state.config, tier, self._state.device, base)
+        require_audit_memory(*as_tier(self._state.config, tier, helper), self._state.device, base)
         fitting = self._state.micro_batch
-        state = open_beside(self._state, tier, base)
+        state = open_beside(
+            replace(self._state, peer=PeerId(header.producer or ""), helper=helper), tier, base
+        )
         return replace(state, micro_batch=min(fitting, micro_batch or fitting))
 
 
@@ -265,7 +269,8 @@ class Auditor:
         return teacher or "", targets.hex()
 
     def _is_of_our_tier(self, blob: str) -> bool:
-        return read_layout(self._state.store.read(_hash(blob))).header.tier == self._state.tier
+        header = read_layout(self._state.store.read(_hash(blob))).header
+        return (header.tier, header.helper) == (self._state.tier, self._state.helper)
 
     def _read(self, blob: str) -> Update:
         return read_update(read_layout(self._state.store.read(_hash(blob))))
@@ -289,14 +294,14 @@ def _open_trainers(state: TrainingState, pause: Callable[[], None]) -> dict[Prec
     return {precision: open_trainer(precision) for precision in Precision}
 
 
-def find_tier(store: BlobStore, work: Work) -> Tier:
-    """Return the tier at which the work was done; its trainer may have changed it since."""
-    return read_layout(store.read(_hash(work.update))).header.tier
+def read_header(store: BlobStore, work: Work) -> BlobHeader:
+    """Return the header of the work's update; its trainer may have changed its tier since."""
+    return read_layout(store.read(_hash(work.update))).header
 
 
 def _find_base(store: BlobStore, work: Work) -> BasePrecision:
     """Return the precision of the LoRA base model that the update's header states."""
-    stated = read_layout(store.read(_hash(work.update))).header.base_precision
+    stated = read_header(store, work).base_precision
     return BasePrecision(stated) if stated else BasePrecision.FLOAT32
 
 

@@ -43,4 +43,4 @@ def measure_general_loss(state: TrainingState) -> float:
     length = config.data.sequence_length  # memory is planned for it
     rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
     batches = (torch.tensor([row], device=state.device) for row in rows)
-    return evaluate(state.model, batches, state.precision, (state.tier,))[0].loss
+    return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss

@@ -28,6 +28,7 @@ from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import (
     BlobHash,
+    Helper,
     ParamRoot,
     PeerId,
     RoundIndex,
@@ -48,7 +49,7 @@ from psyche_p2p.model.nn.gradients import Precision, best_precision, refuse_tf32
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
-from psyche_p2p.model.spec.tiers import tier_width, view_slice
+from psyche_p2p.model.spec.tiers import as_tier, helper_seed, tier_width, view_slice
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
     bundled_files,
@@ -58,6 +59,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.optim.aggregation import SignAggregator
+from psyche_p2p.optim.helper import make_helper
 from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.train.devices.memory import (
     choose_offload,
@@ -104,6 +106,8 @@ class TrainingState:
     recomputes: bool = False
     """True with activation checkpointing."""
     is_compiled: bool = False
+    helper: Helper | None = None
+    """A helper's `tier` is 0, as are its master weights; its model is narrower."""
 
     @property
     def device(self) -> torch.device:
@@ -148,13 +152,14 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     devices = choose_devices(setup.device)
     device = devices[0]
     set_threads(setup.threads, count_on_cpu(devices))
-    refuse_tf32(count_parameters(config.model, tier))
+    trained = as_tier(config, tier, setup.helper)
+    refuse_tf32(count_parameters(trained[0].model, trained[1]))
     base, is_offloaded, recomputes = None, False, False
     if config.model.lora.rank and not setup.only_applies:
         base = open_frozen_base(config, setup, devices)
     elif not setup.only_applies:
-        is_offloaded = choose_offload(config, tier, devices, setup.offload)
-        recomputes = not is_offloaded and choose_recomputation(config, tier, devices)
+        is_offloaded = choose_offload(*trained, devices, setup.offload)
+        recomputes = not is_offloaded and choose_recomputation(*trained, devices)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
@@ -167,15 +172,21 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         model = _load_custom(config, trainable, checkpoint).to(device)
     else:
         model = _load_model(config, tier, checkpoint, LoadStrategy(setup.load_strategy))
-        model = model if is_offloaded else model.to(device)
+        model = model if is_offloaded or setup.helper else model.to(device)
+    optimizer: SignMuon | None = None
+    if setup.helper is not None:
+        seed = helper_seed(run_id(config), setup.peer)
+        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
     if recomputes:
         recompute_activations(model)
     if setup.compile:
         compile_blocks(model)
     places = assign_layers(config.model, tier, devices) if is_offloaded else None
-    micro_batch = setup.micro_batch or _choose_micro_batch(config, tier, devices, is_offloaded)
+    micro_batch = setup.micro_batch or _choose_micro_batch(*trained, devices, is_offloaded)
     parameters = dict(model.named_parameters())
-    optimizer = SignMuon(config.optimizer, config.model, parameters, tier, places=places)
+    optimizer = optimizer or SignMuon(
+        config.optimizer, config.model, parameters, tier, places=places
+    )
     return TrainingState(
         config=config,
         peer=PeerId(setup.peer),
@@ -195,6 +206,7 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
         sums=enable_offload(model) if is_offloaded else None,
         recomputes=recomputes or is_offloaded or (base is not None and base.form.recomputes),
         is_compiled=setup.compile,
+        helper=setup.helper,
     )
 
 
@@ -205,16 +217,22 @@ def settle_offload(setup: Setup) -> Setup:
     is_offloaded = False
     if not (config.model.lora.rank or setup.only_applies):
         devices = choose_devices(setup.device)
-        is_offloaded = choose_offload(config, Tier(setup.tier), devices, setup.offload)
+        is_offloaded = choose_offload(
+            *as_tier(config, Tier(setup.tier), setup.helper), devices, setup.offload
+        )
     return replace(setup, offload="on" if is_offloaded else "off")
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
     """Build a second model and optimizer for audits, sharing the device, data and store.
 
-    `precision` is that of the base model in a LoRA run.
+    `precision` is that of the base model in a LoRA run. A helper's is that of `state.peer`.
     """
     config, base = state.config, None
+    if state.helper is not None:
+        full, seed = initial_model(config.model, 0), helper_seed(state.run_id, state.peer)
+        narrow, muon = make_helper(config.optimizer, full, state.helper, seed, state.device)
+        return replace(state, tier=tier, model=narrow, optimizer=muon, sums=None)
     if state.base is None:
         model = initial_model(config.model, config.run.seed, tier).to(state.device)
     else:
@@ -256,8 +274,7 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> int:
     state.tokenizer_files.update(files)
     for name, array in parameters.items():
         masters[name].copy_(torch.from_numpy(array.copy()))
-    for name, parameter in state.model.named_parameters():
-        parameter.copy_(masters[name])
+    state.model.load_weights(masters)
     return view.header.round
 
 

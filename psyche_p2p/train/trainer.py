@@ -10,6 +10,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -40,7 +41,7 @@ from psyche_p2p.model.spec.memory import (
 )
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tiers import UNIVERSAL, as_tier
 from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.train.devices.memory import available_bytes, estimate_offloaded_bytes
 from psyche_p2p.train.devices.select import describe_devices
@@ -201,7 +202,7 @@ class Trainer:
         )
         pieces = store_pieces(state.store, state.aggregator, origin, signs, command.shard_count)
         return seal_update(
-            origin,
+            replace(origin, helper=state.helper),
             VectorLayout.of(parameter_shapes(state.config.model, state.tier)),
             pieces or signs,
             tokens=tokens,
@@ -372,7 +373,10 @@ class Trainer:
             return gpus * estimate_offloaded_bytes(state.config, state.tier, micro_batch, gpus)
         worker = estimate_worker_bytes(state.config, state.tier, micro_batch, state.device)
         own = estimate_bytes(
-            state.config, state.tier, micro_batch, state.device, recomputes=state.recomputes
+            *as_tier(state.config, state.tier, state.helper),
+            micro_batch,
+            state.device,
+            recomputes=state.recomputes,
         )
         return own + (len(state.devices) - 1) * worker
 
@@ -387,8 +391,7 @@ class Trainer:
 
     @torch.no_grad()
     def _load_working(self, masters: Mapping[str, Tensor]) -> None:
-        for name, parameter in self._state.model.named_parameters():
-            parameter.copy_(masters[name])
+        self._state.model.load_weights(masters)
 
     def _tensor(self, samples: object) -> Tensor:
         return torch.as_tensor(samples).to(self._state.device)
@@ -435,7 +438,9 @@ def _open_round(
     """Return the arguments with which the optimizer aggregates a round; void shards add nothing."""
     is_whole = settled.shard_count == 1
     return (
-        open_contributions(state.store, state.aggregator, settled) if is_whole else [],
+        open_contributions(state.config, state.store, state.aggregator, settled)
+        if is_whole
+        else [],
         learning_rate_from_bits(settled.learning_rate_bits),
         settled.stretch,
         settled.fault_bound,

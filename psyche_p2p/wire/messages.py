@@ -15,6 +15,7 @@ from psyche_p2p.ids import (
     BlockHash,
     EpochIndex,
     Height,
+    Helper,
     ParamRoot,
     PeerId,
     RoundIndex,
@@ -317,6 +318,7 @@ class Join:
     protocol_version: int = PROTOCOL_VERSION
     """The version of the peer's software, never copied from the run's configuration."""
     ticket: Ticket | None = None
+    helper: Helper | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -571,6 +573,7 @@ class BlobHeader:
     shard_count: int = 0
     """The round's shards, for a piece, a sum, or an update that only lists its pieces."""
     shard: int = 0
+    helper: Helper | None = None
 
 
 @dataclass(frozen=True, slots=True)

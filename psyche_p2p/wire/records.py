@@ -12,6 +12,7 @@ from psyche_p2p.ids import (
     BlockHash,
     EpochIndex,
     Height,
+    Helper,
     ParamRoot,
     PeerId,
     RoundIndex,
@@ -161,6 +162,12 @@ class Slot:
     """True if its trainer is on probation or held back, so that its window will be audited."""
     is_spare: bool = False
     """True if its samples are outside the token budget: they are neither counted nor returned."""
+    helper: Helper | None = None
+
+    @property
+    def paid_tier(self) -> Tier:
+        """The tier whose points the work earns: a helper's is that of its prefix."""
+        return self.tier if self.helper is None else self.helper.tier
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ from psyche_p2p.data.samples import SampleSource, load_builtin_samples
 from psyche_p2p.distill.loss import StudentLoss, compute_gate, plan_distillation
 from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError
-from psyche_p2p.ids import BatchInterval, PeerId, Tier
+from psyche_p2p.ids import BatchInterval, Helper, PeerId, Tier
 from psyche_p2p.model.nn.gradients import accumulate_gradients, best_precision, compute_loss
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.moe import measure_loads
@@ -66,8 +66,9 @@ from psyche_p2p.model.nn.transformer import (
 )
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import slice_state, tier_width
+from psyche_p2p.model.spec.tiers import UNIVERSAL, draw_neurons, slice_state, tier_width
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
+from psyche_p2p.optim.helper import make_helper
 from psyche_p2p.optim.optimizer import SignMuon
 
 _LOGITS_AT_ONCE = 1 << 22
@@ -96,6 +97,8 @@ class Setting:
     """Relative throughput per peer; empty if all are equal."""
     groups: int = 1
     """With more than one, stripes are filtered alone and their sums requantized."""
+    helper_percent: int = 0
+    """The share of their FFN suffix that the peers of smaller tiers also train, as helpers."""
     heldout_samples: int = 256
     batches_a_step: int = 0
     """Batches reserved per step; 0 for the number of peers."""
@@ -152,6 +155,7 @@ class Peer:
     tier: Tier
     model: Transformer
     optimizer: SignMuon
+    helper: Helper | None = None
     sent_bytes: int = 0
     excluded: int = 0
     """Number of rounds in which its update was excluded."""
@@ -245,11 +249,20 @@ def _make_model(setting: Setting, tier: Tier) -> Transformer:
 
 
 def _make_peer(setting: Setting, number: int, tier: Tier) -> Peer:
+    rng = np.random.default_rng([setting.seed, number])
+    if tier and setting.helper_percent:
+        helper, seed = Helper(tier, setting.helper_percent), _helper_seed(setting, number)
+        full = _make_model(setting, UNIVERSAL)
+        built = make_helper(setting.optimizer, full, helper, seed, torch.device("cpu"), rng)
+        return Peer(number, UNIVERSAL, *built, helper)
     model = _make_model(setting, tier)
     parameters = dict(model.named_parameters())
-    rng = np.random.default_rng([setting.seed, number])
     optimizer = SignMuon(setting.optimizer, setting.model, parameters, tier, rng=rng)
     return Peer(number, tier, model, optimizer)
+
+
+def _helper_seed(setting: Setting, number: int) -> bytes:
+    return f"{setting.seed} {number}".encode()
 
 
 def run_round(simulation: Simulation, index: int) -> None:
@@ -339,7 +352,14 @@ def _train(
     if tamper is not None and peer is simulation.peers[-1]:
         signs = tamper(peer, tokens_bt, signs)
     peer.optimizer.commit_update(index, signs)
-    return _through_bytes(peer, simulation.setting, signs)
+    setting, contribution = simulation.setting, _through_bytes(peer, simulation.setting, signs)
+    if peer.helper is None:
+        return contribution
+    seed, window = (
+        _helper_seed(setting, peer.number),
+        index // setting.optimizer.reset_interval_rounds,
+    )
+    return replace(contribution, neurons=draw_neurons(setting.model, peer.helper, seed, window))
 
 
 def _student_loss(
@@ -433,7 +453,7 @@ def _require_one_model(setting: Setting, peers: list[Peer]) -> None:
 
 def _evaluate(simulation: Simulation) -> dict[str, float]:
     """Evaluate the largest peer's master weights at every tier."""
-    peer = min(simulation.peers, key=lambda peer: peer.tier)
+    peer = min(simulation.peers, key=lambda peer: peer.model.held_tier)
     _load(peer.model, peer.optimizer.masters)
     return _measure(simulation.setting, simulation.samples, peer.model, peer.tier)
 

@@ -263,6 +263,8 @@ def _require_well_formed(rules: Rules, join: Join) -> None:
         raise Rejected("a join names at least one role, each once, in ascending order")
     if join.tier > rules.max_tier:
         raise Rejected(f"tier {join.tier}, this run allows 0 to {rules.max_tier}")
+    if join.helper is not None and (join.tier or join.helper.tier > rules.max_tier):
+        raise Rejected(f"a helper holds tier 0, and trains a tier up to {rules.max_tier}")
     if len(join.addresses) > MAX_ADDRESSES:
         raise Rejected(f"{len(join.addresses)} addresses, at most {MAX_ADDRESSES} are allowed")
     for address in join.addresses:

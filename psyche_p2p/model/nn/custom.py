@@ -72,7 +72,7 @@ class CustomModel(Transformer):
     def __init__(self, config: ModelConfig, trainable: Trainable) -> None:
         nn.Module.__init__(self)
         self.config = config
-        self.held_tier = UNIVERSAL
+        self.held_tier, self.width = UNIVERSAL, config.intermediate_size
         self.suffix_gate = None
         module = trainable.make_model()
         self._own = (trainable, module)  # a tuple, so that torch does not register them

@@ -163,11 +163,12 @@ class Transformer(nn.Module):
     """A language model that holds the weights of `held_tier` and runs at it or a smaller tier.
 
     `config` always describes the tier-0 model. `suffix_gate` applies to every view from `view_at`.
+    A helper's `width` exceeds its tier's: it also runs the further neurons unless given a view.
     """
 
-    def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL) -> None:
+    def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int = 0) -> None:
         super().__init__()
-        width = tier_width(config, held_tier)
+        self.width = width = width or tier_width(config, held_tier)
         self.config = config
         self.held_tier = held_tier
         self.suffix_gate: SuffixGate | None = None
@@ -186,6 +187,12 @@ class Transformer(nn.Module):
         """The LM head's weight, which is the embedding if they are tied."""
         layer = self.model.embed_tokens if self.lm_head is None else self.lm_head
         return layer.weight
+
+    @torch.no_grad()
+    def load_weights(self, weights: Mapping[str, Tensor]) -> None:
+        """Overwrite the parameters; a helper's model takes the first of the FFN neurons."""
+        for name, parameter in self.named_parameters():
+            parameter.copy_(weights[name][tuple(map(slice, parameter.shape))])
 
     def view_at(self, tier: Tier) -> FfnView:
         """Return the FFN view that runs this model at `tier`, under its suffix gate if any."""
@@ -213,7 +220,7 @@ class Transformer(nn.Module):
                 f"{length} tokens are more than this model's {self.config.max_seq_len} positions",
                 "cut the input, or make a model with a larger model.max_seq_len",
             )
-        used = view if view is not None else self.view_at(self.held_tier)
+        used = view if view is not None else gated_view(self.width, self.suffix_gate)
         hidden_btd: Tensor = self.model(tokens_bt, used)
         return hidden_btd
 
@@ -234,10 +241,10 @@ def initial_state(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -
 
 
 def model_from_state(
-    config: ModelConfig, state: Mapping[str, Tensor], held_tier: Tier = UNIVERSAL
+    config: ModelConfig, state: Mapping[str, Tensor], held_tier: Tier = UNIVERSAL, width: int = 0
 ) -> Transformer:
     """Build a model that takes ownership of these tensors; names and shapes must match."""
-    model = empty_model(config, held_tier)
+    model = empty_model(config, held_tier, width)
     require_state({name: parameter.shape for name, parameter in model.named_parameters()}, state)
     model.load_state_dict(dict(state), strict=True, assign=True)
     return model.requires_grad_(True)
@@ -250,10 +257,10 @@ def unfilled_model(config: ModelConfig, held_tier: Tier, device: torch.device) -
     return model_from_state(config, state, held_tier).to(device)
 
 
-def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Transformer:
+def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int = 0) -> Transformer:
     """Build the model on the meta device."""
     with torch.device("meta"):
-        return Transformer(config, held_tier)
+        return Transformer(config, held_tier, width)
 
 
 def recompute_activations(model: Transformer) -> None:

@@ -9,14 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.schema import CUSTOM_PREFIX
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.hashing import hash_parts
+from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.wire import BlobHeader
 
 if TYPE_CHECKING:  # the node imports this module without torch
     from torch import Tensor
 
+Neurons = tuple[range, ...]
+"""Some neurons of every FFN, as increasing, disjoint ranges."""
 UNIVERSAL = Tier(0)
 """Tier 0: the full model, from which every other tier can be sliced."""
 GATE_SCALAR = "suffix_scale"
@@ -37,6 +41,47 @@ def tier_width(config: ModelConfig, tier: Tier) -> int:
             "a model with biases has no tiers above 0", "set model.bias = false to slice it"
         )
     return config.intermediate_size >> tier
+
+
+def helper_width(config: ModelConfig, helper: Helper) -> int:
+    """Return the number of FFN neurons that a helper trains at a time."""
+    prefix = tier_width(config, helper.tier)
+    return prefix + (config.intermediate_size - prefix) * helper.percent // 100
+
+
+def draw_neurons(config: ModelConfig, helper: Helper, seed: bytes, window: int) -> Neurons:
+    """Return a helper's neurons in an optimizer window: its prefix, and a block of the suffix.
+
+    The block starts at a random neuron and wraps around, so all are equally likely.
+    """
+    prefix, full = tier_width(config, helper.tier), config.intermediate_size
+    drawn = hash_parts("helper neurons", seed, window.to_bytes(8, "little"))
+    start = prefix + int.from_bytes(drawn, "little") % (full - prefix)
+    stop = start + helper_width(config, helper) - prefix
+    return range(prefix + max(0, stop - full)), range(start, min(stop, full))
+
+
+def find_neurons(config: RunConfig, header: BlobHeader) -> Neurons:
+    """Return the neurons of a helper's update; none for any other."""
+    if header.helper is None:
+        return ()
+    window = header.round // config.optimizer.reset_interval_rounds
+    seed = helper_seed(header.run_id, header.producer or "")
+    return draw_neurons(config.model, header.helper, seed, window)
+
+
+def helper_seed(run: bytes, peer: str) -> bytes:
+    """Return the public seed of a helper's blocks; grinding it gains nothing over tier 0."""
+    return run + peer.encode()
+
+
+def as_tier(config: RunConfig, tier: Tier, helper: Helper | None) -> tuple[RunConfig, Tier]:
+    """Return a run and a tier with the shapes of what a peer trains, for memory estimates."""
+    if helper is None:
+        return config, tier
+    width = helper_width(config.model, helper) << helper.tier
+    model = config.model.model_copy(update={"intermediate_size": width})
+    return config.model_copy(update={"model": model}), helper.tier
 
 
 def _advise(config: ModelConfig) -> str:

@@ -283,4 +283,5 @@ def make_join(
         schema_hash=schema,
         nonce=0,
         name=options.name,
+        helper=options.helper,
     )

@@ -394,6 +394,7 @@ class Contributions:
             batch=slot.batch,
             producer=slot.trainer,
             tier=slot.tier,
+            helper=slot.helper,
             schema_hash=self._schema_hash,
             codec=None,
             tensors=self._tensors(slot.tier),

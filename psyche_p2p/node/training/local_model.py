@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
 from psyche_p2p import events
-from psyche_p2p.config import RunConfig, canonical_bytes, run_id
+from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
@@ -25,6 +25,8 @@ from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import Member
+from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
@@ -161,6 +163,7 @@ def _make_setup(
         store_bytes=options.store_bytes,
         peer=peer,
         tier=options.tier or Tier(0),
+        helper=options.helper,
         device=options.device,
         threads=options.threads,
         micro_batch=options.micro_batch,
@@ -343,6 +346,27 @@ class ModelWorker:
         """Wait for the newest checkpoint's upload or for `stop`."""
         if self._uploader is not None:
             await self._uploader.drain(stop)
+
+
+def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
+    """Fall back from helper mode to its plain tier, with a warning, where it cannot work."""
+    if options.helper is None:
+        return options
+    tier, model, distillation = options.helper.tier, config.model, config.distillation
+    tier_width(model, tier)  # raises for a tier that the run lacks
+    if options.checkpoint is not None and _is_sliced(options.checkpoint, model):
+        cause = "the checkpoint is sliced, and a helper needs the FFN suffix"
+    elif distillation.enabled or distillation.suffix_gate.enabled or model.learned_gate_tier:
+        cause = "this run has distillation or a suffix gate"
+    else:
+        return options
+    _log.warning("helper mode is off", cause=cause, tier=tier)
+    return replace(options, tier=tier, helper=None)
+
+
+def _is_sliced(checkpoint: Path, model: ModelConfig) -> bool:
+    values = read_json_object(checkpoint / "config.json", 1 << 20)
+    return values.get("intermediate_size") not in (None, model.intermediate_size)
 
 
 def require_teacher(config: RunConfig, options: PeerOptions, peer: PeerId) -> None:

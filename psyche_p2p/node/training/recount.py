@@ -38,7 +38,9 @@ class Recounter:
         contributions: Contributions,
         dispatch: Callable[[Input], None],
     ) -> None:
-        self._setup = replace(setup, device="cpu", checkpoint="", only_applies=True, compile=False)
+        self._setup = replace(
+            setup, device="cpu", checkpoint="", helper=None, only_applies=True, compile=False
+        )
         self._list_own = list_own
         self._open_source = open_source
         self._history = history

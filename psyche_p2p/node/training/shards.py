@@ -230,7 +230,9 @@ class ShardWorker:
         raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
 
     def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[Contribution[SignSource]]:
-        return open_contributions(self._store, self._aggregator, make_apply(closed), shards)
+        return open_contributions(
+            self._config, self._store, self._aggregator, make_apply(closed), shards
+        )
 
     def _reduce(
         self,

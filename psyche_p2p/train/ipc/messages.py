@@ -15,7 +15,7 @@ from typing_extensions import Self
 
 from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import ParamRoot, PeerId
+from psyche_p2p.ids import Helper, ParamRoot, PeerId
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +29,7 @@ class Setup:
     store_bytes: int
     peer: str
     tier: int
+    helper: Helper | None = None
     device: str = "cpu"
     threads: int = 1
     micro_batch: int = 0

@@ -15,7 +15,9 @@ from psyche_p2p.blobs.shards import (
     seal_piece,
 )
 from psyche_p2p.codec import SignSource, SignUpdate, StripeSum
+from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import BlobHash
+from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.train.ipc.messages import Apply
 from psyche_p2p.wire import BlobHeader
@@ -56,6 +58,7 @@ def open_signs(
 
 
 def open_contributions(
+    config: RunConfig,
     store: BlobStore,
     aggregator: SignAggregator,
     settled: Apply,
@@ -63,7 +66,7 @@ def open_contributions(
 ) -> list[Contribution[SignSource]]:
     """Open a round's updates with `open_signs`; signs stay on disk until they are aggregated."""
     updates = (open_signs(store, aggregator, blob, shards) for blob in settled.blobs)
-    return [_describe(update.header, update.signs, settled) for update in updates]
+    return [_describe(config, update.header, update.signs, settled) for update in updates]
 
 
 def open_sums(store: BlobStore, aggregator: SignAggregator, settled: Apply) -> Iterator[StripeSum]:
@@ -74,7 +77,9 @@ def open_sums(store: BlobStore, aggregator: SignAggregator, settled: Apply) -> I
     return chain.from_iterable(read_sum(view, shards[view.header.shard], updates) for view in views)
 
 
-def _describe(header: BlobHeader, signs: SignSource, settled: Apply) -> Contribution[SignSource]:
+def _describe(
+    config: RunConfig, header: BlobHeader, signs: SignSource, settled: Apply
+) -> Contribution[SignSource]:
     assert header.batch is not None, "witnesses have compared it with the slot's"
     return Contribution(
         header.tier,
@@ -83,4 +88,5 @@ def _describe(header: BlobHeader, signs: SignSource, settled: Apply) -> Contribu
         header.distrusted,
         is_trusted=header.producer not in settled.unproven,
         weight=header.batch.size,
+        neurons=find_neurons(config, header),
     )

@@ -439,7 +439,7 @@ class InvitationRecord(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., inviter: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_trial", "is_spare")
+    __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_trial", "is_spare", "helper")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
@@ -447,6 +447,7 @@ class Slot(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     IS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     IS_SPARE_FIELD_NUMBER: _ClassVar[int]
+    HELPER_FIELD_NUMBER: _ClassVar[int]
     batch: _common_pb2.BatchInterval
     trainer: bytes
     tier: int
@@ -454,7 +455,8 @@ class Slot(_message.Message):
     trust: Trust
     is_trial: bool
     is_spare: bool
-    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_trial: _Optional[bool] = ..., is_spare: _Optional[bool] = ...) -> None: ...
+    helper: _common_pb2.Helper
+    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_trial: _Optional[bool] = ..., is_spare: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("seats",)

@@ -1,3 +1,4 @@
+from psyche_p2p.wire.generated import common_pb2 as _common_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -128,7 +129,7 @@ class Revocation(_message.Message):
     def __init__(self, signed: _Optional[_Union[SignedInvitation, _Mapping]] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name", "protocol_version", "ticket")
+    __slots__ = ("roles", "tier", "capabilities", "addresses", "tls_fingerprint", "schema_hash", "nonce", "name", "protocol_version", "ticket", "helper")
     ROLES_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +140,7 @@ class Join(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
+    HELPER_FIELD_NUMBER: _ClassVar[int]
     roles: _containers.RepeatedScalarFieldContainer[Role]
     tier: int
     capabilities: Capabilities
@@ -149,7 +151,8 @@ class Join(_message.Message):
     name: str
     protocol_version: int
     ticket: Ticket
-    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ..., protocol_version: _Optional[int] = ..., ticket: _Optional[_Union[Ticket, _Mapping]] = ...) -> None: ...
+    helper: _common_pb2.Helper
+    def __init__(self, roles: _Optional[_Iterable[_Union[Role, str]]] = ..., tier: _Optional[int] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., tls_fingerprint: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., nonce: _Optional[int] = ..., name: _Optional[str] = ..., protocol_version: _Optional[int] = ..., ticket: _Optional[_Union[Ticket, _Mapping]] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Withdraw(_message.Message):
     __slots__ = ("epoch", "reason", "nonce")

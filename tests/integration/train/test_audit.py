@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from psyche_p2p.config import RunConfig
+from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train.audit import HONEST_DISTANCE, SAME
@@ -109,3 +111,12 @@ def test_rounding_that_local_steps_amplify_does_not_fail_a_float32_model(tmp_pat
     results = AuditedRun(tmp_path, make_config(TINY, 2), (noisy, cheater)).play(2)
     assert results[noisy][-1].differing > SAME
     assert [rounds[-1].is_same for rounds in results.values()] == [True, False]
+
+
+def test_helpers_pass_across_a_rotation_and_fail_when_they_cheat(tmp_path: Path) -> None:
+    """The auditor is a helper itself."""
+    honest = [Participant(Precision.FLOAT32, helper=Helper(Tier(tier), 34)) for tier in (1, 2)]
+    cheater = replace(honest[1], cheats_in=2)
+    results = AuditedRun(tmp_path, make_config(TINY, 2), (*honest, cheater)).play(3)
+    assert all(result.is_same for each in honest for result in results[each])
+    assert [result.is_same for result in results[cheater]] == [True, True, False]

@@ -20,3 +20,6 @@ def test_fake_gpu_gets_only_supported_ops_and_no_extra_syncs() -> None:
     assert waits == {"plain": 0, "experts": 3, "adapters": 0}, (
         "extra syncs for three more micro-batches"
     )
+    half, helper, full = report["peaks"]
+    assert abs(helper - (half + full) / 2) < 0.05 * helper, "it trains three quarters of the FFN"
+    assert helper < 0.9 * full

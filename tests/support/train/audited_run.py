@@ -10,7 +10,7 @@ from unittest.mock import patch
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval
+from psyche_p2p.ids import BatchInterval, Helper
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train.audit import AuditExecutor
@@ -57,6 +57,7 @@ class Participant:
     precision: Precision
     cheats_in: Container[int] = ()
     swapped: int = SAMPLES // 4
+    helper: Helper | None = None
 
 
 class AuditedRun:
@@ -136,7 +137,8 @@ class AuditedRun:
 
     def _open_state(self, number: int) -> TrainingState:
         peer = Identity.from_seed(bytes([number]) * 32).peer_id
-        setup = make_setup(self._folder, self._config, 0, peer=peer, micro_batch=1)
+        helper = self._participants[number % len(self._participants)].helper
+        setup = make_setup(self._folder, self._config, 0, peer=peer, micro_batch=1, helper=helper)
         return open_training_state(setup)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from lab.gpu_check.bits import check_bits
@@ -25,11 +26,18 @@ from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 from typing_extensions import Self
 
+from psyche_p2p.config import load_run_config
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.train import state
+from psyche_p2p.train.ipc.messages import Train
+from psyche_p2p.train.trainer import Trainer
+from tests.support.paths import ROOT
+from tests.support.train.teams import make_setup
 
 _ATEN = torch.ops.aten
 _COPIES = (_ATEN._to_copy.default, _ATEN.copy_.default)
@@ -115,6 +123,26 @@ class FakeGpu(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return made
 
 
+class MeteredGpu(FakeGpu):  # type: ignore[no-untyped-call]
+    """The fake GPU, with the peak of the bytes that are allocated on it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._sizes = WeakKeyDictionary[torch.UntypedStorage, int]()
+        self.peak_bytes = 0
+
+    def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        made = compute(func, args, kwargs or {})
+        for leaf in tree_leaves(made):
+            if (
+                isinstance(leaf, GpuTensor)
+                and (storage := leaf.held.untyped_storage()) not in self._sizes
+            ):
+                self._sizes[storage] = storage.nbytes()
+                self.peak_bytes = max(self.peak_bytes, sum(self._sizes.values()))
+        return made
+
+
 def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a torch operator on the host, asserting that a GPU could run it."""
     tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
@@ -190,8 +218,19 @@ def count_waits(model: Transformer, micro_batches: int) -> int:
     return int(gpu.waits)
 
 
+def measure_peak(tier: int, helper: Helper | None = None) -> int:
+    """Return the peak GPU memory of loading nano and training it in two optimizer windows."""
+    config = load_run_config(ROOT / "configs" / "nano.toml")
+    with MeteredGpu() as gpu, tempfile.TemporaryDirectory() as folder:
+        setup = make_setup(Path(folder), config, tier, device="gpu", helper=helper, micro_batch=1)
+        trainer = Trainer(state.open_training_state(setup), lambda _: None)
+        for index in (0, config.optimizer.reset_interval_rounds):
+            trainer.train(Train(0, index, 0, 1, learning_rate_to_bits(1e-2)))
+    return int(gpu.peak_bytes)
+
+
 def main() -> None:
-    """Print the results of the GPU checks and the synchronization counts, as JSON."""
+    """Print the results of the GPU checks, synchronization counts and memory peaks, as JSON."""
     findings: list[Finding | str] = []
     setattr(state, "choose_devices", lambda name: (GPU if name == "gpu" else CPU,))  # noqa: B010
     with FakeGpu(), tempfile.TemporaryDirectory() as folder:
@@ -201,7 +240,8 @@ def main() -> None:
             for name, model in make_models().items()
         }
     kept = {finding.name: finding.is_kept for finding in findings if isinstance(finding, Finding)}
-    json.dump({"kept": kept, "waits": waits}, sys.stdout)
+    peaks = [measure_peak(1), measure_peak(0, Helper(Tier(1), 50)), measure_peak(0)]
+    json.dump({"kept": kept, "waits": waits, "peaks": peaks}, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,16 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import Buffer
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
+from psyche_p2p.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    Helper,
+    RoundIndex,
+    RunId,
+    SchemaHash,
+    Tier,
+)
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import BlobKind, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.support.blobs.builders import (
@@ -148,6 +157,14 @@ def test_another_tiers_tensors_are_refused() -> None:
     problems = details(sealed.to_bytes(), expect(make_update()))
     assert "tier 1, expected 0" in problems
     assert "tensors: 'ffn.down' (32, 64)" in problems
+
+
+def test_helper_mode_must_be_that_of_the_slot() -> None:
+    helper = Helper(Tier(1), 50)
+    plain, helped = make_update(), make_update(origin=replace(ORIGIN, helper=helper))
+    assert not flaws(helped.to_bytes(), replace(expect(helped), helper=helper))
+    assert "expected None" in details(helped.to_bytes(), expect(plain))
+    assert "helper None" in details(plain.to_bytes(), replace(expect(plain), helper=helper))
 
 
 def test_too_large_is_refused_unread() -> None:

@@ -100,7 +100,7 @@ def test_member_is_judged_by_one_machine_a_round_drawn_by_weight() -> None:
     machines = [light, replace(light, weight=9), replace(light), replace(light)]
     seen = []
     for _ in range(400):
-        observation = tracker.watch(GradientSignSample(0, 1, ones[None]), Tier(0), machines)
+        observation = tracker.watch(GradientSignSample(0, 1, ones[None]), lambda _: True, machines)
         for machine in machines:
             observation.observe_signs(machine, 0, ones[:10] if machine.weight == 1 else -ones[:10])
         seen.append(observation.gains[ATTACKER][0])
@@ -124,7 +124,7 @@ def draw_secrets(rng: np.random.Generator | None) -> tuple[bytes, bytes]:
         offsets.append(sample.first)
     update = replace(make_contributions([0], seed=0)[0], peer=HONEST)
     observation = optimizer.reputation.watch(
-        GradientSignSample(0, 1, np.zeros(0, np.int8)), Tier(0), [update]
+        GradientSignSample(0, 1, np.zeros(0, np.int8)), lambda _: True, [update]
     )
     observation.observe_matrix(update, 0, np.zeros((8, 8), np.float32))
     (drift,) = observation.trackers[HONEST].values()
@@ -175,7 +175,7 @@ def test_one_stripe_is_enough_for_a_report(attack: str) -> None:
         sample = GradientSignSample.of({name: torch.tensor(gradient)}, LAYOUT, rng)
         honest = -gradient * (rng.random(shape) < 0.1)
         poisoned = -honest if attack == "uphill" else np.where(honest == 0, 1, honest)
-        seen = tracker.watch(sample, Tier(0), updates)
+        seen = tracker.watch(sample, lambda _: True, updates)
         for update, signs in zip(updates, (honest, poisoned), strict=True):
             seen.observe_signs(update, place, signs.astype(np.int8).ravel())
             seen.observe_matrix(update, place, np.array(signs, np.float32))

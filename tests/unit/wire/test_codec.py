@@ -189,7 +189,7 @@ def header(**changes: Any) -> wire.BlobHeader:
         **changes,
     }
     empty: dict[str, Any] = {"tensors": (), "sections": (), "base_precision": "", "is_fresh": False}
-    empty |= dict.fromkeys(("batch", "codec", "targets_commitment")) | {"distrusted": ()}
+    empty |= dict.fromkeys(("batch", "codec", "targets_commitment", "helper")) | {"distrusted": ()}
     for field in fields(wire.BlobHeader):
         values.setdefault(field.name, empty.get(field.name, 0))
     return wire.BlobHeader(**values)

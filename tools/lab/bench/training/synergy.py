@@ -58,7 +58,9 @@ _LEARNING_RATES = {"scratch": 1.2e-2, "pretrained": 6e-3}
 """The default of a run, and that of `run create --from` for this width."""
 _BATCH, _PEERS, _PRETRAINING_STEPS_A_ROUND = 16, 3, 10
 _PHASE_A_SHARE, _RAMP_SHARE = 0.2, 0.3
-_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+gate+scalar")
+_HELPER_PERCENTS = {1: 50, 2: 34}
+"""By tier: either way a quarter of the full FFN."""
+_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+gate+scalar", "+helper")
 ARMS = ("0", "0,0,0", *(mix + option for mix in ("0,1,1", "0,2,2") for option in _OPTIONS))
 
 
@@ -77,6 +79,7 @@ def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
         seed=seed,
         samples_per_step=_BATCH,
         heldout_samples=1024,
+        helper_percent=_HELPER_PERCENTS[max(tiers)] if "helper" in options else 0,
         batches_a_step=_PEERS,
         distillation=DistillationConfig(
             enabled="kd" in options,
