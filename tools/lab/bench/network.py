@@ -116,10 +116,12 @@ def bench_folder(keep: Path | None) -> Iterator[Path]:
 
 
 def record_updates(scenario: Scenario, folder: Path) -> None:
-    """Record one real update per tier, in a subprocess."""
+    """Record one real update per tier, in a subprocess, unless the folder has them."""
     run_file = folder / "run.toml"
     write_run_file(scenario.config(), run_file)
     tiers = sorted({str(tier) for tier in scenario.plan().tiers})
+    if all((folder / f"tier{tier}.blob").exists() for tier in tiers):
+        return
     module = [sys.executable, "-m", "lab.bench.recordings", "updates"]
     subprocess.run([*module, str(run_file), str(folder), *tiers], check=True)
 

@@ -12,13 +12,14 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from psyche_p2p.blobs import BlobStore, Origin, read_layout, read_update, seal_dense, seal_update
-from psyche_p2p.codec import SignUpdate
+from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
 from psyche_p2p.hashing import hash_parts
@@ -54,6 +55,7 @@ class StandIn:
         self.ready = messages.Ready(**fields)
         self._loss: float = recorded["loss"]
         self._update = read_update(read_layout((folder / f"tier{setup.tier}.blob").read_bytes()))
+        self._signs = _rotate_rows(self._update.signs, self._update.layout, setup.peer)
         self._store = BlobStore.open(Path(setup.store), setup.store_bytes)
         self._roots = [bytes.fromhex(root) for root in self.ready.roots]
 
@@ -117,7 +119,7 @@ class StandIn:
         return messages.Snapshotted(command.param_round, command.tier, blob.hex(), size, 0.0)
 
     def _flip_signs(self, round_index: int) -> SignUpdate:
-        signs = self._update.signs
+        signs = self._signs
         seed = hash_parts("stand-in votes", self._setup.peer.encode(), str(round_index).encode())
         changed = np.random.default_rng(list(seed)).integers(len(signs), size=_FLIPPED_SIGNS)
         down = signs.down.copy()
@@ -135,11 +137,24 @@ class StandIn:
         )
 
 
+def _rotate_rows(signs: SignUpdate, layout: VectorLayout, peer: str) -> SignUpdate:
+    """Rotate every row by a peer's own offset: a sum of equal updates would be too sparse."""
+    values_n, rng = np.zeros(layout.size, np.int8), np.random.default_rng(list(peer.encode()))
+    values_n[signs.positions] = signs.values
+    for tensor in layout.split(values_n).values():
+        tensor[...] = np.roll(tensor, rng.integers(tensor.shape[-1]), -1)
+    return SignUpdate.of(values_n)
+
+
 def serve(folder: Path, sample_s: float, step_s: float) -> None:
     """Respond to a peer's commands until it closes the pipe."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     incoming, outgoing = sys.argv[-2:]
-    with os.fdopen(int(incoming), "rb") as commands, os.fdopen(int(outgoing), "wb") as events:
+    with (
+        suppress(BrokenPipeError),  # the peer was killed
+        os.fdopen(int(incoming), "rb") as commands,
+        os.fdopen(int(outgoing), "wb") as events,
+    ):
         pipe = MessagePipe(commands, events)
         setup = pipe.receive()
         if setup is None:

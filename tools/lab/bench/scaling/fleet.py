@@ -136,7 +136,7 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
     )
     accepted = fmean(map(len, tally.accepted.values())) / len(peers)
     most_mb = max(map(max, filter(None, sent_mb)))
-    figures = {
+    figures: dict[str, tuple[float, str]] = {
         "rounds": (outcome.rounds, ""),
         "round": ((closed_ms[-1] - closed_ms[0]) / 1000 / (len(closed_ms) - 1), "s"),
         "accepted": (accepted, ""),
@@ -147,6 +147,10 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
         "dropped": (len(outcome.events["drops"]), ""),
         "cpu": (usage.ru_utime + usage.ru_stime, "s"),
     }
+    if name == "paced":
+        victim = peers[-1].tally
+        is_kept = victim.peer in tally.accepted[max(victim.losses)]
+        figures["last_update_of_victim"] = (is_kept, "accepted")
     for figure, (value, unit) in figures.items():
         report(f"fleet.{figure}", round(value, 3), unit, scene=name, peers=len(peers))
     yield from outcome.problems
