@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
-from psyche_p2p.coordinator.state.committee import committee_at
+from psyche_p2p.coordinator.state.committee import select_committee
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_rising
@@ -107,11 +107,23 @@ def is_next_step(state: State, step: RollbackStep) -> bool:
     return list(step.held) == [i for i in range(step.first_round, step.end_round) if i in step.held]
 
 
+def select_confirmers(state: State) -> tuple[PeerId, ...]:
+    """Return the committee that confirms a step; empty if no round is open.
+
+    It is drawn by the head round's seed. The state's own changes with the block that confirms.
+    """
+    head = state.head_round
+    return () if head is None else select_committee(state.rules, state.voters, head.seed)
+
+
 def make_confirmations(state: State, statements: Iterable[Signed]) -> list[ConfirmRollback]:
     """Return the command for the step that a quorum has signed, if one may be confirmed now."""
     if not _may_confirm(state):
         return []
-    committee, signers = committee_at(state), defaultdict[RollbackStep, list[PeerSignature]](list)
+    committee, signers = (
+        select_confirmers(state),
+        defaultdict[RollbackStep, list[PeerSignature]](list),
+    )
     for signed in sorted(statements, key=lambda signed: signed.sender):
         if signed.sender in committee:
             signers[signed.message].append(PeerSignature(signed.sender, signed.signature))
@@ -129,7 +141,7 @@ def _may_confirm(state: State) -> bool:
 
 def apply_confirm_rollback(state: State, command: ConfirmRollback, verify: Verify) -> State:
     """Attach a step to the head round, on a quorum's word about which of its rounds they hold."""
-    step, committee = command.step, committee_at(state)
+    step, committee = command.step, select_confirmers(state)
     if not _may_confirm(state) or not is_next_step(state, step):
         raise Rejected("this is not the next step of a rollback")
     signers = [signer.peer for signer in command.signatures]

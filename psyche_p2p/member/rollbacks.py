@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from psyche_p2p.coordinator import State, committee_at
-from psyche_p2p.coordinator.rollbacks import find_next_step
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.rollbacks import find_next_step, select_confirmers
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import FetchPastRounds
@@ -45,6 +45,6 @@ class RollbackDuties:
 
     def _publish(self, state: State) -> None:
         step, missing = self._step, self._missing
-        if step is not None and missing is not None and self._me in committee_at(state):
+        if step is not None and missing is not None and self._me in select_confirmers(state):
             rounds = map(RoundIndex, range(step.first_round, step.end_round))
             self._actions.publish(replace(step, held=tuple(i for i in rounds if i not in missing)))

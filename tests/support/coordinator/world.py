@@ -34,7 +34,7 @@ from psyche_p2p.coordinator import (
     warm_statement,
 )
 from psyche_p2p.coordinator.refusals import refusal_of
-from psyche_p2p.coordinator.rollbacks import find_next_step
+from psyche_p2p.coordinator.rollbacks import find_next_step, select_confirmers
 from psyche_p2p.coordinator.rounds import count_awaited
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
@@ -321,7 +321,7 @@ class World:
             return ()
         rounds = map(RoundIndex, range(step.first_round, step.end_round))
         held = replace(step, held=tuple(index for index in rounds if index not in self.evicted))
-        return tuple(self.sign(peer, held) for peer in self._alive(committee_at(self.state)))
+        return tuple(self.sign(peer, held) for peer in self._alive(select_confirmers(self.state)))
 
     def _warm(self) -> tuple[Signed, ...]:
         is_late = self.state.phase is Phase.TRAIN

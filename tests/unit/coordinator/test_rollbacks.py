@@ -33,12 +33,19 @@ FIRST, SECOND = identity(1).peer_id, identity(2).peer_id
 class Run:
     """A run whose blocks reach a history that is pruned as early as it allows."""
 
-    def __init__(self, rounds: int, total_rounds: int = 100, rollback_rounds: int = 256) -> None:
+    def __init__(
+        self, rounds: int, total_rounds: int = 100, rollback_rounds: int = 256, witnesses: int = 0
+    ) -> None:
         config = make_config(
             run={"owner": OWNER.peer_id, "total_rounds": total_rounds},
-            committee={"audit_fraction": 0.0, "rollback_rounds": rollback_rounds},
+            members=dict.fromkeys(("min_members", "init_min_members"), witnesses or 1),
+            committee={
+                "audit_fraction": 0.0,
+                "rollback_rounds": rollback_rounds,
+                "witness_nodes": witnesses,
+            },
         )
-        self.world = World.start(config, 5)
+        self.world = World.start(config, 3 * witnesses or 5)
         self.history, self._followed = RoundHistory(), self.world.state
         self.history.on_state(self._followed)
         self.events: list[events.Event] = []
@@ -77,6 +84,13 @@ def test_rounds_since_the_last_clean_audit_are_taken_back_newest_first() -> None
     assert sorted(run.reverted) == [(FIRST, index) for index in range(14)]
     run.ban(FIRST)
     assert not world.state.rollbacks, "no update is taken back twice"
+
+
+def test_sampled_committee_confirms_a_step_whatever_the_seed_of_its_block() -> None:
+    run = Run(rounds=4, witnesses=4)
+    run.ban(FIRST)
+    run.play(4)
+    assert {(FIRST, index) for index in range(4)} <= set(run.reverted)
 
 
 def test_a_plain_ban_takes_nothing_back_until_the_owner_asks() -> None:
