@@ -34,13 +34,14 @@ WEIGHTS = ((8, 8, 8, 8, 8), (16, 1, 3, 4, 1), (900, 31, 2, 64, 7), (70_001, 5, 9
 
 @dataclass(frozen=True)
 class Way:
-    """A way to apply the rounds; all but those with `floats` must give the same bits."""
+    """A way to apply the rounds; without `floats`, equal `shards` must give the same bits."""
 
     floats: bool = False
     threads: int = 1
     shuffled: bool = False
     held_tier: int = 0
     hashed_tier: int = 2
+    shards: int = 1
 
 
 def add_floats(vector: Tensor, contributions: Sequence[Contribution], unit: float) -> None:
@@ -108,6 +109,10 @@ def hash_after_rounds(way: Way) -> str:
         unit = float(np.float32(0.01) / np.float32(index + 1))
         if way.floats:
             add_floats(parameters, contributions, unit)
+        elif way.shards > 1:
+            for stripes in aggregator.list_shards(way.shards):
+                sums = aggregator.reduce(contributions, stripes, missing_samples=index % 3 * 7)
+                aggregator.apply_sums(parameters, sums, unit)
         else:
             aggregate = aggregator.aggregate(contributions, missing_samples=index % 3 * 7)
             aggregator.apply(parameters, aggregate, unit)

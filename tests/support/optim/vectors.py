@@ -20,18 +20,22 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from psyche_p2p.blobs import seal_update
+from psyche_p2p.blobs.shards import seal_piece, seal_sum
 from psyche_p2p.codec import SignUpdate, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.hashing import draw_bytes
+from psyche_p2p.hashing import draw_bytes, hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.train.ipc.messages import Train
+from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
+from tests.support.blobs.builders import ORIGIN
 from tests.support.coordinator.world import identity
 from tests.support.model.configs import tiny_config
 from tests.support.train.teams import make_setup
@@ -67,6 +71,8 @@ _LEARNING_RATE = 2.0**-6
 _MUON_SHAPES = ((256, 300), (257, 300), (600, 257))
 """Both sets of Newton-Schulz coefficients, and both ways to apply them."""
 _FILTERED_MODEL = tiny_config(hidden_size=64, intermediate_size=128, num_layers=1)
+_SHARDED_UPDATES = ((0, 8, 6), (0, 3, 6), (1, 5, 6), (2, 8, 6), (0, 2, 1))
+"""Tier, weight, and one in how many parameters has a sign."""
 
 Signs = NDArray[np.int8]
 
@@ -82,6 +88,7 @@ def compute_vectors(replayed: Mapping[str, Any] | None = None) -> dict[str, Any]
         "outlier_filters": _filter_boundaries(),
         "exclusions": _exclusions(),
         "untrusted": _untrusted_cap(),
+        "sharded": _sharded_round(),
     }
 
 
@@ -224,6 +231,31 @@ def _untrusted_cap() -> dict[str, int]:
     return {
         f"beside {count}": sum(aggregator.aggregate([*untrusted, *[trusted] * count]).included[:4])
         for count in range(1, 8)
+    }
+
+
+def _sharded_round() -> dict[str, Any]:
+    """Hash the blobs and the step of a round of three shards, with mixed tiers and one outlier."""
+    aggregator = SignAggregator(_FILTERED_MODEL, Tier(0))
+    shards, updates, indexes = list_shards(aggregator, 3), [], []
+    origin = replace(ORIGIN, tier=Tier(0))
+    for number, (tier, weight, one_in) in enumerate(_SHARDED_UPDATES):
+        layout = SignAggregator(_FILTERED_MODEL, Tier(tier)).layout
+        signs = _to_update(_draw_signs(f"sharded {number}", layout.size, one_in))
+        own = replace(origin, tier=Tier(tier))
+        pieces = [seal_piece(own, shard, signs) for shard in shards]
+        indexes.append(seal_update(own, layout, pieces, tokens=weight, loss=2.5))
+        updates.append(Contribution(Tier(tier), signs, weight=weight))
+    step, sums = np.zeros(aggregator.layout.size, np.float32), []
+    for shard in shards:
+        stripes = list(aggregator.reduce(updates, shard.stripes, fault_bound=1, missing_samples=3))
+        sums.append(seal_sum(origin, shard, [stripe.encode() for stripe in stripes]))
+        aggregator.apply_sums(step, stripes, _LEARNING_RATE)
+    return {
+        "stripes": [[stripe.largest.size for stripe in shard.stripes] for shard in shards],
+        "indexes": [sealed.blob_hash.hex() for sealed in indexes],
+        "sums": [sealed.blob_hash.hex() for sealed in sums],
+        "step": hash_bytes(step.astype("<f4").tobytes()).hex(),
     }
 
 

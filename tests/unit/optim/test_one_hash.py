@@ -48,6 +48,11 @@ def test_as_if_the_model_were_large(way: Way, monkeypatch: pytest.MonkeyPatch) -
     assert hash_after_rounds(way) == expected
 
 
+def test_sharded_rounds_in_any_order_and_tier() -> None:
+    other = Way(shards=2, held_tier=2, threads=2, shuffled=True)
+    assert hash_after_rounds(Way(shards=2)) == hash_after_rounds(other) != reference_hash()
+
+
 def test_a_sliced_peer_equals_the_full_peers_slice() -> None:
     """Also in what tier 1 has and tier 2 has not."""
     assert hash_after_rounds(Way(held_tier=1, hashed_tier=1)) == reference_hash(hashed_tier=1)

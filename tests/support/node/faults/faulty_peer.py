@@ -1,8 +1,8 @@
 """A real peer with faults: `python -m tests.support.node.faults.faulty_peer FAULT,... start ...`.
 
 It extends the lab's Byzantine peer with crashes, corruption and a mismatched run or model.
-`DIE_PROPOSING`, `CORRUPT` and `FLIP_SERVED` are triggered by a file of that name in the peer's
-home.
+`DIE_PROPOSING`, `DIE_SCATTERING`, `CORRUPT` and `FLIP_SERVED` are triggered by a file of that name
+in the peer's home.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 from lab.attacks.byzantine_peer import ByzantineDriver, with_byzantine_trainer
 from lab.trainer.options import TrainerOptions
 
+from psyche_p2p.blobs import read_layout
 from psyche_p2p.cli.main import main
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import Tier
@@ -26,10 +27,12 @@ from psyche_p2p.node import peer as node_peer
 from psyche_p2p.node import services
 from psyche_p2p.node.network import bulk_endpoint
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
-from psyche_p2p.wire import Proposal
+from psyche_p2p.wire import BlobKind, ChunkManifest, Proposal
 from psyche_p2p.wire.requests import RunDescription
 
 DIE_PROPOSING = "die-proposing"
+DIE_SCATTERING = "die-scattering"
+"""Die when asked for a second piece, so that one group has a part of the update."""
 CORRUPT = "corrupt"
 FLIP_SERVED = "flip-served"
 OTHER_CONFIG = "other-config"
@@ -67,10 +70,17 @@ def _other_schema(config: ModelConfig) -> Schema:
 
 
 _read_truly = OpenBlob.read
+_scattered: dict[int, ChunkManifest] = {}
+"""The first piece that was served in each round."""
 
 
 def _read(blob: OpenBlob, index: int) -> bytes:
     data = bytearray(_read_truly(blob, index))
+    if _is_ordered(DIE_SCATTERING) and (header := read_layout(data).header).kind is BlobKind.PIECE:
+        first = _scattered.setdefault(header.round, blob.manifest)
+        if first != blob.manifest:
+            (FaultyPeer.home / DIE_SCATTERING).unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
     if _is_ordered(FLIP_SERVED):
         data[len(data) // 2] ^= 1
     return bytes(data)

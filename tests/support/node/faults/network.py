@@ -66,10 +66,11 @@ class Network:
         words: Mapping[int, Sequence[str]] | None = None,
         wan: Wan | None = None,
         expected_ends: Iterable[int] = (),
+        witnesses: int = 0,
     ) -> None:
         plan = Plan(
             tiers=tuple(tiers),
-            witnesses=0,
+            witnesses=witnesses,
             seed=0,
             exit_after_s=None,
             kill_every_s=None,
@@ -79,7 +80,8 @@ class Network:
         )
         self._honest = range(len(tiers)) if is_honest is None else is_honest
         # an honest peer that starts too late for genesis is spared probation; the run stays open
-        allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in self._honest])
+        trusted = (*self._honest, *range(len(tiers), plan.peers))
+        allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in trusted])
         changes = (f"members.allowlist={allowed}", _FIXED_ROUND_SIZE, *_SMALL_MODEL, *changes)
         # more rounds than there will be time for
         endless = ["run.total_tokens=1000000000", "schedule.warmup_tokens=6144", *changes]
