@@ -29,10 +29,12 @@ BENCHMARKS = {
     "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",
+    "reduce": "CPU time to reduce, validate and apply one stripe of a sharded round.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
     "gate": "scaling.gate",
+    "reduce": "scaling.reduce",
     "fleet": "scaling.fleet",
     "scale": "scaling.scale",
     "generate": "training.generate",
