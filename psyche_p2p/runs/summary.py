@@ -18,7 +18,7 @@ from psyche_p2p.model.spec.memory import estimate_audit_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
-from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_round_bytes
 from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.measure import InitialLoss, Measurement
 from psyche_p2p.text import round_off, show_duration
@@ -137,7 +137,7 @@ def _describe_disk(config: RunConfig) -> str:
 
 def _describe_traffic(config: RunConfig) -> str:
     members = max(_USUAL_MEMBERS, config.members.init_min_members)
-    traffic_mb = (members - 1) * estimate_update_bytes(config) / 1e6
+    traffic_mb = estimate_round_bytes(config, members) / 1e6
     return (
         f"with {members} members, each sends and receives {round_off(traffic_mb)} MB a round: "
         f"{round_off(8 * traffic_mb / _LINK_MBIT)} s at {_LINK_MBIT} Mbit/s"

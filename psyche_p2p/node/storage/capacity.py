@@ -7,6 +7,7 @@ from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.schema import count_parameters
@@ -18,9 +19,13 @@ KEPT_SNAPSHOTS = 2
 _USUAL_BYTES = 16 << 30
 _FLOAT_BYTES = 4
 _PEERS = 16
-"""The store is sized for this many peers, at the most local steps that slow links bring about."""
+"""The store is sized for this many peers, at the most local steps that slow links bring about.
+
+That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
+"""
 _ONE_STEP_BITS, _MANY_STEPS_BITS, _MEASURED_SCALE = 0.35, 0.76, 2.0
 """Bits per parameter of a sign update at this `sign_step_scale`; 0.71 with 8 local steps."""
+_SUM_BITS = 1.2
 _DENSE_BITS = 1.6  # three equally likely values
 
 
@@ -30,6 +35,14 @@ def estimate_update_bytes(config: RunConfig) -> int:
     bits = _MANY_STEPS_BITS - (_MANY_STEPS_BITS - _ONE_STEP_BITS) / optimizer.local_steps
     bits = min(_DENSE_BITS, bits * _MEASURED_SCALE / optimizer.sign_step_scale)
     return round(count_parameters(config.model) * bits / 8)
+
+
+def estimate_round_bytes(config: RunConfig, members: int) -> int:
+    """Estimate what each of so many trainers sends in a round; it receives as much."""
+    group_size, update_bytes = rules_of(config).group_size, estimate_update_bytes(config)
+    if members < 2 * group_size:
+        return (members - 1) * update_bytes
+    return group_size * update_bytes + round(count_parameters(config.model) * _SUM_BITS / 8)
 
 
 def choose_store_bytes(config: RunConfig) -> int:

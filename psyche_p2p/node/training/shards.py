@@ -41,7 +41,7 @@ from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetch
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.node.training.contributions import Contributions, Members
 from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator, is_too_sharp
@@ -196,7 +196,8 @@ class ShardWorker:
             for blob in closed.accepted
         ]
         try:
-            parts = await asyncio.wait_for(asyncio.gather(*fetches), _CHECK_S)
+            with Watchdog(_CHECK_S):
+                parts = [await fetch for fetch in fetches]
         finally:
             await cancel_all(fetches)
         stripe = shard.stripes[place]
