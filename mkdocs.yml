@@ -28,6 +28,7 @@ nav:
   - How-to:
       - how-to/create.md
       - how-to/join.md
+      - how-to/cluster.md
       - how-to/invite.md
       - how-to/nat.md
       - how-to/data.md

@@ -179,7 +179,19 @@ _TRAINER = (
         default="auto",
         show_default=True,
         help="The training device: auto, cpu, cuda, cuda:N or mps. A list such as cuda:0,cuda:1 "
-        "trains data-parallel, with one process per device and one contribution.",
+        "shards the model and the optimizer across them (FSDP2), as one peer.",
+    ),
+    click.option(
+        "--remote-ranks",
+        type=click.IntRange(min=0),
+        default=0,
+        help="The number of further devices, on other machines, that join through torchrun.",
+    ),
+    click.option(
+        "--rendezvous",
+        default="",
+        metavar="HOST:PORT",
+        help="Where remote ranks reach this peer. It has no authentication: use a private network.",
     ),
     click.option(
         "--threads",
@@ -249,8 +261,8 @@ _TRAINER = (
         type=click.Choice(["auto", "on", "off"]),
         default="auto",
         show_default=True,
-        help="Keep optimizer state in host memory and only the weights on the GPU. With several "
-        "GPUs, layers are split across them. auto: enable if the full state does not fit.",
+        help="Keep optimizer state in host memory and only the weights on a single GPU. auto: "
+        "enable if the full state does not fit.",
     ),
     click.option(
         "--teacher",
@@ -278,7 +290,7 @@ _TRAINER = (
 _PASSED_THROUGH = (
     "tier", "device", "threads", "micro_batch", "data_dir", "checkpoint", "upload", "compile",
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
-    "share_data", "share_base", "assume_yes", "load_strategy",
+    "share_data", "share_base", "assume_yes", "load_strategy", "remote_ranks", "rendezvous",
 )  # fmt: skip
 
 

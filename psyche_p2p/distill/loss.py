@@ -134,10 +134,11 @@ class StudentLoss:
 
     def statistics(self) -> DistillationStats:
         """Return the mean statistics over all recorded samples."""
-        return mean_statistics(self._all_seen())
+        return mean_statistics(self.list_records())
 
-    def _all_seen(self) -> list[tuple[DistillationStats, int]]:
-        return self._seen + [seen for part in self._parts for seen in part._all_seen()]
+    def list_records(self) -> list[tuple[DistillationStats, int]]:
+        """Return what `record` was given, here and in all slices."""
+        return self._seen + [seen for part in self._parts for seen in part.list_records()]
 
     def _stats_of(self, loss: DistilledLoss) -> DistillationStats:
         plan, divergence = self.plan, float(loss.sums.divergence)

@@ -94,6 +94,8 @@ class PeerOptions:
     """Accept the run's footprint without asking."""
     base_precision: str = "auto"
     offload: str = "auto"
+    remote_ranks: int = 0
+    rendezvous: str = ""
     teacher: str = ""
     """The teacher model's directory or server URL, if this peer is a named teacher."""
     teacher_api: str = "vllm"

@@ -86,14 +86,18 @@ class SignMuon:
         parameters: Mapping[str, Tensor],
         tier: Tier = UNIVERSAL,
         *,
-        places: Mapping[str, torch.device] | None = None,
+        offload_from: torch.device | None = None,
+        has_state: bool = True,
         rng: np.random.Generator | None = None,
     ) -> None:
         """Rebind `parameters` to views of one working vector, keeping their values.
 
+        They are all of the tier's tensors, or those that one rank owns, which applies no rounds.
+
         Args:
-            places: For offloading, the device of each host-memory parameter. Only a bf16 working
-                copy moves there; optimizer state and gradients stay in host memory.
+            offload_from: The device to which only a bf16 working copy of the parameters moves;
+                optimizer state and gradients stay in host memory.
+            has_state: False if other ranks hold the working copy, momentum and residual.
             rng: Source of the secret samples in `reputation.py`. Defaults to OS entropy; seed it
                 only in tests and simulations.
         """
@@ -104,18 +108,16 @@ class SignMuon:
         self._aggregator = SignAggregator(model, tier)
         layout = self.layout = VectorLayout.of({name: p.shape for name, p in parameters.items()})
         first = torch.cat([parameters[name].detach().reshape(-1) for name in layout.shapes])
-        if places is None:
-            self._working = layout.split(first)
-        else:
-            self._working = {
-                name: parameters[name].detach().to(places[name], torch.bfloat16)
-                for name in layout.shapes
-            }
-        self._masters = first.to("cpu", copy=places is None)
-        self._lookahead_weights = first if places is None else None
+        is_resident = has_state and offload_from is None
+        self._working = layout.split(first) if is_resident else {}
+        if offload_from is not None:
+            for name in layout.shapes:
+                self._working[name] = parameters[name].detach().to(offload_from, torch.bfloat16)
+        self._masters = first.to("cpu", copy=is_resident)
+        self._lookahead_weights = first if is_resident else None
         """The working copy as one vector; None when offloading."""
-        self._momentum = torch.zeros_like(first)
-        self._residual = torch.zeros_like(first)
+        self._momentum = first.new_zeros(len(first) * has_state)
+        self._residual = torch.zeros_like(self._momentum)
         self.masters = layout.split(self._masters)
         """The fp32 master weights, bit-identical on all peers."""
         for name, part in self._working.items():
@@ -169,10 +171,15 @@ class SignMuon:
         """Take one local step. `gradients` are overwritten with the step."""
         gradients = without_idle_experts(gradients)
         scale = compute_clip_scale(gradients, self._config.clip_grad_norm)
-        layout, decay = self.layout, self._config.momentum
         self._gradient_sample = self._gradient_sample or GradientSignSample.of(
-            gradients, layout, self._rng
+            gradients, self.layout, self._rng
         )
+        self.descend(gradients, scale)
+
+    @torch.no_grad()
+    def descend(self, gradients: Mapping[str, Tensor], scale: float) -> None:
+        """Take a local step in these tensors, with the gradients clipped by `scale`."""
+        layout, decay = self.layout, self._config.momentum
         momentum, residual = layout.split(self._momentum), layout.split(self._residual)
         for name, gradient in gradients.items():
             momentum[name].lerp_(gradient.mul_(scale), 1 - decay)
@@ -208,6 +215,10 @@ class SignMuon:
         ends = int(self._residual.argmax()), int(self._residual.argmin())
         largest = max(ends, key=lambda position: abs(float(self._residual[position])))
         return _find_above(self._residual, slice(largest, largest + 1), 0.0)
+
+    def measure_peak(self) -> float:
+        """Return the largest magnitude in the residual."""
+        return float(torch.linalg.vector_norm(self._residual, math.inf))
 
     @torch.no_grad()
     def measure_distance(self, signs: SignUpdate) -> float:

@@ -24,16 +24,14 @@ from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audit import AuditExecutor
-from psyche_p2p.train.data_parallel import start_workers
 from psyche_p2p.train.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.train.devices.select import find_unused_gpu
 from psyche_p2p.train.dispatcher import CommandDispatcher
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
+from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
-
-_EXIT_WORKER_LOST = 1
 
 
 def run_trainer(trainable: Trainable | None = None) -> NoReturn:
@@ -79,14 +77,11 @@ def _begin(
     began = time.monotonic()
     try:
         setup = settle_offload(setup)
-        workers = start_workers(
-            setup, stack, pipe.send, _exit_on_worker_loss(pipe)
-        )  # they load while we do
-        state = open_training_state(setup, trainable)
+        launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
+        state = open_training_state(setup, trainable, launch)
         if state.recomputes and state.device.type == "cpu":
             unmap_freed_tensors()
-        gradients = None if workers is None else workers.join(state, pipe.send, stack)
-        trainer = Trainer(state, pipe.send, gradients)
+        trainer = Trainer(state, pipe.send)
     except PsycheError as error:
         pipe.send(Failed.by("Setup", error))
         return None
@@ -96,12 +91,12 @@ def _begin(
     return trainer, AuditExecutor(state)
 
 
-def _exit_on_worker_loss(pipe: MessagePipe) -> Callable[[str], None]:
-    """Return the callback that exits when a worker dies; the peer then restarts all of them."""
+def _exit_on_rank_loss(pipe: MessagePipe) -> Callable[[str], None]:
+    """Return the callback that exits when a rank fails; the peer then restarts all of them."""
 
     def end(reason: str) -> None:
         pipe.send(Warned(reason))
-        os._exit(_EXIT_WORKER_LOST)
+        os._exit(1)
 
     return end
 

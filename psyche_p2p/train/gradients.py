@@ -12,7 +12,7 @@ from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.custom import CustomModel
-from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients, best_precision
+from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.devices.memory import return_freed_memory
 from psyche_p2p.train.devices.offload import GradientSums
@@ -27,8 +27,7 @@ class GradientAccumulator:
     """A gradient accumulator that recovers from out-of-memory errors; `emit` receives warnings.
 
     `precision` defaults to the best for the device. Gradients end up in the parameters, or in
-    `sums` with offload. With layers split across devices, a micro-batch is pipelined in `pieces`
-    chunks. `pause` is called after each micro-batch, and may block.
+    `sums` with offload. `pause` is called after each micro-batch, and may block.
     """
 
     def __init__(
@@ -40,7 +39,6 @@ class GradientAccumulator:
         emit: Emit,
         precision: Precision | None = None,
         sums: GradientSums | None = None,
-        pieces: int = 1,
         *,
         pause: Callable[[], None] = lambda: None,
     ) -> None:
@@ -54,7 +52,6 @@ class GradientAccumulator:
         self._precision = precision or best_precision(model)
         self._emit = emit
         self._sums = sums
-        self._pieces = pieces
         self._pause = pause
 
     def read(self) -> Mapping[str, Tensor]:
@@ -64,20 +61,12 @@ class GradientAccumulator:
         named = self._model.named_parameters()
         return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
-    def compute(
-        self,
-        round_index: int,
-        tokens_bt: Tensor,
-        loss: StudentLoss | None = None,
-        *,
-        predicted: int | None = None,
-    ) -> float:
+    def compute(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None = None) -> float:
         """Compute the mean gradient and return the mean loss: cross-entropy unless one is given.
 
-        For a shard of a batch, `predicted` is the whole batch's label count, over which the mean is
-        taken. After an out-of-memory error the samples are recomputed.
+        After an out-of-memory error the samples are recomputed.
         """
-        if loss is not None and predicted is None:
+        if isinstance(loss, StudentLoss):
             loss.register_batch(tokens_bt)
         config = self._config
         self._model.suffix_gate = compute_gate(config.distillation, config.model, round_index)
@@ -86,14 +75,12 @@ class GradientAccumulator:
                 self._full_micro_batch,
                 0,
             )  # the memory may be free again
-        while (value := self._try(round_index, tokens_bt, loss, predicted)) is None:
+        while (value := self._try(round_index, tokens_bt, loss)) is None:
             # libraries that allocate on the GPU themselves cannot use torch's cache
             return_freed_memory(self._model.output_weight.device)
         return value
 
-    def _try(
-        self, round_index: int, tokens_bt: Tensor, loss: StudentLoss | None, predicted: int | None
-    ) -> float | None:
+    def _try(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None) -> float | None:
         """Accumulate once; return None after an out-of-memory error that a retry may avoid."""
         self._model.zero_grad(set_to_none=True)
         if self._sums is not None:
@@ -103,10 +90,8 @@ class GradientAccumulator:
                 self._model,
                 tokens_bt,
                 micro_batch=self.micro_batch,
-                pieces=self._pieces,
                 precision=self._precision,
                 batch_loss=loss,
-                predicted=predicted,
                 pause=self._pause,
             )
         except (torch.OutOfMemoryError, RuntimeError) as error:
@@ -116,13 +101,9 @@ class GradientAccumulator:
             return None
 
     def _shrink(self, error: RuntimeError) -> None:
-        """Stop pipelining, or halve the micro-batch, after running out of memory; else raise."""
+        """Halve the micro-batch after running out of memory; else raise."""
         if not is_out_of_memory(error):
             raise error
-        if self._pieces > 1:  # gradients stay on the GPUs until the last piece has passed
-            self._pieces = 1
-            self._emit(Warned("out of memory; pipelining across GPUs disabled"))
-            return
         if self.micro_batch == 1:
             device = self._model.output_weight.device
             raise ResourceError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import ModelConfig, RunConfig
-from psyche_p2p.errors import ModelError, ResourceError
+from psyche_p2p.errors import ModelError
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
 from psyche_p2p.model.checkpoint.peft import write_adapter
@@ -35,20 +35,14 @@ class FrozenBase:
     form: BaseForm
 
 
-def open_frozen_base(
-    config: RunConfig, setup: Setup, devices: Sequence[torch.device]
-) -> FrozenBase:
+def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> FrozenBase:
     """Open the run's base model, downloading it if necessary.
 
     Raises:
-        ResourceError: Several devices were given, or the model does not fit.
+        ResourceError: The model does not fit.
         ModelError: The model is unavailable, or is not the declared one.
     """
-    if len(devices) > 1:
-        raise ResourceError(
-            "a peer trains adapters on one device", "name one, and start a peer for each other"
-        )
-    form = choose_base_form(config, setup.base_precision, devices[0])
+    form = choose_base_form(config, setup.base_precision, device)
     base = _find_base(config.model, setup)
     _require_declared_model(config.model, base)
     return FrozenBase(base, form)

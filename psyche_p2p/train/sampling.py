@@ -40,7 +40,7 @@ class _OutOfTime(Exception):
 def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
     """Continue a prompt from the run's data with the working weights, for about `limit_s` at most.
 
-    Returns None for a model that has no text, that is compiled or split across devices, or that
+    Returns None for a model that has no text, that is compiled or offloaded, or that
     cannot generate here: a sample is never worth a failed command.
     """
     if state.config.model.architecture == "custom" or state.is_compiled or state.sums is not None:
@@ -72,7 +72,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
             raise _OutOfTime
 
     is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
-    generate = _generate_uncached if is_small else generate_tokens
+    generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
     with suppress(_OutOfTime), torch.no_grad(), state.precision.autocast(state.device):
         generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
     start = decode(prompt)  # decoded together, because a token's text depends on the one before
@@ -97,11 +97,11 @@ def _generate_uncached(
     eos_ids: frozenset[int],
     on_token: Callable[[int], None],
 ) -> None:
-    generator, weight_vd = torch.Generator().manual_seed(sampling.seed), model.output_weight
+    generator, device = torch.Generator().manual_seed(sampling.seed), model.output_weight.device
     tokens = list(prompt)
     for _ in range(count):
-        context_1t = torch.tensor([tokens[-model.config.max_seq_len :]], device=weight_vd.device)
-        logits_v = (model.hidden(context_1t)[0, -1] @ weight_vd.T).float().cpu()
+        context_1t = torch.tensor([tokens[-model.config.max_seq_len :]], device=device)
+        logits_v = model.project(model.hidden(context_1t)[0, -1]).float().cpu()
         chances_v = (logits_v / sampling.temperature).softmax(dim=0)
         tokens.append(int(torch.multinomial(chances_v, 1, generator=generator)))
         if tokens[-1] in eos_ids:

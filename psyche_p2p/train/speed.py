@@ -37,11 +37,11 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
         muon_step_(gradients.read(), state.optimizer.dtype, state.device)
         wait_for_devices(state)
 
-    count, gpus = len(state.devices), [device for device in state.devices if device.type == "cuda"]
+    count, gpus = len(state.devices), [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
         compute(count)  # the first pass allocates and compiles
         seconds = _time_fastest(partial(compute, count))
-        most = gradients.micro_batch * len(state.devices)
+        most = gradients.micro_batch
         while seconds < _SATURATED_S and count < most:
             count = min(_GROWTH * count, most)
             seconds = _time_fastest(partial(compute, count))
@@ -51,9 +51,8 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
 
 def wait_for_devices(state: TrainingState) -> None:
     """Block until queued GPU kernels have run, so that a timer includes them."""
-    for device in state.devices:
-        if device.type != "cpu":
-            torch.zeros((), device=device).item()
+    if state.device.type != "cpu":
+        torch.zeros((), device=state.device).item()
 
 
 def _time_fastest(action: Callable[[], None]) -> float:

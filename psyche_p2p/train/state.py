@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -25,7 +23,7 @@ from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
-from psyche_p2p.errors import ModelError
+from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.ids import (
     BlobHash,
     Helper,
@@ -45,7 +43,13 @@ from psyche_p2p.model.checkpoint.reader import (
     plan_load,
 )
 from psyche_p2p.model.nn.custom import CustomModel, ParametersOnly, Trainable, fill_module
-from psyche_p2p.model.nn.gradients import Precision, best_precision, refuse_tf32
+from psyche_p2p.model.nn.gradients import (
+    Precision,
+    best_precision,
+    is_bfloat16_fast,
+    is_large,
+    refuse_tf32,
+)
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
@@ -68,12 +72,14 @@ from psyche_p2p.train.devices.memory import (
     limit_host_memory,
     require_host_memory,
 )
-from psyche_p2p.train.devices.offload import GradientSums, assign_layers, enable_offload
+from psyche_p2p.train.devices.offload import GradientSums, enable_offload
 from psyche_p2p.train.devices.select import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.train.gradients import compile_blocks
 from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.lora_base import FrozenBase, load_adapted, open_frozen_base
+from psyche_p2p.train.ranks.leader import Launch
+from psyche_p2p.train.ranks.sharded import ShardedModel, ShardedSignMuon
 from psyche_p2p.train.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
@@ -86,7 +92,7 @@ class TrainingState:
     peer: PeerId
     tier: Tier
     devices: tuple[torch.device, ...]
-    """The devices of all ranks, this process's first; with offload, those that share the layers."""
+    """The devices of all ranks, this process's first."""
     micro_batch: int
     """The initial micro-batch size per device."""
     model: Transformer
@@ -116,6 +122,8 @@ class TrainingState:
     @property
     def precision(self) -> Precision:
         """The compute precision."""
+        if isinstance(self.model, ShardedModel):
+            return self.model.team.rank.precision
         return best_precision(self.model) if self.sums is None else Precision.BFLOAT16
 
     def read_tokenizer_files(self) -> TokenizerFiles:
@@ -138,10 +146,13 @@ class TrainingState:
         return schema_hash(model_schema(self.config.model))
 
 
-def open_training_state(setup: Setup, trainable: Trainable | None = None) -> TrainingState:
+def open_training_state(
+    setup: Setup, trainable: Trainable | None = None, launch: Launch | None = None
+) -> TrainingState:
     """Load the model, optimizer, data and blob store that a setup describes.
 
-    `trainable` supplies the model and data of a run with a custom architecture.
+    `trainable` supplies the model and data of a run with a custom architecture. With `launch` the
+    model and the optimizer state are sharded across its ranks.
 
     Raises:
         PsycheError: This machine lacks the memory, the device, the data or the model.
@@ -156,10 +167,10 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
     base, is_offloaded, recomputes = None, False, False
     if config.model.lora.rank and not setup.only_applies:
-        base = open_frozen_base(config, setup, devices)
-    elif not setup.only_applies:
-        is_offloaded = choose_offload(*trained, devices, setup.offload)
-        recomputes = not is_offloaded and choose_recomputation(*trained, devices)
+        base = open_frozen_base(config, setup, device)
+    elif not setup.only_applies and launch is None:
+        is_offloaded = choose_offload(*trained, device, setup.offload)
+        recomputes = not is_offloaded and choose_recomputation(*trained, device)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
@@ -167,26 +178,34 @@ def open_training_state(setup: Setup, trainable: Trainable | None = None) -> Tra
     elif config.model.architecture == "custom":
         if trainable is None and setup.only_applies:
             trainable = ParametersOnly(config.model)
-        if len(devices) > 1:
-            raise ModelError("a custom model trains on one device", "name one with --device")
         model = _load_custom(config, trainable, checkpoint).to(device)
     else:
         model = _load_model(config, tier, checkpoint, LoadStrategy(setup.load_strategy))
-        model = model if is_offloaded or setup.helper else model.to(device)
-    optimizer: SignMuon | None = None
-    if setup.helper is not None:
-        seed = helper_seed(run_id(config), setup.peer)
-        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
-    if recomputes:
-        recompute_activations(model)
-    if setup.compile:
-        compile_blocks(model)
-    places = assign_layers(config.model, tier, devices) if is_offloaded else None
-    micro_batch = setup.micro_batch or _choose_micro_batch(*trained, devices, is_offloaded)
+        model = model if is_offloaded or launch or setup.helper else model.to(device)
     parameters = dict(model.named_parameters())
-    optimizer = optimizer or SignMuon(
-        config.optimizer, config.model, parameters, tier, places=places
-    )
+    optimizer: SignMuon
+    if launch is None:
+        micro_batch = setup.micro_batch or largest_micro_batch(
+            *trained, device, config.rounds.global_batch_size_end, is_offloaded=is_offloaded
+        )
+        if setup.helper is None:
+            gpu = device if is_offloaded else None
+            optimizer = SignMuon(config.optimizer, config.model, parameters, tier, offload_from=gpu)
+        else:
+            seed = helper_seed(run_id(config), setup.peer)
+            model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
+        if recomputes:
+            recompute_activations(model)
+        if setup.compile:
+            compile_blocks(model)
+    else:
+        gains = is_large(count_parameters(config.model, tier)) and is_bfloat16_fast(device)
+        team = launch.join(Precision.BFLOAT16 if gains else Precision.FLOAT32)
+        model, optimizer = ShardedModel(team), ShardedSignMuon(config, parameters, team)
+        model.load_weights(optimizer.masters)
+        devices = tuple(torch.device(member.device) for member in team.members)
+        micro_batch = min(member.micro_batch for member in team.members)
+        recomputes = team.members[0].recomputes
     return TrainingState(
         config=config,
         peer=PeerId(setup.peer),
@@ -214,12 +233,19 @@ def settle_offload(setup: Setup) -> Setup:
     """Apply the memory limit, and resolve `offload` to `on` or `off`, so that all readers agree."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     limit_host_memory(config, 0 if setup.only_applies else setup.max_memory_bytes)
+    if setup.only_applies:
+        return replace(setup, offload="off")
+    device, *others = choose_devices(setup.device)
     is_offloaded = False
-    if not (config.model.lora.rank or setup.only_applies):
-        devices = choose_devices(setup.device)
-        is_offloaded = choose_offload(
-            *as_tier(config, Tier(setup.tier), setup.helper), devices, setup.offload
-        )
+    if others or setup.remote_ranks:
+        if config.model.lora.rank or config.model.architecture == "custom" or setup.offload == "on":
+            raise ResourceError(
+                "LoRA, custom models and --offload on need a single device",
+                "name one, and start a peer for each other",
+            )
+    elif not config.model.lora.rank:
+        trained = as_tier(config, Tier(setup.tier), setup.helper)
+        is_offloaded = choose_offload(*trained, device, setup.offload)
     return replace(setup, offload="on" if is_offloaded else "off")
 
 
@@ -239,7 +265,8 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
         base = replace(state.base, form=BaseForm(precision, recomputes=True))
         model = load_adapted(config, None, base, state.device)
     optimizer = SignMuon(config.optimizer, config.model, dict(model.named_parameters()), tier)
-    return replace(state, tier=tier, model=model, optimizer=optimizer, base=base, sums=None)
+    alone = replace(state, devices=(state.device,), sums=None)
+    return replace(alone, tier=tier, model=model, optimizer=optimizer, base=base)
 
 
 def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
@@ -276,19 +303,6 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> int:
         masters[name].copy_(torch.from_numpy(array.copy()))
     state.model.load_weights(masters)
     return view.header.round
-
-
-def _choose_micro_batch(
-    config: RunConfig, tier: Tier, devices: Sequence[torch.device], is_offloaded: bool
-) -> int:
-    """Return the largest micro-batch that fits, at most this rank's shard of the batch."""
-    batch, device = config.rounds.global_batch_size_end, devices[0]
-    if is_offloaded:
-        return largest_micro_batch(
-            config, tier, device, batch, is_offloaded=True, gpus=len(devices)
-        )
-    share = math.ceil(batch / len(devices))
-    return largest_micro_batch(config, tier, device, share, devices.count(device))
 
 
 def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) -> SampleSource:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,11 +34,7 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.moe import measure_loads
-from psyche_p2p.model.spec.memory import (
-    estimate_adapter_bytes,
-    estimate_bytes,
-    estimate_worker_bytes,
-)
+from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, as_tier
@@ -70,6 +66,7 @@ from psyche_p2p.train.ipc.messages import (
 )
 from psyche_p2p.train.ipc.rounds import open_contributions, open_sums, store_pieces
 from psyche_p2p.train.lora_base import save_adapters
+from psyche_p2p.train.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.train.sampling import generate_sample
 from psyche_p2p.train.speed import measure_speed, wait_for_devices
 from psyche_p2p.train.state import TrainingState, load_parameters, seal_parameters
@@ -81,22 +78,17 @@ from psyche_p2p.train.targets_io import (
 )
 from psyche_p2p.wire import SignedCommitment, decode
 
-_PIECES_EACH = 2
-"""Pipeline chunks per micro-batch and device, with layers split: more keep the devices busier."""
-
 
 class Trainer:
-    """An executor of a peer's commands on its state; `emit` receives progress and warnings.
-
-    `gradients` is a `DataParallel` for a trainer with several devices.
-    """
+    """An executor of a peer's commands on its state; `emit` receives progress and warnings."""
 
     def __init__(
         self, state: TrainingState, emit: Emit, gradients: GradientAccumulator | None = None
     ) -> None:
         self._state = state
         self._emit = emit
-        self._gradients = gradients or GradientAccumulator(
+        kind = ShardedAccumulator if isinstance(state.model, ShardedModel) else GradientAccumulator
+        self._gradients = gradients or kind(
             state.config,
             state.model,
             state.tier,
@@ -104,7 +96,6 @@ class Trainer:
             emit,
             state.precision,
             state.sums,
-            pieces=1 if len(state.devices) == 1 else _PIECES_EACH * len(state.devices),
             pause=self._report_micro_batch,
         )
         self._milestones: Iterator[Progress] = iter(())
@@ -157,7 +148,7 @@ class Trainer:
         is_on_policy = student_loss is not None and student_loss.plan.is_on_policy
         rollout_mismatch: float | None = None
         if is_on_policy and state.tier == UNIVERSAL:  # a smaller tier has another distribution
-            self._load_working(state.optimizer.masters)
+            state.model.load_weights(state.optimizer.masters)
             rollout_mismatch = check_rollouts(state, command, tokens_bt)
         steps_began = time.monotonic()
         loss = self.take_steps(tokens_bt, command, student_loss)
@@ -222,7 +213,7 @@ class Trainer:
         batch = BatchInterval(command.batch_start, command.batch_end)
         if state.teacher is None:
             tokens_bt = self._tensor(state.samples.train_samples(batch))
-            self._load_working(state.optimizer.masters)
+            state.model.load_weights(state.optimizer.masters)
             self.has_begun.set()
             state.model.suffix_gate = self._gate_of(command.round)
             targets = make_targets(
@@ -285,7 +276,7 @@ class Trainer:
             self._tensor(self._state.samples.heldout_samples(start, min(size, count - start)))
             for start in range(0, count, size)
         )
-        self._load_working(self._state.optimizer.masters)
+        self._state.model.load_weights(self._state.optimizer.masters)
         self._state.model.suffix_gate = self._gate_of(self._param_round)
         results = evaluate(self._state.model, batches, self._precision)
         return Evaluated(
@@ -364,21 +355,20 @@ class Trainer:
             self._emit(progress)
 
     def _memory_bytes(self) -> int:
-        """Estimate the memory of this trainer and its workers."""
-        state, micro_batch = self._state, self._gradients.micro_batch
+        """Estimate the memory of this process."""
+        state, ranks = self._state, len(self._state.devices)
+        micro_batch = self._gradients.micro_batch // ranks
         if state.base is not None:
             return estimate_adapter_bytes(state.config, micro_batch, state.base.form, state.device)
         if state.sums is not None:
-            gpus = len(state.devices)
-            return gpus * estimate_offloaded_bytes(state.config, state.tier, micro_batch, gpus)
-        worker = estimate_worker_bytes(state.config, state.tier, micro_batch, state.device)
-        own = estimate_bytes(
+            return estimate_offloaded_bytes(state.config, state.tier, micro_batch)
+        return estimate_bytes(
             *as_tier(state.config, state.tier, state.helper),
             micro_batch,
             state.device,
             recomputes=state.recomputes,
+            ranks=ranks,
         )
-        return own + (len(state.devices) - 1) * worker
 
     def _gate_of(self, round_index: int) -> SuffixGate | None:
         config = self._state.config
@@ -388,10 +378,6 @@ class Trainer:
         """Return the parameter roots from the smallest tier, which all peers hold, to ours."""
         tiers = range(self._state.config.model.max_tier, self._state.tier - 1, -1)
         return tuple(self._tree.root(Tier(tier)).hex() for tier in tiers)
-
-    @torch.no_grad()
-    def _load_working(self, masters: Mapping[str, Tensor]) -> None:
-        self._state.model.load_weights(masters)
 
     def _tensor(self, samples: object) -> Tensor:
         return torch.as_tensor(samples).to(self._state.device)

@@ -135,60 +135,58 @@ def accumulate_gradients(
     view: FfnView | None = None,
     *,
     micro_batch: int | None = None,
-    pieces: int = 1,
     precision: Precision = Precision.FLOAT32,
     batch_loss: BatchLoss | None = None,
-    predicted: int | None = None,
+    shard: tuple[int, int] = (0, 1),
     pause: Callable[[], None] = lambda: None,
 ) -> float:
     """Add the batch's mean gradient to every `parameter.grad`, and return its mean loss.
 
     The loss is cross-entropy unless `batch_loss` is given. The mean is over predicted tokens,
-    whatever the micro-batch size. If these samples are only part of a batch, `predicted` is the
-    whole batch's number of predicted tokens, so that the parts sum to the mean. `pause` is called
-    after each micro-batch, when no activations are held.
-
-    For pipeline parallelism, each micro-batch runs forward in `pieces` parts and backward at once
-    (GPipe, arXiv 1811.06965). Nothing is read back in between: a host sync would stall the devices.
+    whatever the micro-batch size. `shard` is a rank and the number of ranks: only its share of each
+    micro-batch is computed, so that the ranks' results sum to the mean. `pause` is called after
+    each micro-batch, when no activations are held.
     """
     count, compute = len(tokens_bt), batch_loss or _cross_entropy
     predicted_b = (tokens_bt[:, 1:] >= 0).sum(dim=1).tolist()
-    predicted = predicted or max(1, sum(predicted_b))
+    predicted = max(1, sum(predicted_b))
 
     def compute_share(samples: slice) -> Tensor:
+        if samples.start == samples.stop:  # a rank without samples still joins the collectives
+            return compute_loss(model, tokens_bt.new_zeros(1, 2), view) * 0
         part_bt, share = tokens_bt[samples], max(1, sum(predicted_b[samples])) / predicted
         loss, balance = compute(model, part_bt, view, samples) * share, balance_loads(model)
         if balance is None:
             return loss
         # experts see all tokens, predicted or not
-        return loss + balance.to(loss.device) * (part_bt[:, 1:].numel() / predicted)
+        return loss + balance * (part_bt[:, 1:].numel() / predicted)
 
     losses, total = [], 0.0
     for begin in range(0, count, micro_batch or count):
-        samples = range(begin, min(begin + (micro_batch or count), count))
-        losses.append(backpropagate(samples, compute_share, pieces, precision, tokens_bt.device))
+        samples = share_of(range(count)[begin : begin + (micro_batch or count)], *shard)
+        losses.append(backpropagate(samples, compute_share, precision, tokens_bt.device))
         pause()
     for value in torch.stack(losses).tolist() if losses else ():  # there may be no samples
         total += value
     return total
 
 
+def share_of(samples: range, rank: int, ranks: int) -> range:
+    """Return a rank's share of the samples; the first ranks take one extra each."""
+    each, rest = divmod(len(samples), ranks)
+    return samples[rank * each + min(rank, rest) :][: each + (rank < rest)]
+
+
 def backpropagate(
     samples: range,
     compute_share: Callable[[slice], Tensor],
-    pieces: int,
     precision: Precision,
     device: torch.device,
 ) -> Tensor:
     """Run one micro-batch forward and backward, and return its share of the batch's loss."""
-    edges = [samples.start + len(samples) * piece // pieces for piece in range(pieces + 1)]
     with emulate_if_slow(precision.dtype, device):
-        losses = []
-        for start, stop in pairwise(edges):
-            if start < stop:
-                with precision.autocast(device):
-                    losses.append(compute_share(slice(start, stop)))
-        loss = torch.stack(losses).sum()
+        with precision.autocast(device):
+            loss = compute_share(slice(samples.start, samples.stop))
         loss.backward()  # type: ignore[no-untyped-call]
     return loss.detach()
 

@@ -94,10 +94,7 @@ class MoE(nn.Module):
 def balance_loads(model: nn.Module) -> Tensor | None:
     """Return the zero-valued load-balancing loss term, or None for a dense model."""
     routers = [module for module in model.modules() if isinstance(module, Router)]
-    if not routers:
-        return None
-    balances = [router.balance() for router in routers]  # possibly on several devices
-    return torch.stack([balance.to(balances[0].device) for balance in balances]).sum()
+    return torch.stack([router.balance() for router in routers]).sum() if routers else None
 
 
 def measure_loads(model: nn.Module) -> tuple[float, ...]:

@@ -250,11 +250,10 @@ def model_from_state(
     return model.requires_grad_(True)
 
 
-def unfilled_model(config: ModelConfig, held_tier: Tier, device: torch.device) -> Transformer:
-    """Build a model on a device with uninitialized weights, to be overwritten each round."""
-    shapes = parameter_shapes(config, held_tier)
-    state = {name: torch.empty(shape, device=device) for name, shape in shapes.items()}
-    return model_from_state(config, state, held_tier).to(device)
+def unfilled_model(config: ModelConfig, held_tier: Tier) -> Transformer:
+    """Build a model with uninitialized weights, which take no memory until they are written."""
+    state = {name: torch.empty(size) for name, size in parameter_shapes(config, held_tier).items()}
+    return model_from_state(config, state, held_tier)
 
 
 def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int = 0) -> Transformer:

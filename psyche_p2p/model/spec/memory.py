@@ -27,7 +27,7 @@ CPU_ACTIVATION_BYTES = 256 << 20
 FLOAT_BYTES, BF16_BYTES = 4, 2
 COPIES = 4
 """Working copy, gradient, momentum and residual; the master weights are in host memory."""
-_WORKER_COPIES = 2
+_SHARDED_COPIES = COPIES + 2  # whole tensors at their owners, and FSDP's weights and gradients
 _AUDIT_COPIES = 12
 """Master weights, momentum and residual, before and after a round, in both precisions."""
 _SIGN_BYTES = 2  # per parameter: the positions of this trainer's updates that are not applied yet
@@ -71,15 +71,22 @@ def estimate_bytes(
     device: Device = CPU,
     *,
     recomputes: bool = False,
+    ranks: int = 1,
 ) -> int:
-    """Estimate a trainer's device memory; `recomputes` means activation checkpointing."""
+    """Estimate the device memory of a trainer, or of the first of its `ranks`.
+
+    `recomputes` means activation checkpointing.
+    """
     count = count_parameters(config.model, tier)
-    fixed = estimate_process_bytes(config.model) + count * COPIES * FLOAT_BYTES
+    held = count * COPIES if ranks == 1 else _count_rank_floats(config.model, tier, ranks)
+    fixed = estimate_process_bytes(config.model) + held * FLOAT_BYTES
     if device.type != "cuda":  # the master weights and the aggregation share the device's memory
         sums = min(2 * count, MAX_CACHED_SUMS) if count <= MAX_CACHED_SUMS else 0
         fixed += count * (FLOAT_BYTES + _SIGN_BYTES) + sums
     sample = estimate_sample_bytes(config, tier, device, recomputes=recomputes)
-    return fixed + _transient_bytes(config.model, tier, device) + micro_batch * sample
+    return (
+        fixed + _transient_bytes(config.model, count * (ranks == 1), device) + micro_batch * sample
+    )
 
 
 def estimate_adapter_bytes(
@@ -95,13 +102,13 @@ def estimate_adapter_bytes(
     return fixed + estimate_logits_bytes(model, device) + base + micro_batch * sample
 
 
-def estimate_worker_bytes(
-    config: RunConfig, tier: Tier, micro_batch: int, device: Device = CPU
-) -> int:
-    """Estimate a data-parallel worker's memory: weights, gradients and activations."""
-    weights = count_parameters(config.model, tier) * _WORKER_COPIES * FLOAT_BYTES
-    fixed = estimate_process_bytes(config.model) + _transient_bytes(config.model, tier, device)
-    return fixed + weights + micro_batch * estimate_sample_bytes(config, tier, device)
+def _count_rank_floats(model: ModelConfig, tier: Tier, ranks: int) -> int:
+    """Count a rank's state, and the gathered weights and gradients of the head and two layers."""
+    sizes = {name: math.prod(shape) for name, shape in parameter_shapes(model, tier).items()}
+    layer = sum(size for name, size in sizes.items() if name.startswith(_FIRST_LAYER))
+    rest = sum(size for name, size in sizes.items() if not name.startswith("model.layers."))
+    owned = max(sum(sizes.values()) // ranks, *sizes.values())
+    return owned * _SHARDED_COPIES + 2 * (rest + 2 * layer)
 
 
 def estimate_audit_bytes(
@@ -183,9 +190,8 @@ def estimate_logits_bytes(model: ModelConfig, device: Device) -> int:
     return 3 * positions * model.vocab_size * FLOAT_BYTES
 
 
-def _transient_bytes(model: ModelConfig, tier: Tier, device: Device) -> int:
-    """Estimate the transient memory of a micro-batch that does not depend on its size."""
-    count = count_parameters(model, tier)
+def _transient_bytes(model: ModelConfig, count: int, device: Device) -> int:
+    """Estimate a micro-batch's fixed transient memory, with `count` parameters under autocast."""
     # GPUs multiply in bf16, and autocast caches a bf16 copy of every matrix
     rounded = BF16_BYTES * count if device.type != "cpu" and count >= FLOAT32_PARAMETERS else 0
     head_gradients = 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES

@@ -180,6 +180,8 @@ def _make_setup(
         base_peers=mirror.address if mirror and footprint.base_from_peers else "",
         base_precision=options.base_precision,
         offload=options.offload,
+        remote_ranks=options.remote_ranks,
+        rendezvous=options.rendezvous,
         teacher=options.teacher,
         teacher_api=options.teacher_api,
         max_memory_bytes=limit_bytes and max(1, limit_bytes - estimate_node_bytes(config)),

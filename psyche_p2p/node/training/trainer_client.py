@@ -130,7 +130,8 @@ class TrainerProcess:
 
     async def ready(self) -> Ready:
         """Wait until the model and data are loaded, or raise TrainerFailed."""
-        event = await self.receive()
+        while isinstance(event := await self.receive(), Warned):
+            _log.warning(event.text)
         if not isinstance(event, Ready):
             raise Unavailable(f"the trainer sent {type(event).__name__} before it was ready")
         self._was_ready = True

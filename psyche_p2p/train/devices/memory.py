@@ -10,7 +10,7 @@ import ctypes
 import math
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,11 +33,9 @@ from psyche_p2p.model.spec.memory import (
     estimate_logits_bytes,
     estimate_process_bytes,
     estimate_sample_bytes,
-    estimate_worker_bytes,
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
-from psyche_p2p.train.devices.offload import assign_layers
 
 _CPU = torch.device("cpu")
 # with offload, per parameter: the largest tensor's gradient in bf16 and fp32 on the GPU;
@@ -121,13 +119,10 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
         )
 
 
-def estimate_offloaded_bytes(config: RunConfig, tier: Tier, micro_batch: int, gpus: int = 1) -> int:
-    """Estimate the memory per GPU with the optimizer state offloaded to the host."""
-    shapes, held = parameter_shapes(config.model, tier), [0] * gpus
-    for name, gpu in assign_layers(config.model, tier, range(gpus)).items():
-        held[gpu] += math.prod(shapes[name])
-    largest = max(map(math.prod, shapes.values()))
-    fixed = max(held) * BF16_BYTES + largest * _OFFLOAD_LARGEST_BYTES + _STEP_BYTES
+def estimate_offloaded_bytes(config: RunConfig, tier: Tier, micro_batch: int) -> int:
+    """Estimate the GPU's memory with the optimizer state offloaded to the host."""
+    sizes = [math.prod(shape) for shape in parameter_shapes(config.model, tier).values()]
+    fixed = sum(sizes) * BF16_BYTES + max(sizes) * _OFFLOAD_LARGEST_BYTES + _STEP_BYTES
     fixed += estimate_process_bytes(config.model) + estimate_logits_bytes(config.model, GPU)
     return fixed + micro_batch * estimate_sample_bytes(config, tier, GPU, recomputes=True)
 
@@ -145,24 +140,25 @@ def require_memory(
     config: RunConfig,
     tier: Tier,
     device: torch.device,
+    processes: int = 1,
+    ranks: int = 1,
     *,
-    trainers: int = 1,
-    workers: int = 0,
     recomputes: bool = False,
 ) -> None:
     """Raise ResourceError, naming the largest tier that fits, if a micro-batch of 1 does not.
 
-    `trainers` (with an optimizer) and `workers` (without) count the processes on the device.
+    Of the trainer's `ranks`, `processes` share this device.
     """
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
-        each = estimate_bytes(config, tier, 1, device, recomputes=recomputes)
-        return (trainers * each + workers * estimate_worker_bytes(config, tier, 1, device),)
+        return (
+            processes * estimate_bytes(config, tier, 1, device, recomputes=recomputes, ranks=ranks),
+        )
 
     have, (need,) = available_bytes(device), find_needs(tier)
     if need <= have:
         return
-    where = "this device" if trainers + workers == 1 else f"{device}, where it is shared,"
+    where = "this device" if processes == 1 else f"{device}, where it is shared,"
     cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_show_free(have)}"
     raise ResourceError(cause, _name_smaller_tier(config, tier, find_needs, (have,)))
 
@@ -193,35 +189,27 @@ def _is_limited() -> bool:
     return _left_by_limit() < _free_on_machine()
 
 
-def choose_recomputation(config: RunConfig, tier: Tier, devices: Sequence[torch.device]) -> bool:
-    """Return whether training all weights needs activation checkpointing, which is slower."""
-    need = estimate_bytes(config, tier, 1, devices[0])
-    return _can_recompute(config, devices) and need > available_bytes(devices[0])
-
-
-def _can_recompute(config: RunConfig, devices: Sequence[torch.device]) -> bool:
-    return len(devices) == 1 and config.model.architecture != "custom"
-
-
-def choose_offload(
-    config: RunConfig, tier: Tier, devices: Sequence[torch.device], wanted: str
+def choose_recomputation(
+    config: RunConfig, tier: Tier, device: torch.device, processes: int = 1, ranks: int = 1
 ) -> bool:
-    """Decide whether to offload the optimizer state: if `wanted`, or if it does not fit the GPU.
+    """Return whether training all weights needs activation checkpointing, which is slower."""
+    need = processes * estimate_bytes(config, tier, 1, device, ranks=ranks)
+    return config.model.architecture != "custom" and need > available_bytes(device)
 
-    With offload, several GPUs split the layers instead of holding a replica each.
+
+def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: str) -> bool:
+    """Decide whether to offload the optimizer state: if `wanted`, or if it does not fit the GPU.
 
     Raises:
         ResourceError: The model fits neither way, or cannot be offloaded.
     """
-    device, sharing = devices[0], devices.count(devices[0])
     count, is_custom = count_parameters(config.model, tier), config.model.architecture == "custom"
     is_possible = not is_custom and is_large(count)
     if wanted != "on":
         try:
-            recomputes = _can_recompute(config, devices)
-            require_memory(config, tier, device, workers=sharing - 1, recomputes=recomputes)
+            require_memory(config, tier, device, recomputes=not is_custom)
         except ResourceError:
-            if wanted == "off" or device.type != "cuda" or sharing > 1 or not is_possible:
+            if wanted == "off" or device.type != "cuda" or not is_possible:
                 raise
         else:
             return False
@@ -233,13 +221,13 @@ def choose_offload(
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
         host_need = _OFFLOAD_HOST_BYTES * count_parameters(config.model, tier)
-        return estimate_offloaded_bytes(config, tier, 1, len(devices)), host_need
+        return estimate_offloaded_bytes(config, tier, 1), host_need
 
     need, host_need = find_needs(tier)
-    have, host_have = min(available_bytes(device) for device in devices), available_bytes(_CPU)
+    have, host_have = available_bytes(device), available_bytes(_CPU)
     if need > have or host_need > host_have:
         raise ResourceError(
-            f"tier {tier} needs about {_gigabytes(need)} of {_name(devices)}, which has "
+            f"tier {tier} needs about {_gigabytes(need)} of {device}, which has "
             f"{_gigabytes(have)}, and {_gigabytes(host_need)} of host memory, where "
             f"{_gigabytes(host_have)} are free",
             _name_smaller_tier(config, tier, find_needs, (have, host_have)),
@@ -298,25 +286,25 @@ def largest_micro_batch(
     device: torch.device,
     batch: int,
     processes: int = 1,
+    ranks: int = 1,
     *,
     is_offloaded: bool = False,
-    gpus: int = 1,
 ) -> int:
     """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
-    The `processes` share 80% of a GPU's free memory, or half of the host's. With `is_offloaded` the
-    optimizer state is in host memory, and the model is not on its GPUs yet. A CPU gains nothing
-    from large micro-batches, so it gets small ones.
+    Of the trainer's `ranks`, `processes` share 80% of a GPU's free memory, or half of the host's.
+    With `is_offloaded` or several ranks the model is not on its GPU yet. A CPU gains nothing from
+    large micro-batches, so it gets small ones.
     """
     share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
     allocated = estimate_process_bytes(config.model)
-    allocated += count_parameters(config.model, tier) * FLOAT_BYTES
+    allocated += count_parameters(config.model, tier) * FLOAT_BYTES * (ranks == 1)
 
     def fits(size: int) -> bool:
         if is_offloaded:
-            return estimate_offloaded_bytes(config, tier, size, gpus) <= usable
-        need = estimate_bytes(config, tier, size, device)
+            return estimate_offloaded_bytes(config, tier, size) <= usable
+        need = estimate_bytes(config, tier, size, device, ranks=ranks)
         is_allowed = device.type == "cuda" or need * processes <= _allowance.limit_bytes
         return is_allowed and need - allocated <= usable
 
@@ -368,10 +356,6 @@ def _free_in_container(groups: Path = Path("/sys/fs/cgroup")) -> int:
         return max(0, limit - used + int(stat["inactive_file"]))
     except (OSError, ValueError, KeyError):  # no such group, or one without a limit
         return sys.maxsize
-
-
-def _name(devices: Sequence[torch.device]) -> str:
-    return f"each of {len(devices)} devices" if len(devices) > 1 else str(devices[0])
 
 
 def _gigabytes(count: int) -> str:

@@ -41,7 +41,11 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
         raise ResourceError(f"{wanted!r} are several devices, which need Linux", "name one device")
     if "auto" in names:
         raise ResourceError("auto is one device", "name each, like cuda:0,cuda:1")
-    return tuple(choose_device("cuda:0" if name == "cuda" else name) for name in names)
+    devices = tuple(choose_device("cuda:0" if name == "cuda" else name) for name in names)
+    gpus = {device for device in devices if device.type == "cuda"}
+    if gpus and len(gpus) < len(devices):
+        raise ResourceError(f"{wanted!r} are not distinct GPUs", "name each once, and no CPU")
+    return devices
 
 
 def count_on_cpu(devices: Sequence[torch.device]) -> int:

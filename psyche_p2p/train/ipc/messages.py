@@ -1,8 +1,7 @@
 """The messages between the node, its trainer process and the workers. Imports no torch.
 
 Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
-share, and messages carry their hashes. Tensors for the data-parallel workers go through the process
-group (`data_parallel.py`).
+share, and messages carry their hashes.
 """
 
 from __future__ import annotations
@@ -66,6 +65,9 @@ class Setup:
     teacher_api: str = "vllm"
     max_memory_bytes: int = 0
     """The trainer's part of --max-memory; 0 for no limit."""
+    remote_ranks: int = 0
+    """The number of ranks that join from other machines, at HOST:PORT `rendezvous`."""
+    rendezvous: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,64 +434,28 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerSetup:
-    """A worker's first command: its rank, its device and the model."""
+class RankSetup:
+    """The settings that all ranks of a trainer share; most are as in `Setup`."""
 
     config: str
     tier: int
-    device: str
-    rank: int
     ranks: int
-    backend: str
-    """The torch.distributed backend."""
-    rendezvous: str
-    """The path of the process group's rendezvous file."""
+    device_type: str
+    precision: str
     threads: int
     micro_batch: int
-    """The micro-batch size; 0 for the largest that fits."""
-    cpu_processes: int
-    """How many of the processes share the threads."""
-    sharing: int
-    """How many of the processes share this worker's device."""
     compile: bool
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerReady:
-    """The worker has built its model, and joins the process group next."""
+class RankReady:
+    """A rank has built its model, and joins the process group next."""
 
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """Compute the gradients of this worker's share of some samples.
-
-    Parameters, samples and, if `positions` is not 0, a teacher's targets for these follow through
-    the process group.
-    """
-
-    round: int
-    samples: int
-    length: int
-    predicted: int
-    """The label count of all these samples, over which the mean is taken."""
-    positions: int = 0
-    kept: int = 0
-    top_mass: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class StepDone:
-    """The worker's gradients are ready for `SumGradients`."""
-
-    loss: float | None
-    """This shard's contribution to the mean loss; None if it is not finite."""
-    samples: int
-    distillation: DistillationStats | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SumGradients:
-    """Join the reduce of the last step's gradients."""
+    device: str
+    build: str
+    """The model's tensors and the libraries' versions, which all ranks must share."""
+    micro_batch: int
+    recomputes: bool
 
 
 Command: TypeAlias = (
@@ -538,7 +504,7 @@ COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
 """The command that each response belongs to. Commands of one kind complete in the order sent, but
 `Apply`, `Save` and `Snapshot` may overtake training.
 """
-WorkerMessage: TypeAlias = WorkerSetup | WorkerReady | Step | StepDone | SumGradients
+RankMessage: TypeAlias = RankSetup | RankReady
 
 
 def decode_roots(roots: tuple[str, ...]) -> tuple[ParamRoot, ...]:

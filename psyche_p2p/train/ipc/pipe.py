@@ -1,4 +1,4 @@
-"""The typed pipe between the node, its trainer process and the workers, and their lifetimes.
+"""The typed pipe between the node and its trainer process, and their lifetimes.
 
 A message is a line of JSON. Both ends are trusted, but the pipe is strict: a message of the wrong
 type or shape is a bug, and should fail at its source. Nothing is ever unpickled.
@@ -30,7 +30,7 @@ _TYPES = {
     for kind in (
         *get_args(messages.Command),
         *get_args(messages.Event),
-        *get_args(messages.WorkerMessage),
+        *get_args(messages.RankMessage),
     )
 }
 

@@ -9,20 +9,18 @@ import select
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from psyche_p2p.config import canonical_bytes
 from psyche_p2p.events import Applied, RoundClosed
 from psyche_p2p.ids import Tier
 from psyche_p2p.node.training import trainer_client as trainer_module
-from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost, TrainerProcess
+from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.train.ipc.messages import Train, Trained
 from tests.support.node.living import living, make_config, write_run_file
 from tests.unit.node.test_local_devices import setup_with
-from tests.unit.node.test_trainer_client import BITS, result_of
+from tests.unit.node.test_trainer_client import BITS
 
 LIMIT_S = 600.0
 _GONE_S = 60.0
@@ -81,10 +79,10 @@ def warnings() -> Iterator[list[str]]:
     logger.removeHandler(handler)
 
 
-async def test_a_dead_process_is_named_and_none_is_left_behind(
+async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
     tmp_path: Path, warnings: list[str]
 ) -> None:
-    """A worker is killed in mid-batch, and later the trainer."""
+    """A rank is killed in mid-batch, and later the trainer."""
 
     async with TrainerClient(setup_with(tmp_path, "cpu,cpu")) as trainer:
         ready = await trainer.started()
@@ -98,7 +96,7 @@ async def test_a_dead_process_is_named_and_none_is_left_behind(
             os.kill(worker, signal.SIGKILL)
             with pytest.raises(TrainerLost, match=r"is gone \(exit code 1\)"):
                 await long
-        assert warnings.count("the training process for cpu is gone (signal 9)") == 1
+        assert any("the trainer's ranks" in warning for warning in warnings)
         trained = await trainer.ask(Train(0, 0, 0, 3, BITS))
         assert isinstance(trained, Trained)
         (worker,) = children_of(trainer.pid)
@@ -123,23 +121,3 @@ def test_a_peer_with_two_processes_agrees_with_one_that_has_one(tmp_path: Path) 
                 assert ours.roots[0] == theirs.roots[0]
 
     asyncio.run(asyncio.wait_for(play(), LIMIT_S))
-
-
-async def test_offload_splits_one_model_across_devices_in_one_process(
-    tmp_path: Path,
-) -> None:
-    shape = {"hidden_size": 256, "intermediate_size": 1024}  # what is smaller stays whole
-    config = make_config(model=shape, data={"sequence_length": 32})
-    setup = replace(
-        setup_with(tmp_path, "cpu,cpu"),
-        config=canonical_bytes(config).decode(),
-        tier=0,
-        offload="on",
-    )
-
-    async with TrainerProcess(setup) as trainer:
-        ready = await trainer.ready()
-        assert (ready.device, ready.precision) == ("cpu,cpu", "bfloat16")
-        assert not children_of(trainer.pid)
-        await trainer.send(Train(0, 0, 0, 1, BITS))
-        assert isinstance(await result_of(trainer), Trained)

@@ -1,4 +1,4 @@
-"""A pretrained model in a data-parallel worker process."""
+"""A pretrained model on two ranks."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.train.teams import trainer_on
 from tests.unit.train.test_pretrained import BITS
 
 
-def test_data_parallel_worker_computes_the_same_loss(tmp_path: Path) -> None:
-    """Weights are broadcast at every step; the buffers of transformers' modules are not."""
+def test_two_ranks_compute_the_same_loss(tmp_path: Path) -> None:
+    """Weights are sent by rank 0; each rank builds the buffers of transformers' modules."""
     config, data = make_pretrained_run(tmp_path, "gemma3_text"), str(tmp_path / "tokens")
     command = Train(0, 0, batch_start=0, batch_end=4, learning_rate_bits=BITS)
     losses = []

@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
+from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval
-from psyche_p2p.train.data_parallel import start_workers
-from psyche_p2p.train.ipc.messages import Setup
+from psyche_p2p.ids import BatchInterval, BlobHash
+from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.ipc.messages import (
+    Apply,
+    Reexecute,
+    Reexecuted,
+    ReplayStart,
+    Setup,
+    Snapshot,
+    Train,
+    Trained,
+    Work,
+)
+from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 
 PEER = Identity.from_seed(b"s" * 32).peer_id
+SAME_SIGNS = 0.999
 
 
 def make_setup(folder: Path, config: RunConfig, tier: int, **given: Any) -> Setup:
@@ -73,15 +87,54 @@ def trainer_on(
     is_masked: bool = False,
     data_dir: str = "",
 ) -> Iterator[Trainer]:
-    """Yield a trainer, with workers if `device` names several."""
+    """Yield a trainer, with further ranks if `device` names several."""
     given = {"device": device, "micro_batch": micro_batch, "data_dir": data_dir}
     setup = make_setup(folder, config, tier, **given)
     lost: list[str] = []
     with ExitStack() as stack:
-        workers = start_workers(setup, stack, lambda _: None, lost.append)
-        state = open_training_state(setup)
+        state = open_training_state(setup, launch=launch_ranks(setup, stack, lost.append))
         if is_masked:
             state = replace(state, samples=UnevenlyMasked(state.samples))
-        gradients = None if workers is None else workers.join(state, lambda _: None, stack)
-        yield Trainer(state, lambda _: None, gradients)
+        yield Trainer(state, lambda _: None)
     assert not lost
+
+
+def compare_rounds(
+    team: Trainer, single: Trainer, commands: Sequence[Train]
+) -> list[tuple[Trained, Trained]]:
+    """Assert that ranks train like one process, one round stale, and that it passes their audit."""
+    state: Any = team._state
+    owned = state.model.team.rank.optimizer
+    held = sum(len(each._momentum) + len(each._residual) for each in (state.optimizer, owned))
+    print(f"rank 0 holds {held / 2 / state.optimizer.layout.size:.3f} of the optimizer state")  # noqa: T201
+    assert held <= 1.2 / len(state.devices) * 2 * state.optimizer.layout.size
+    results: list[tuple[Trained, Trained]] = []
+    for command in commands:
+        ours, theirs = team.train(command), single.train(command)
+        assert ours.loss == pytest.approx(theirs.loss, rel=1e-4)
+        assert compare_signs(single, ours, theirs) >= SAME_SIGNS, command.round
+        if results:
+            settled = Apply(command.round - 1, (results[-1][0].blob,), command.learning_rate_bits)
+            assert team.apply(settled).roots == single.apply(settled).roots
+        else:
+            assert audit_round(single, command, ours).is_same
+        results.append((ours, theirs))
+    return results
+
+
+def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecuted:
+    """Re-execute a run's first round, which the auditor has not applied."""
+    start = ReplayStart(auditor.snapshot(Snapshot(0, auditor._state.tier)).blob, ())
+    settled = Apply(0, (trained.blob,), command.learning_rate_bits)
+    work = Work(0, settled, command.batch_start, command.batch_end, trained.blob)
+    return AuditExecutor(auditor._state).reexecute(Reexecute(work, start))
+
+
+def compare_signs(reader: Trainer, *updates: Trained) -> float:
+    """Return the signs that all updates have, as a fraction of those that any has."""
+    blobs = (reader._state.store.read(BlobHash(bytes.fromhex(each.blob))) for each in updates)
+    signs = (read_update(read_layout(blob)).signs for blob in blobs)
+    sets = [set((2 * each.positions + each.down).tolist()) for each in signs]
+    same, union = len(set.intersection(*sets)), len(set.union(*sets))
+    print(f"{same} of {union} signs are equal")  # noqa: T201
+    return same / union

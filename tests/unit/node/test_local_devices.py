@@ -25,13 +25,6 @@ def test_two_gpus_contribute_what_one_does(tmp_path: Path) -> None:
     require_same_loss(tmp_path, "cuda:0,cuda:1")
 
 
-@pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_two_processes_may_share_a_gpu(tmp_path: Path) -> None:
-    """Over gloo: NCCL needs one GPU per process."""
-    require_same_loss(tmp_path, "cuda:0,cuda:0")
-
-
 def require_same_loss(folder: Path, devices: str) -> None:
     async def train(device: str) -> Trained:
         async with TrainerProcess(setup_with(folder, device)) as trainer:

@@ -86,11 +86,10 @@ def open_trainer(
     folder: Path, config: RunConfig, peer: int, precision: Precision, base: str, offload: str
 ) -> Trainer:
     setup = setup_of(folder, config, tier_of(config, peer), peer, base=base)
-    devices = "cpu,cpu" if offload == "on" else "cpu"  # which share the model
-    state = open_training_state(replace(setup, device=devices, offload=offload))
+    state = open_training_state(replace(setup, offload=offload))
     state.optimizer.dtype = precision.dtype
     accumulator = GradientAccumulator(
-        config, state.model, state.tier, 8, lambda _: None, precision, state.sums, pieces=3
+        config, state.model, state.tier, 8, lambda _: None, precision, state.sums
     )
     return Trainer(state, lambda _: None, accumulator)
 

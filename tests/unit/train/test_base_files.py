@@ -156,7 +156,7 @@ def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     values = make_pretrained_run(tmp_path, "llama", lora=4).model_dump()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.address)
-    cpu = [torch.device("cpu")]
+    cpu = torch.device("cpu")
     for name in ("known", "stranger/huge"):
         values["model"]["pretrained"]["name"] = name
         config = check_run_config(values, "a hostile run")

@@ -22,7 +22,6 @@ from psyche_p2p.model.spec.memory import (
     estimate_adapter_bytes,
     estimate_bytes,
     estimate_sample_bytes,
-    estimate_worker_bytes,
 )
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train.devices import memory
@@ -135,14 +134,14 @@ def test_24_gb_gpu_trains_3b_parameters_with_offload(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    gpu = (torch.device("cuda"),)
+    gpu = torch.device("cuda")
     have(monkeypatch, 24, 56)
     assert choose_offload(large, Tier(0), gpu, "auto")
-    assert largest_micro_batch(large, Tier(0), *gpu, 32, is_offloaded=True) >= 4
+    assert largest_micro_batch(large, Tier(0), gpu, 32, is_offloaded=True) >= 4
     assert not choose_offload(config, Tier(0), gpu, "auto"), "a small model stays on the GPU"
-    for wanted, devices in (("off", gpu), ("auto", gpu * 2), ("auto", (CPU,))):
+    for wanted, device in (("off", gpu), ("auto", CPU)):
         with pytest.raises(ResourceError, match=r"tier 0 needs about .* GB"):
-            choose_offload(large, Tier(0), devices, wanted)
+            choose_offload(large, Tier(0), device, wanted)
     have(monkeypatch, 24, 32)
     with pytest.raises(ResourceError, match=r"51\.4 GB of host memory, where 32\.0 GB are free"):
         choose_offload(large, Tier(0), gpu, "auto")
@@ -156,7 +155,7 @@ def test_offload_that_does_not_fit_names_the_tier_that_does(
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
     have(monkeypatch, 24, 40)
     with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d+\.\d GB and 3\d\.\d GB"):
-        choose_offload(large, Tier(0), (torch.device("cuda"),), "auto")
+        choose_offload(large, Tier(0), torch.device("cuda"), "auto")
 
 
 def test_lora_that_does_not_fit_names_the_precision_that_does(
@@ -179,16 +178,14 @@ def test_lora_of_8b_parameters_needs_10_gb_on_cpu(config: RunConfig) -> None:
     assert 9e9 < estimate_adapter_bytes(adapters, 2, form) < 11.8e9
 
 
-def test_two_16_gb_gpus_split_8b_parameters(
+def test_eight_48_gb_gpus_shard_8b_parameters(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_8B)})
-    gpus = [torch.device("cuda", number) for number in range(2)]
-    have(monkeypatch, 16, 130)
-    assert choose_offload(large, Tier(0), gpus, "auto")
-    assert not choose_offload(config, Tier(0), gpus, "auto"), "each has a copy of a small one"
-    with pytest.raises(ResourceError, match=r"cuda:0, which has 16\.0 GB"):
-        choose_offload(large, Tier(0), gpus[:1], "auto")
+    have(monkeypatch, 48, 130)
+    require_memory(large, Tier(0), torch.device("cuda"), ranks=8, recomputes=True)
+    with pytest.raises(ResourceError, match=r"this device has 48\.0 GB"):
+        require_memory(large, Tier(0), torch.device("cuda"), ranks=4, recomputes=True)
 
 
 def test_24_gb_gpu_trains_lora_of_8b_parameters(
@@ -208,7 +205,7 @@ def test_offload_of_a_small_model_is_refused() -> None:
     """An auditor re-executes a small model in fp32 only, and offload computes in bf16."""
     nano = load_run_config(CONFIGS / "nano.toml")
     with pytest.raises(ResourceError, match="offload needs a model of 4 million parameters"):
-        choose_offload(nano, Tier(0), (CPU,), "on")
+        choose_offload(nano, Tier(0), CPU, "on")
 
 
 def test_no_tier_that_fits_needs_another_device(
@@ -307,21 +304,13 @@ def test_cgroup_limit_bounds_free_memory(tmp_path: Path) -> None:
     assert memory._free_in_container(tmp_path) > 1 << 60
 
 
-def test_workers_on_the_same_device_need_room_too(
+def test_ranks_on_the_same_device_need_room_too(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own, worker = (
-        estimate(config, Tier(0), 1) for estimate in (estimate_bytes, estimate_worker_bytes)
-    )
-    assert worker < own
-    with_memory(monkeypatch, own + worker)
-    require_memory(config, Tier(0), CPU, workers=1)
-    with pytest.raises(ResourceError, match=r"cpu, where it is shared, has .*; use --tier \d"):
-        require_memory(config, Tier(0), CPU, workers=2)
-    with_memory(monkeypatch, worker)
-    require_memory(config, Tier(0), CPU, trainers=0, workers=1)
-    with pytest.raises(ResourceError, match="tier 0 needs about"):
-        require_memory(config, Tier(0), CPU)
+    with_memory(monkeypatch, 2 * estimate_bytes(config, Tier(0), 1, ranks=4))
+    require_memory(config, Tier(0), CPU, processes=2, ranks=4)
+    with pytest.raises(ResourceError, match=r"cpu, where it is shared, has "):
+        require_memory(config, Tier(0), CPU, processes=3, ranks=4)
     with_memory(monkeypatch, 4 * estimate_bytes(config, Tier(0), 5))
     monkeypatch.setattr(estimates, "CPU_ACTIVATION_BYTES", 1 << 50)
     alone = largest_micro_batch(config, Tier(0), CPU, 32)

@@ -149,24 +149,6 @@ def test_out_of_memory_halves_the_micro_batch(
     assert attempts == [1, 4, 4], "the original size is retried after a while"
 
 
-def test_out_of_memory_disables_pipelining_before_shrinking(
-    trainer: Trainer, events: list[object], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    attempts = []
-
-    def scarce(*arguments: Any, pieces: int, micro_batch: int, **rest: Any) -> float:
-        attempts.append((pieces, micro_batch))
-        if len(attempts) < 3:
-            raise torch.OutOfMemoryError("CUDA out of memory")
-        return accumulate_gradients(*arguments, micro_batch=micro_batch, **rest)
-
-    monkeypatch.setattr(gradients, "accumulate_gradients", scarce)
-    trainer._gradients._pieces = 4
-    trainer.train(COMMAND)
-    assert attempts == [(4, 4), (1, 4), (1, 2)]
-    assert Warned("out of memory; pipelining across GPUs disabled") in events
-
-
 def test_not_even_one_sample_fits(trainer: Trainer, monkeypatch: pytest.MonkeyPatch) -> None:
     def exhausted(*_arguments: object, **_options: object) -> float:
         raise torch.OutOfMemoryError("CUDA out of memory")

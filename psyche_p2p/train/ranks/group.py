@@ -1,0 +1,126 @@
+"""The process group of a trainer's ranks, and the messages that they exchange.
+
+Tensors of the model travel through the default group, which is NCCL on GPUs. Calls and results go
+through a gloo group, so that an idle rank does not spin on its GPU.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import socket
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import numpy as np
+import psutil
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from psyche_p2p.codec import SignUpdate
+from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
+from psyche_p2p.distill.stats import DistillationStats
+from psyche_p2p.distill.targets import TeacherTargets
+from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
+from psyche_p2p.optim.reputation import GradientSignSample
+
+LOOPBACK = "127.0.0.1"
+HEARTBEAT_S, SILENCE = 0.25, timedelta(minutes=2)
+"""A rank or a rendezvous that is silent for so long counts as lost."""
+_IDLE = timedelta(days=3650)
+_ALLOWED = (
+    *(SignUpdate, GradientSignSample, PrefixView, GatedView, SuffixGate),
+    *(StudentLoss, DistillationPlan, LossWeights, TeacherTargets, DistillationStats),
+)
+"""The only classes that a message may name. None of them runs code when it is built."""
+Transfer = Callable[[Tensor], object]
+"""Sends a CPU tensor, or fills it."""
+
+
+class RankGroup:
+    """One rank's end of the group. Rank 0 leads: it broadcasts calls and gathers results."""
+
+    def __init__(self, rank: int, ranks: int, device: torch.device) -> None:
+        """All ranks must call this at once, after `init_group`."""
+        self.rank, self.ranks, self.device = rank, ranks, device
+        self._calls = dist.new_group(backend="gloo", timeout=_IDLE)
+
+    def broadcast(self, value: Any = None) -> Any:
+        """Return rank 0's value."""
+        transfer = partial(dist.broadcast, src=0, group=self._calls)
+        if self.rank:
+            return read_value(transfer, self.device)
+        write_value(value, transfer)
+        return value
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return all ranks' values on rank 0, and nothing elsewhere."""
+        if self.rank:
+            write_value(value, partial(dist.send, dst=0, group=self._calls))
+            return []
+        sources = (partial(dist.recv, src=rank, group=self._calls) for rank in range(1, self.ranks))
+        return [value, *(read_value(source, self.device) for source in sources)]
+
+
+def init_group(store: Any, host: str, rank: int, ranks: int, device: torch.device) -> RankGroup:
+    """Connect to the other ranks, listening only on the interface that leads to `host`."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect((host, 1))  # chooses a route, and sends nothing
+        own = probe.getsockname()[0]
+    for name, addresses in psutil.net_if_addrs().items():
+        if any(address.address == own for address in addresses):
+            for variable in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+                os.environ[variable] = name if own == LOOPBACK else os.environ.get(variable, name)
+    is_gpu = device.type == "cuda"
+    if is_gpu:
+        torch.cuda.set_device(device)
+    dist.init_process_group(
+        "nccl" if is_gpu else "gloo",
+        store=dist.PrefixStore("group", store),  # type: ignore[attr-defined]
+        rank=rank,
+        world_size=ranks,
+        device_id=device if is_gpu else None,
+    )
+    return RankGroup(rank, ranks, device)
+
+
+def write_value(value: Any, send: Transfer) -> None:
+    """Send a value as a pickle without its tensors and arrays, which follow as they are."""
+    outline, tensors = io.BytesIO(), list[Tensor]()
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, item: Any) -> Any:
+            if not isinstance(item, Tensor | np.ndarray):
+                return None
+            tensors.append(torch.as_tensor(item).detach().cpu().contiguous())
+            return isinstance(item, Tensor), tensors[-1].numpy().dtype.str, tuple(item.shape)
+
+    Pickler(outline).dump(value)
+    data = torch.frombuffer(bytearray(outline.getvalue()), dtype=torch.uint8)
+    for tensor in (torch.tensor([len(data)]), data, *tensors):
+        send(tensor)
+
+
+def read_value(receive: Transfer, device: torch.device) -> Any:
+    """Invert `write_value`, with tensors on `device`; other classes than ours are refused."""
+
+    def fill(dtype: str, *shape: int) -> Tensor:
+        receive(tensor := torch.from_numpy(np.empty(shape, dtype)))
+        return tensor
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            for allowed in _ALLOWED:
+                if (allowed.__module__, allowed.__qualname__) == (module, name):
+                    return allowed
+            raise pickle.UnpicklingError(f"a rank may not send {module}.{name}")
+
+        def persistent_load(self, described: Any) -> Any:
+            is_tensor, dtype, shape = described
+            return fill(dtype, *shape).to(device) if is_tensor else fill(dtype, *shape).numpy()
+
+    return Unpickler(io.BytesIO(fill("u1", int(fill("i8", 1))).numpy().tobytes())).load()

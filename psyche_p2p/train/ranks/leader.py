@@ -1,0 +1,182 @@
+"""Rank 0: the trainer process, which starts the other ranks and calls on them.
+
+It alone has the data, the blob store and the master weights, and it applies rounds and runs audits
+as a single process does. If any rank fails, all exit, and the peer starts a new trainer.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
+from psyche_p2p.log import get_logger
+from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
+from psyche_p2p.train.gradients import is_out_of_memory
+from psyche_p2p.train.ipc.messages import Failed, RankReady, RankSetup, Setup
+from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+from psyche_p2p.train.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init_group
+from psyche_p2p.train.ranks.rank import Rank, prepare_rank
+
+RANK_COMMAND = (sys.executable, "-m", "psyche_p2p.train.ranks")
+_JOIN_S, _POLL_S = 900.0, 0.05
+_P = ParamSpec("_P")
+_ResultT = TypeVar("_ResultT")
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Team:
+    """All ranks of a trainer, as rank 0 sees them."""
+
+    rank: Rank
+    members: tuple[RankReady, ...]
+    on_loss: Callable[[str], None]
+
+    def call(
+        self, method: Callable[Concatenate[Rank, _P], _ResultT], *args: _P.args, **_: _P.kwargs
+    ) -> list[_ResultT]:
+        """Run a method on every rank, with positional arguments, and return their results."""
+        group = self.rank.group
+        if group.device.type == "cuda":
+            torch.cuda.set_device(group.device)  # each thread has its own
+        try:
+            group.broadcast((method.__name__, args))
+            return group.gather(getattr(self.rank, method.__name__)(*args))
+        except (RuntimeError, PsycheError) as error:
+            self.on_loss(f"the trainer's ranks have stopped: {describe_failure(error)}")
+            raise
+
+
+def describe_failure(error: Exception) -> str:
+    """Describe in one line what interrupted a rank; the others cannot go on without it."""
+    if isinstance(error, RuntimeError) and is_out_of_memory(error):
+        return "out of memory; lower --micro-batch"
+    return str(error).partition("\n")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """A rendezvous whose ranks are starting. They end when `stack` closes."""
+
+    setup: Setup
+    host: str
+    store: Any
+    children: tuple[subprocess.Popen[bytes], ...]
+    stack: ExitStack
+    on_loss: Callable[[str], None]
+
+    def join(self, precision: Precision) -> Team:
+        """Send the ranks their setup, wait for them, and shard the model."""
+        setup, devices = self.setup, choose_devices(self.setup.device)
+        ranks, device = len(devices) + setup.remote_ranks, devices[0]
+        options = (precision.value, setup.threads, setup.micro_batch, setup.compile)
+        shared = RankSetup(setup.config, setup.tier, ranks, device.type, *options)
+        config, model, own = prepare_rank(shared, device, count_on_cpu(devices))
+        if ranks > (tensors := len(model.state_dict())):
+            raise ModelError(f"this model has only {tensors} tensors", "use fewer ranks")
+        self.store.set("setup", encode_message(shared))
+        deadline_s = time.monotonic() + _JOIN_S
+        members = (own, *(self._await(rank, own, deadline_s) for rank in range(1, ranks)))
+        self.store.set("go", b"")
+        is_stopping = threading.Event()
+        watcher = threading.Thread(target=self._watch, args=(ranks, is_stopping), daemon=True)
+        watcher.start()
+        self.stack.callback(watcher.join)
+        self.stack.callback(is_stopping.set)
+        group = init_group(self.store, self.host, 0, ranks, device)
+        if device.type == "cpu":  # NCCL would wait for ranks that are gone
+            self.stack.callback(dist.destroy_process_group)
+        return Team(Rank(config, model, precision, group), members, self.on_loss)
+
+    def _watch(self, ranks: int, is_stopping: threading.Event) -> None:
+        """Report a lost rank, for which the collectives would wait; at the end, dismiss all."""
+        store, most = self.store.clone(), SILENCE.total_seconds() / HEARTBEAT_S
+        while not is_stopping.wait(HEARTBEAT_S):
+            is_silent = any(store.add(f"silence {rank}", 1) > most for rank in range(1, ranks))
+            if is_silent or any(child.poll() is not None for child in self.children):
+                self.on_loss("one of the trainer's ranks is gone")
+            elif store.add("joined", 0) >= ranks:
+                self.on_loss(
+                    "one of the trainer's ranks has restarted, or --remote-ranks is too low"
+                )
+        store.set("stop", b"")
+        time.sleep(3 * HEARTBEAT_S if self.setup.remote_ranks else 0)
+
+    def _await(self, rank: int, own: RankReady, deadline_s: float) -> RankReady:
+        """Wait for a rank's report; raise its error, or that it has built another model."""
+        while not self.store.check([f"rank {rank}"]):
+            if any(child.poll() is not None for child in self.children):
+                raise ResourceError("a rank died while it started", "see the log above")
+            if time.monotonic() > deadline_s:
+                raise ResourceError(
+                    f"rank {rank} has not joined within {_JOIN_S:.0f} s",
+                    f"run torchrun -m psyche_p2p.train.ranks {self.setup.rendezvous} on the other "
+                    "machines, or lower --remote-ranks",
+                )
+            time.sleep(_POLL_S)
+        report: RankReady | Failed = decode_message(self.store.get(f"rank {rank}"))
+        where = f"rank {rank} on {self.store.get(f'host {rank}').decode()}"
+        if isinstance(report, Failed):
+            raise local_error(ExitCode(report.exit_code), f"{where}: {report.cause}", report.cure)
+        if report.build != own.build:
+            raise ModelError(
+                f"{where} builds another model ({report.build}) than rank 0 ({own.build})",
+                "install the same psyche-p2p, torch and transformers on every machine",
+            )
+        return report
+
+
+def _parse_place(place: str) -> tuple[str, int]:
+    host, _, port = place.rpartition(":")
+    if IPv4Address(socket.gethostbyname(host)).is_unspecified or int(port) >> 16:
+        raise ValueError("not a single interface and port")
+    return host, int(port)
+
+
+def launch_ranks(setup: Setup, stack: ExitStack, on_loss: Callable[[str], None]) -> Launch | None:
+    """Open the rendezvous and start this machine's other ranks; None for a single process.
+
+    `on_loss` is called from any thread if a rank fails, and should end this process. Local ranks
+    get torchrun's variables but not its agent, whose own store listens on every interface.
+    """
+    devices = choose_devices(setup.device)
+    if setup.only_applies or len(devices) + setup.remote_ranks == 1:
+        return None
+    place = setup.rendezvous if setup.remote_ranks else f"{LOOPBACK}:0"
+    try:
+        listener = socket.create_server(_parse_place(place))
+    except (OSError, ValueError) as error:
+        cure = "give --rendezvous an IPv4 address of this machine and a free port"
+        raise ResourceError(f"cannot listen for ranks on {place!r}: {error}", cure) from error
+    host, port = listener.getsockname()
+    store = dist.TCPStore(  # type: ignore[attr-defined]
+        host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
+    if setup.remote_ranks:
+        _log.warning("waiting for the other machines", ranks=setup.remote_ranks, rendezvous=place)
+    children = []
+    for device in devices[1:]:
+        variables = {"LOCAL_RANK": str(device.index or 0), "LOCAL_WORLD_SIZE": str(len(devices))}
+        child = subprocess.Popen(
+            (*RANK_COMMAND, f"{host}:{port}", str(os.getpid())),
+            env=os.environ | variables,
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        children.append(stack.enter_context(child))
+        stack.callback(child.kill)
+    return Launch(setup, host, store, tuple(children), stack, on_loss)

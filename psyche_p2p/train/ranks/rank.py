@@ -1,0 +1,248 @@
+"""One rank's work, which all ranks do at once.
+
+FSDP2 shards every tensor's rows across the ranks. Muon needs whole matrices, so each tensor also
+has one owner, which holds its momentum and residual: gradient rows go to the owner, and the rows of
+the new working weights come back (as in J. Liu et al., "Muon is Scalable", arXiv 2502.16982).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from importlib.metadata import version
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from psyche_p2p.codec import SignUpdate, VectorLayout, join_signs
+from psyche_p2p.config import RunConfig, decode_run_config
+from psyche_p2p.distill.loss import StudentLoss
+from psyche_p2p.distill.stats import DistillationStats
+from psyche_p2p.errors import ResourceError
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.ids import Tier
+from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
+from psyche_p2p.model.nn.gradients import (
+    BatchLoss,
+    Precision,
+    accumulate_gradients,
+    refuse_tf32,
+    share_of,
+)
+from psyche_p2p.model.nn.moe import Router
+from psyche_p2p.model.nn.transformer import Transformer, recompute_activations, unfilled_model
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.optim.optimizer import SignMuon, without_idle_experts
+from psyche_p2p.optim.reputation import GradientSignSample
+from psyche_p2p.train.devices.memory import (
+    choose_recomputation,
+    largest_micro_batch,
+    require_memory,
+)
+from psyche_p2p.train.gradients import compile_blocks
+from psyche_p2p.train.ipc.messages import RankReady, RankSetup
+from psyche_p2p.train.ranks.group import RankGroup
+from psyche_p2p.version import PROTOCOL_VERSION
+
+
+def prepare_rank(
+    setup: RankSetup, device: torch.device, sharing: int
+) -> tuple[RunConfig, Transformer, RankReady]:
+    """Build the model without weights, and plan a device that `sharing` ranks use."""
+    config, tier = decode_run_config(setup.config.encode(), "the run"), Tier(setup.tier)
+    refuse_tf32(count_parameters(config.model, tier))
+    require_memory(config, tier, device, sharing, setup.ranks, recomputes=True)
+    model = unfilled_model(config.model, tier)
+    if recomputes := choose_recomputation(config, tier, device, sharing, setup.ranks):
+        recompute_activations(model)
+    if setup.compile:
+        compile_blocks(model)
+    share = math.ceil(config.rounds.global_batch_size_end / setup.ranks)
+    size = setup.micro_batch or largest_micro_batch(
+        config, tier, device, share, sharing, setup.ranks
+    )
+    tensors = [(name, *tensor.shape) for name, tensor in model.state_dict().items()]
+    libraries = (f"{name} {version(name).partition('+')[0]}" for name in ("torch", "transformers"))
+    build = f"tensors {hash_bytes(repr(tensors).encode()).hex()[:8]}, protocol {PROTOCOL_VERSION}"
+    return config, model, RankReady(str(device), ", ".join((build, *libraries)), size, recomputes)
+
+
+def assign_owners(layout: VectorLayout, ranks: int) -> dict[str, int]:
+    """Give each tensor, largest first, to the rank that owns the fewest parameters."""
+    owners, loads = dict.fromkeys(layout.shapes, 0), [0] * ranks
+    for name in sorted(owners, key=lambda name: -math.prod(layout.shapes[name])):
+        owners[name] = loads.index(min(loads))
+        loads[owners[name]] += math.prod(layout.shapes[name])
+    return owners
+
+
+class Rank:
+    """A shard of the model, and a `SignMuon` of the tensors that this rank owns."""
+
+    def __init__(
+        self, config: RunConfig, model: Transformer, precision: Precision, group: RankGroup
+    ) -> None:
+        """Shard `model` in place."""
+        self.model, self.group, self.precision = model, group, precision
+        self._layout = VectorLayout.of({name: p.shape for name, p in model.named_parameters()})
+        self._owners = assign_owners(self._layout, group.ranks)
+        self._units = _shard_model(model, precision, group)
+        self._shards: dict[str, Any] = dict(model.named_parameters())
+        self._working = {
+            name: torch.empty(shape, device=group.device)
+            for name, shape in self._layout.shapes.items()
+            if self._owners[name] == group.rank
+        }
+        self.optimizer = SignMuon(config.optimizer, config.model, self._working, model.held_tier)
+        self.optimizer.dtype = precision.dtype
+        self.masters: Mapping[str, Tensor] = {}
+        """On rank 0, the weights of the whole model that the next call distributes."""
+        self.gradients: Mapping[str, Tensor] = {}
+        """The whole batch's gradients of the owned tensors."""
+        self.pause: Callable[[], None] = lambda: None
+        """Called after each micro-batch."""
+
+    def load_weights(self) -> None:
+        """Make `masters` the working weights."""
+        self._receive_masters(self._working)
+        self._publish()
+
+    def begin_round(self, first_pending: int, args: Any, kwargs: Any) -> None:
+        """Run `SignMuon.begin_round` on `masters`, with the updates from `first_pending` on."""
+        self._receive_masters(self.optimizer.masters)
+        self.optimizer.forget_before(first_pending)
+        self.optimizer.begin_round(*args, **kwargs)
+        self._publish()
+
+    @torch.no_grad()
+    def compute_hidden(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
+        """Return the final hidden states of this rank's share of the samples."""
+        own = share_of(range(len(tokens_bt)), self.group.rank, self.group.ranks)
+        part_bt = tokens_bt[own.start : own.stop] if own else tokens_bt[:1]  # all ranks must run
+        with self.precision.autocast(self.group.device):
+            return self.model.hidden(part_bt, view)[: len(own)].float()
+
+    def compute_gradients(
+        self, tokens_bt: Tensor, loss: BatchLoss | None, gate: SuffixGate | None, micro_batch: int
+    ) -> tuple[float, list[tuple[DistillationStats, int]]]:
+        """Fill `gradients`; return this rank's share of the loss, and its statistics."""
+        self.gradients, self.model.suffix_gate = {}, gate
+        value = accumulate_gradients(
+            self.model,
+            tokens_bt,
+            micro_batch=micro_batch,
+            precision=self.precision,
+            batch_loss=loss,
+            shard=(self.group.rank, self.group.ranks),
+            pause=self.pause,
+        )
+        self.gradients = {name: torch.empty_like(whole) for name, whole in self._working.items()}
+        rows = {name: shard.grad.to_local() for name, shard in self._shards.items()}
+        self._exchange(rows, self.gradients, to_owners=True)
+        for shard in self._shards.values():
+            shard.grad = None
+        return value, loss.list_records() if isinstance(loss, StudentLoss) else []
+
+    def inspect_gradients(self, seed: int | None) -> tuple[Tensor, GradientSignSample | None]:
+        """Return the norms of `gradients`, and with a seed their part of a sample of the whole."""
+        norms = torch.stack([torch.linalg.vector_norm(part) for part in self.gradients.values()])
+        if seed is None:
+            return norms, None
+        rng = np.random.default_rng(seed)
+        return norms, GradientSignSample.of(self.gradients, self._layout, rng)
+
+    def descend(self, clip_scale: float) -> None:
+        """Take a local step."""
+        self.optimizer.descend(without_idle_experts(self.gradients), clip_scale)
+        if self.optimizer.local_steps > 1:
+            self._publish()
+
+    def choose_signs(self) -> tuple[SignUpdate, float]:
+        """Return the owned tensors' signs in the whole model's positions, and their peak."""
+        signs = _move_signs(self.optimizer.choose_signs(), self.optimizer.layout, self._layout)
+        return signs, self.optimizer.measure_peak()
+
+    def commit_update(self, round_index: int, signs: SignUpdate) -> None:
+        """Subtract the owned part of the peer's update from the residual."""
+        own = _move_signs(signs, self._layout, self.optimizer.layout)
+        self.optimizer.commit_update(round_index, own)
+
+    def reset_state(self) -> None:
+        self.optimizer.reset_state()
+
+    @torch.no_grad()
+    def _receive_masters(self, owned: Mapping[str, Tensor]) -> None:
+        """Copy each of rank 0's `masters` into its owner's tensor."""
+        for name, owner in self._owners.items():
+            if self.group.rank == owner == 0:
+                owned[name].copy_(self.masters[name])
+            elif self.group.rank == 0:
+                dist.send(self.masters[name].contiguous().to(self.group.device), owner)
+            elif self.group.rank == owner:
+                dist.recv(arrived := torch.empty_like(self._working[name]), 0)
+                owned[name].copy_(arrived)
+
+    @torch.no_grad()
+    def _publish(self) -> None:
+        """Copy the owners' working weights into the model's shards."""
+        for unit in self._units:
+            unit.reshard()  # or it would keep computing with the weights that it has gathered
+        rows = {name: shard.to_local() for name, shard in self._shards.items()}
+        self._exchange(rows, self._working, to_owners=False)
+
+    def _exchange(
+        self, shards: Mapping[str, Tensor], owned: Mapping[str, Tensor], *, to_owners: bool
+    ) -> None:
+        """Copy between each rank's rows of all tensors and the whole tensors at their owners."""
+        outward, inward = (dist.isend, dist.irecv) if to_owners else (dist.irecv, dist.isend)
+        moves: list[tuple[Any, Tensor, int]] = []
+        for name, owner in self._owners.items():
+            if owner != self.group.rank:
+                moves.append((outward, shards[name], owner))
+                continue
+            for rank, rows in enumerate(owned[name].chunk(self.group.ranks)):
+                if rank != owner:
+                    moves.append((inward, rows, rank))
+                elif to_owners:
+                    rows.copy_(shards[name])
+                else:
+                    shards[name].copy_(rows)
+        for work in dist.batch_isend_irecv([dist.P2POp(*move) for move in moves if len(move[1])]):
+            work.wait()
+
+
+def _move_signs(signs: SignUpdate, source: VectorLayout, target: VectorLayout) -> SignUpdate:
+    """Return the signs in the tensors that both layouts have, at their positions in `target`."""
+    parts = {name: signs.on(part) for name, part in source.parts.items() if name in target.parts}
+    return join_signs(
+        [SignUpdate(on.positions + target.parts[name].start, on.down) for name, on in parts.items()]
+    )
+
+
+def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> list[Any]:
+    """Apply FSDP2 to each decoder layer and to the rest; return these units.
+
+    The loss reads the LM head and the routers' biases after the forward pass, so they stay gathered
+    until the backward pass. Gradients are summed, since each rank's loss is a share of the mean.
+    """
+    from torch.distributed import fsdp  # takes seconds
+
+    if not hasattr(fsdp.FSDPModule, "set_reduce_scatter_unused_params"):
+        raise ResourceError("several devices need a newer PyTorch", "pip install 'torch>=2.13'")
+    mesh = dist.init_device_mesh(group.device.type, (group.ranks,))  # type: ignore[attr-defined]
+    policy = fsdp.MixedPrecisionPolicy(precision.dtype, torch.float32, cast_forward_inputs=False)
+    routers = [module for module in model.modules() if isinstance(module, Router)]
+    units: list[Any] = [
+        *(fsdp.fully_shard(router, mesh=mesh, reshard_after_forward=False) for router in routers),
+        *(fsdp.fully_shard(layer, mesh=mesh, mp_policy=policy) for layer in model.model.layers),
+        fsdp.fully_shard(model, mesh=mesh, reshard_after_forward=False),
+    ]
+    fsdp.register_fsdp_forward_method(model, "hidden")
+    for unit in units:
+        unit.set_gradient_divide_factor(1.0)
+        unit.set_force_sum_reduction_for_comms(True)
+        unit.set_reduce_scatter_unused_params(True)  # an expert may get no token on some rank
+    return units

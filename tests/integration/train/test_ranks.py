@@ -1,0 +1,68 @@
+"""A trainer of several ranks (FSDP2 over gloo) against a single process."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from psyche_p2p.errors import ModelError
+from psyche_p2p.train.ipc.messages import Evaluate, MakeTargets, Train
+from psyche_p2p.train.ranks import leader
+from tests.support.train.teams import compare_rounds, trainer_on
+from tests.unit.train.test_distillation import BITS, TEACHER, config_with, trainer_in
+
+ANOTHER_MODEL = """
+import sys
+from psyche_p2p.train.ranks import __main__, rank
+build = rank.unfilled_model
+rank.unfilled_model = lambda config, tier: build(config.model_copy(update={"num_layers": 2}), tier)
+sys.exit(__main__.main())
+"""
+
+
+def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
+    """With experts, local steps, uneven masks, ranks without samples, and then distillation."""
+    experts = {"num_experts": 16, "experts_per_token": 2, "init_std": 0.05}
+    config = config_with(model=experts, optimizer={"local_steps": 2})
+    teacher = trainer_in(tmp_path, 0, config)
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as team,
+        trainer_on("cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as single,
+    ):
+        commands = []
+        for index, size in enumerate((4, 1, 7, 2, 5, 3)):
+            targets = teacher.make_targets(MakeTargets(0, index, 8, 8 + size)).blob
+            fresh = index == 3
+            commands.append(Train(0, index, 8, 8 + size, BITS, TEACHER, targets, is_fresh=fresh))
+        for trainer in (team, single):
+            trainer.measure()
+        *_, (ours, theirs) = compare_rounds(team, single, commands)
+        assert ours.distillation is not None
+        assert theirs.distillation is not None
+        assert asdict(ours.distillation) == pytest.approx(asdict(theirs.distillation), rel=1e-3)
+        losses = [trainer.evaluate(Evaluate(1)).losses for trainer in (team, single)]
+        assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+        tokens_bt = torch.arange(24).view(3, 8)
+        with torch.no_grad():
+            torch.testing.assert_close(*(each._state.model(tokens_bt) for each in (team, single)))
+        samples = [each._state.optimizer._gradient_sample for each in (team, single)]
+        downhill, expected = (sample.downhill_2n for sample in samples if sample is not None)
+        assert np.mean(downhill == expected) > 0.99, "the gradient test sees every rank's tensors"
+
+
+def test_rank_with_another_model_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader, "RANK_COMMAND", (sys.executable, "-c", ANOTHER_MODEL))
+    with (
+        pytest.raises(
+            ModelError, match=r"^rank 1 on \S+ builds another model .*; install the same"
+        ),
+        trainer_on("cpu,cpu", tmp_path, config_with(), tier=0),
+    ):
+        pass
