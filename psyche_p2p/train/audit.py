@@ -53,8 +53,8 @@ SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
 HONEST_DISTANCE = 3.0
 """The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
-_CHAOTIC = 0.5
-"""A pass proves nothing if our own two re-executions differ in this fraction of their signs."""
+_CHAOTIC = 1 / (2 * HONEST_DISTANCE)
+"""The bf16 error per sign beyond which a pass proves nothing: other data is about 1 away."""
 OpenState = Callable[[BasePrecision], TrainingState]
 """Builds the model for an audit; for LoRA, with the base model in the given precision."""
 SLICE_S = 0.01
@@ -229,9 +229,9 @@ class Auditor:
             optimizer.commit_update(work.round, published)
             bf16_state = optimizer.state_dict()
             optimizer.load_state_dict(exact)
-            distance /= optimizer.measure_distance(bf16_signs) + _ROUNDED * count
-            rounded = _count_differing(exact_signs, bf16_signs) - _BY_CHANCE
-            is_conclusive = differing <= SAME or rounded <= _CHAOTIC * len(exact_signs)
+            rounding = optimizer.measure_distance(bf16_signs) + _ROUNDED * count
+            distance /= rounding
+            is_conclusive = differing <= SAME or rounding <= _CHAOTIC * count
         optimizer.commit_update(work.round, published)
         self._bf16_state, self._doubt = bf16_state, add_doubt(self._doubt, differing, distance)
         is_fresh, is_same = update.header.is_fresh, self._doubt <= HONEST_DISTANCE

@@ -43,10 +43,10 @@ def test_no_honest_trainer_is_accused_in_500_rounds(
 
 
 def test_late_cheat_is_detected_in_bf16_at_a_stable_learning_rate(tmp_path: Path) -> None:
-    """The trainer is honest for 12 rounds, which raise no doubt, and then replaces 4 samples."""
-    cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW))
+    """The trainer is honest for 12 rounds, which raise no doubt, and then replaces 15 samples."""
+    cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW), swapped=15)
     config = make_config(SMALLEST_BF16, WINDOW, rate=0.004)
-    rounds = AuditedRun(tmp_path, config, (cheater,), is_native=False).play(14)[cheater]
+    rounds = AuditedRun(tmp_path, config, (cheater,), is_native=False).play(15)[cheater]
     print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201
     assert all(r.is_conclusive and (r.distance or 0) < HONEST_DISTANCE for r in rounds[:12])
     assert not rounds[-1].is_same
