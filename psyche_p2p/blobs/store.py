@@ -191,10 +191,13 @@ class BlobStore:
         except OSError as error:
             raise storage_error("cannot release rounds in", self._folders.pins, error) from error
 
+    def is_pinned(self, blob_hash: BlobHash, round_index: RoundIndex) -> bool:
+        return self._folders.pin(blob_hash, round_index).exists()
+
     def holders(self, blob_hash: BlobHash) -> list[RoundIndex]:
         """List the rounds that pin a blob."""
         rounds = [round_index for round_index, _ in self._folders.list_pins()]
-        return [index for index in rounds if self._folders.pin(blob_hash, index).exists()]
+        return [index for index in rounds if self.is_pinned(blob_hash, index)]
 
     def remove(self, blob_hash: BlobHash) -> None:
         """Delete a complete blob, even if it is pinned."""

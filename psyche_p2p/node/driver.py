@@ -112,6 +112,7 @@ class Driver:
         )
         self._shards = ShardWorker(
             services.run.config,
+            services.local.peer_id,
             services.served.store,
             services.contributions,
             endpoint.client,

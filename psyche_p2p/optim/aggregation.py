@@ -31,9 +31,9 @@ import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
-from itertools import compress
+from itertools import compress, tee
 from typing import Generic, Protocol
 
 import numpy as np
@@ -56,7 +56,7 @@ from psyche_p2p.model.spec.memory import MAX_CACHED_SUMS
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, Neurons, matformer_prefix_dim
 from psyche_p2p.optim.holders import Holders
-from psyche_p2p.optim.spectral_norm import find_strips
+from psyche_p2p.optim.spectral_norm import Strip, find_strips
 
 MIN_CONTRIBUTORS = 3
 """Trusted members that the filters need: two cannot tell which of them is Byzantine."""
@@ -229,6 +229,42 @@ class SignAggregator:
                 result = StripeSum(stripe, SignUpdate.of(0 * signs_n), 0 * levels, included)
             yield result
 
+    def list_shares(
+        self,
+        contributions: Sequence[Contribution[SignSource]],
+        only: Contribution[SignSource],
+        sums: Iterable[StripeSum],
+        missing_samples: int,
+    ) -> Iterator[Aggregate]:
+        """Yield one update's term in each of a shard's sums; the others' signs are not read.
+
+        It is the term before requantization, which preserves each term on average.
+        """
+        holders, (sums, cuts) = self._find_holders(contributions), tee(sums)
+        stripes = self._read([only], (stripe_sum.stripe for stripe_sum in cuts))
+        for stripe_sum, (stripe, (signs_n,)) in zip(sums, stripes, strict=True):
+            included = stripe_sum.included
+            weighting = _Weighting(list(compress(contributions, included)), missing_samples, only)
+            if weighting.summed_weight:
+                for band in list_bands(stripe):
+                    band.view(signs_n)[stripe_sum.levels[band.levels] == 0] = 0
+                terms_n = np.multiply(signs_n, weighting.summed_weight, dtype=np.int16)
+                scales = weighting.compute_scales(holders.is_held_pb[list(included)])
+                terms = [(stripe, stripe.narrow(terms_n, self._tier))]
+                yield Aggregate(included, holders, scales, terms)
+
+    def observe(
+        self,
+        update: Contribution[SignSource],
+        piece: SignSource,
+        stripes: Iterable[Stripe],
+        observer: UpdateObserver,
+    ) -> None:
+        """Show an observer one piece of an update, as `aggregate` shows it all."""
+        for stripe, (signs_n,) in self._read([replace(update, signs=piece)], stripes):
+            for _ in _show_strips(update, stripe, signs_n, self._tier, observer):
+                pass
+
     def apply_sums(
         self, vector: ArrayLike, sums: Iterable[StripeSum], step_size: float
     ) -> tuple[bool, ...]:
@@ -291,6 +327,7 @@ class _Weighting:
         self._samples = sum(update.weight for update in updates)
         self._assigned = self._samples + missing_samples
         self._weights = reduce_weights([update.weight for update in updates])
+        self.summed_weight = sum(compress(self._weights, self._summed))
         self.dtype = np.dtype(np.int8 if sum(self._weights) <= np.iinfo(np.int8).max else np.int16)
 
     def sum_stripe(
@@ -464,19 +501,11 @@ class _Evidence:
         sizes: Mapping[str, NDArray[np.int64]],
     ) -> None:
         """`sizes` has, for each tensor, the number of its elements that each update holds."""
-        contribution, observer = self._contributions[peer], self._observer
-        held = {tier: stripe.narrow(signs_n, tier) for tier in {self._tier, contribution.tier}}
-        if observer is not None:
-            observer.observe_signs(contribution, stripe.parts[self._tier].start, held[self._tier])
-        layout, start = stripe.layouts[contribution.tier], stripe.parts[contribution.tier].start
-        for name, strip in find_strips(layout.split(held[contribution.tier])):
+        update = self._contributions[peer]
+        for name, strip in _show_strips(update, stripe, signs_n, self._tier, self._observer):
             hidden = strip.signs_rc.shape[0 if matformer_prefix_dim(name) else 1]
             norm = strip.measure_spectral_norm((int(sizes[name][peer]) // hidden, hidden))
             self._spectral_norms[peer] = max(self._spectral_norms[peer], float(norm))
-            if observer is not None:
-                observer.observe_matrix(
-                    contribution, start + layout.parts[name].start, strip.signs_rc
-                )
 
     def _find_objections(self) -> NDArray[np.bool_]:
         """Mark, for each other update (rows), the updates that are outliers relative to it.
@@ -498,6 +527,24 @@ class _Evidence:
         if self._is_local:  # a small tier may hold next to nothing of a stripe
             too_sharp_op &= _MAX_SIZE_RATIO * sizes_op.diagonal()[:, None] >= sizes_op.diagonal()
         return np.asarray(too_dense_op | too_sharp_op)
+
+
+def _show_strips(
+    update: Contribution[SignSource],
+    stripe: Stripe,
+    signs_n: NDArray[np.int8],
+    tier: Tier,
+    observer: UpdateObserver | None,
+) -> Iterator[tuple[str, Strip]]:
+    """Yield an update's hidden matrices in a stripe, and show it to an observer at `tier`."""
+    held = {each: stripe.narrow(signs_n, each) for each in {tier, update.tier}}
+    if observer is not None:
+        observer.observe_signs(update, stripe.parts[tier].start, held[tier])
+    layout, start = stripe.layouts[update.tier], stripe.parts[update.tier].start
+    for name, strip in find_strips(layout.split(held[update.tier])):
+        if observer is not None:
+            observer.observe_matrix(update, start + layout.parts[name].start, strip.signs_rc)
+        yield name, strip
 
 
 def _cap_untrusted(

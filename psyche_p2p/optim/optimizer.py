@@ -25,7 +25,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -259,19 +260,9 @@ class SignMuon:
 
         If this peer trained in the round, the updates also enter its `reputation`.
         """
-        pending, observation = self._pending.get(round_index), None
-        if pending is not None and pending.gradient_sample is not None:
-            observation = self.reputation.watch(
-                pending.gradient_sample, self._can_judge, contributions
-            )
-        aggregate = self._aggregate(
-            contributions, stretch, fault_bound, missing_samples, observation
-        )
-        if observation is not None:
-            trusted = {update.peer for update in contributions if update.is_trusted}
-            signs_a_rate = self._config.local_steps * stretch / self._compute_step_size(1, stretch)
-            self.reputation.on_round(
-                round_index, observation.gains, observation.drifts, trusted, signs_a_rate
+        with self._watch(round_index, contributions, stretch) as observation:
+            aggregate = self._aggregate(
+                contributions, stretch, fault_bound, missing_samples, observation
             )
         if self._config.weight_decay and contributions:
             self._masters.mul_(self._compute_decay(learning_rate))
@@ -297,6 +288,23 @@ class SignMuon:
         )
         if contributions:
             self._masters.div_(self._compute_decay(learning_rate))
+
+    def observe_pieces(
+        self,
+        round_index: int,
+        held: Sequence[tuple[Contribution[SignSource], Mapping[int, SignSource]]],
+        shard_count: int,
+        stretch: int = 1,
+    ) -> None:
+        """Before `apply_sums`, enter each update's held pieces, by shard, into `reputation`."""
+        shards = self._aggregator.list_shards(shard_count)
+        with self._watch(round_index, [update for update, _ in held], stretch, shard_count) as seen:
+            if seen is None:
+                return
+            for update, pieces in held:
+                for shard, piece in pieces.items():
+                    observer = replace(seen, shard=shard)
+                    self._aggregator.observe(update, piece, shards[shard], observer)
 
     @torch.no_grad()
     def apply_sums(
@@ -329,22 +337,24 @@ class SignMuon:
         missing_samples: int,
         *,
         sign: int,
+        sums: Iterable[StripeSum] | None = None,
     ) -> None:
         """Add `sign` times what the update at `place` of a past round still moves the masters.
 
         That is its term of the round's sum, after the weight decay at `later_rates`. Outer momentum
-        needs no correction, since a trainer's residual holds only its own steps.
+        needs no correction, since a trainer's residual holds only its own steps. With the `sums` of
+        one shard of a sharded round, only that update's piece of it is needed.
         """
-        aggregate = self._aggregator.aggregate(
-            contributions,
-            fault_bound=fault_bound,
-            missing_samples=missing_samples,
-            local_steps=self._config.local_steps * stretch,
-            only=contributions[place],
+        only = contributions[place]
+        shares = (
+            [self._aggregate(contributions, stretch, fault_bound, missing_samples, only=only)]
+            if sums is None
+            else self._aggregator.list_shares(contributions, only, sums, missing_samples)
         )
         left = math.prod(map(self._compute_decay, later_rates))
         step_size = self._compute_step_size(learning_rate, stretch)
-        self._aggregator.apply(self._masters, aggregate, sign * left * step_size)
+        for share in shares:
+            self._aggregator.apply(self._masters, share, sign * left * step_size)
 
     def state_dict(self) -> OptimizerState:
         """Return a copy of the state for `load_state_dict`."""
@@ -381,6 +391,7 @@ class SignMuon:
         fault_bound: int,
         missing_samples: int,
         observation: RoundObservation | None = None,
+        only: Contribution[SignSource] | None = None,
     ) -> Aggregate:
         return self._aggregator.aggregate(
             contributions,
@@ -388,7 +399,29 @@ class SignMuon:
             fault_bound=fault_bound,
             missing_samples=missing_samples,
             local_steps=self._config.local_steps * stretch,
+            only=only,
         )
+
+    @contextmanager
+    def _watch(
+        self,
+        round_index: int,
+        contributions: Sequence[Contribution[SignSource]],
+        stretch: int,
+        shard_count: int = 1,
+    ) -> Iterator[RoundObservation | None]:
+        """Yield an observer if this peer trained in the round, and then enter what it saw."""
+        pending = self._pending.get(round_index)
+        if pending is None or pending.gradient_sample is None:
+            yield None
+            return
+        seen = self.reputation.watch(
+            pending.gradient_sample, self._can_judge, contributions, shard_count
+        )
+        yield seen
+        trusted = {update.peer for update in contributions if update.is_trusted}
+        signs_a_rate = self._config.local_steps * stretch / self._compute_step_size(1, stretch)
+        self.reputation.on_round(round_index, seen.gains, seen.drifts, trusted, signs_a_rate)
 
     def _read_masters(self, working: Tensor) -> Tensor:
         """Return the masters on the device of `working`, which may be overwritten with them."""

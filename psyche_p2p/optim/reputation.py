@@ -11,8 +11,9 @@ lists in its updates the peers that it distrusts, and enough reports exclude an 
 - It failed an audit by this trainer.
 
 Neither limit depends on other peers or on batch sizes, and both tests work on any stripe of the
-parameters. The sampled coordinates and start directions must stay secret. They come from an
-injected generator, never from the global ones, which user code may seed.
+parameters. In a sharded round they see the pieces that this peer holds, each shard apart. The
+sampled coordinates and start directions must stay secret. They come from an injected generator,
+never from the global ones, which user code may seed.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _SAMPLED = 1 << 18  # parameters, at most
 _FAINT = 0.01  # scale of the initial direction, relative to what updates add
 
 Gains = NDArray[np.int64]
-"""x for the hidden matrices and for the token tensors, so that neither can cover the other."""
+"""x for each shard's hidden matrices and token tensors, so that none can cover another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +104,11 @@ class Drift:
         self._left_r = np.zeros(rows, np.float32)
         self._right_c = _FAINT * rng.standard_normal(columns, np.float32)
         self._pull = 0.0
+        self.idle_rounds = 0
 
     def follow(self, signs_rc: Tensor) -> float:
         """Add a round; return the RMS, in signs, of a Muon step with the same drift."""
+        self.idle_rounds = 0
         pulled_r = signs_rc.mv(torch.from_numpy(_normalize(self._right_c))).numpy()
         self._pull += (1 - DECAY) * (float(pulled_r @ _normalize(self._left_r)) - self._pull)
         self._left_r = DECAY * self._left_r + pulled_r
@@ -130,6 +133,9 @@ class RoundObservation:
     """Shared with `Reputation`; they outlast the round."""
     watched: Mapping[PeerId, Contribution[SignSource]]
     """The one update by which each member is judged in this round."""
+    shard_count: int = 1
+    shard: int = 0
+    """The shard that is being observed; copies for other shards share the results."""
     gains: dict[PeerId, Gains] = field(default_factory=dict)
     drifts: dict[PeerId, float] = field(default_factory=dict)
     """Each peer's largest drift over all matrices."""
@@ -139,9 +145,9 @@ class RoundObservation:
     ) -> None:
         if contribution.peer is None or self.watched[contribution.peer] is not contribution:
             return
-        gains = self.gains.setdefault(contribution.peer, np.zeros(2, np.int64))
+        gains = self.gains.setdefault(contribution.peer, np.zeros(2 * self.shard_count, np.int64))
         if self.can_judge(contribution):
-            gains += self.gradient_sample.count_gains(place, signs_n)
+            gains.reshape(-1, 2)[self.shard] += self.gradient_sample.count_gains(place, signs_n)
 
     def observe_matrix(
         self, contribution: Contribution[SignSource], place: int, signs_rc: NDArray[np.floating]
@@ -169,10 +175,12 @@ class _Record:
     """A failed audit is remembered before this round."""
 
     def add(self, gains: Gains) -> float:
-        """Add a round, and return -z for the worse of the gains that it has evidence on."""
-        self.sums = DECAY * self.sums + gains
-        self.squares = DECAY**2 * self.squares + np.square(gains)
+        """Add a round, and return -z for the worst of the gains that it has evidence on."""
+        if len(gains) != len(self.sums):
+            self.sums, self.squares = np.zeros((2, len(gains)))
         judged = gains != 0
+        self.sums = DECAY**judged * self.sums + gains
+        self.squares = DECAY ** (2 * judged) * self.squares + np.square(gains)
         return float(np.max(-self.sums[judged] / np.sqrt(self.squares[judged]), initial=0))
 
     def distrust(self, index: int) -> None:
@@ -197,6 +205,7 @@ class Reputation:
         gradient_sample: GradientSignSample,
         can_judge: Callable[[Contribution[SignSource]], bool],
         contributions: Sequence[Contribution[SignSource]],
+        shard_count: int = 1,
     ) -> RoundObservation:
         """Create the observer for a round whose first gradient gave `gradient_sample`.
 
@@ -209,7 +218,9 @@ class Reputation:
                 samples[update.peer] += update.weight
                 if self._rng.integers(samples[update.peer]) < update.weight:
                     watched[update.peer] = update
-        return RoundObservation(gradient_sample, can_judge, self._rng, self._trackers, watched)
+        return RoundObservation(
+            gradient_sample, can_judge, self._rng, self._trackers, watched, shard_count
+        )
 
     def on_failed_audit(self, peer: PeerId) -> None:
         """Record that re-executing the peer's training gave a different update."""
@@ -240,15 +251,22 @@ class Reputation:
             record = self._touch(self._failed_audits.popleft(), index)
             record.failed_until_round = index + MOST_ROUNDS
         records = {k: v for k, v in self._records.items() if index < v.seen_round + MOST_ROUNDS}
-        recent = {k for k, v in records.items() if index < v.seen_round + FIRST_ROUNDS}
-        for peer in self._trackers.keys() - recent:
-            del self._trackers[peer]
+        self._drop_idle_trackers()
         failed = {peer for peer, record in records.items() if index < record.failed_until_round}
         if 2 * len(failed.intersection(trusted)) > len(trusted):
             failed.clear()
         named = (k for k, v in records.items() if k in failed or index < v.until_round)
         ranked = sorted(named, key=lambda peer: (peer not in trusted, peer not in gains))
         self._records, self.peers = records, tuple(ranked[:MAX_DISTRUSTED])
+
+    def _drop_idle_trackers(self) -> None:
+        for peer, matrices in list(self._trackers.items()):
+            for key, tracker in list(matrices.items()):
+                tracker.idle_rounds += 1
+                if tracker.idle_rounds > FIRST_ROUNDS:
+                    del matrices[key]
+            if not matrices:
+                del self._trackers[peer]
 
     def _touch(self, peer: PeerId, index: int) -> _Record:
         record = self._records.setdefault(peer, _Record())

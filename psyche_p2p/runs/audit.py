@@ -150,12 +150,13 @@ class _AuditWindow:
         header = self._read_header(works[0])
         replay_start = make_replay_start(self._history, peer, self.first, self._snapshot)
         auditor, results = Auditor(partial(self._open, header), self._store, works[0]), []
-        auditor.begin(replay_start)
         with progress.track_steps(short_id(peer), len(works)) as advance:
             for work in works:
                 try:
+                    if not results:
+                        auditor.begin(replay_start)
                     results.append(auditor.reexecute(work))
-                except (ModelError, StorageError) as error:  # e.g. its teacher targets are gone
+                except (ModelError, StorageError) as error:  # e.g. its pieces are not here
                     progress.on_message(f"round {work.round} cannot be re-executed: {error}")
                     return PeerAudit(peer, tuple(results), None)
                 if not results[-1].is_same:

@@ -23,8 +23,8 @@ from functools import partial
 import numpy as np
 import torch
 
-from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout, read_update
-from psyche_p2p.codec import SignUpdate
+from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout
+from psyche_p2p.codec import SignUpdate, join_signs
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.errors import LocalError, ResourceError
 from psyche_p2p.ids import BatchInterval, BlobHash, PeerId
@@ -43,6 +43,7 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Work,
 )
+from psyche_p2p.train.ipc.rounds import open_signs
 from psyche_p2p.train.slices import SlicedCall
 from psyche_p2p.train.state import TrainingState, open_beside
 from psyche_p2p.train.targets_io import load_student_batch
@@ -273,7 +274,8 @@ class Auditor:
         return (header.tier, header.helper) == (self._state.tier, self._state.helper)
 
     def _read(self, blob: str) -> Update:
-        return read_update(read_layout(self._state.store.read(_hash(blob))))
+        update = open_signs(self._state.store, self._state.aggregator, blob)
+        return Update(update.header, update.layout, join_signs(list(update.signs.segments())))
 
 
 def _open_trainers(state: TrainingState, pause: Callable[[], None]) -> dict[Precision, Trainer]:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -64,7 +65,13 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Trained,
 )
-from psyche_p2p.train.ipc.rounds import open_contributions, open_sums, store_pieces
+from psyche_p2p.train.ipc.rounds import (
+    open_contributions,
+    open_held,
+    open_signs,
+    open_sums,
+    store_pieces,
+)
 from psyche_p2p.train.lora_base import save_adapters
 from psyche_p2p.train.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.train.sampling import generate_sample
@@ -255,8 +262,13 @@ class Trainer:
 
     def apply(self, command: Apply) -> Applied:
         """Aggregate a round's accepted updates into the master weights."""
-        began = time.monotonic()
-        counted = apply_round(self._state, command)
+        began, state = time.monotonic(), self._state
+        if command.sums:
+            held = open_held(state.config, state.store, state.aggregator, command)
+            state.optimizer.observe_pieces(
+                command.round, held, command.shard_count, command.stretch
+            )
+        counted = apply_round(state, command)
         self._tree.update(self._state.optimizer.masters)
         self._param_round = command.round + 1
         return Applied(
@@ -406,15 +418,25 @@ def undo_round(state: TrainingState, settled: Apply) -> None:
 
 
 def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
-    """Bind `SignMuon.add_share` to each past update that a round takes back."""
-    reverts = []
+    """Bind `SignMuon.add_share` to each past update that a round takes back, or to its pieces."""
+    reverts, store, aggregator = [], state.store, state.aggregator
     for revert in settled.reverts:
-        blobs = (BlobHash(bytes.fromhex(blob)) for blob in revert.settled.blobs)
-        headers = (read_layout(state.store.read(blob)).header for blob in blobs)
+        past = revert.settled
+        if past.shard_count > 1 and not past.sums:
+            continue
+        headers = (read_layout(store.read(BlobHash(bytes.fromhex(b)))).header for b in past.blobs)
         place = [header.producer for header in headers].index(PeerId(revert.trainer))
         rates = [learning_rate_from_bits(bits) for bits in revert.later_rate_bits]
-        opened = _open_round(state, revert.settled)
-        reverts.append(partial(state.optimizer.add_share, place, rates, *opened))
+        take_back = partial(state.optimizer.add_share, place, rates)
+        updates, *settings = _open_round(state, past)
+        if not past.sums:
+            reverts.append(partial(take_back, updates, *settings))
+            continue
+        updates = open_contributions(state.config, store, aggregator, past, ())
+        for shard, sums in open_sums(store, aggregator, past).items():
+            piece = open_signs(store, aggregator, past.blobs[place], (shard,)).signs
+            updates[place] = replace(updates[place], signs=piece)
+            reverts.append(partial(take_back, list(updates), *settings, sums=sums))
     return reverts
 
 
@@ -436,4 +458,5 @@ def _open_round(
 
 def _open_sums(state: TrainingState, settled: Apply) -> tuple[Iterator[StripeSum], float, int]:
     rate = learning_rate_from_bits(settled.learning_rate_bits)
-    return open_sums(state.store, state.aggregator, settled), rate, settled.stretch
+    sums = open_sums(state.store, state.aggregator, settled)
+    return chain.from_iterable(sums.values()), rate, settled.stretch

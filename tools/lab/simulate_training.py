@@ -14,9 +14,10 @@ The defaults are a byte-level model of 0.85M parameters and 512 tokens per peer 
 from __future__ import annotations
 
 import json
+import random
 import sys
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -70,6 +71,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL, draw_neurons, slice_state, ti
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.optim.helper import make_helper
 from psyche_p2p.optim.optimizer import SignMuon
+from psyche_p2p.optim.tips import draw_tips
 
 _LOGITS_AT_ONCE = 1 << 22
 """Logits per evaluation micro-batch: allocating fresh memory costs more than using it."""
@@ -109,6 +111,8 @@ class Setting:
     """The last peer's attack, the name of a `POISONING` attack; empty for none."""
     attackers: int = 1
     """With an attack, this many of the last peers carry it out."""
+    attacked_shard: int | None = None
+    """If given, the attackers are honest on all other shards."""
     knows_samples: bool = False
     """The attackers know the honest peers' secret gradient samples, and just pass that test."""
     tamper: Callable[[Peer, Tensor, SignUpdate], SignUpdate] | None = None
@@ -172,6 +176,10 @@ class Simulation:
     pending: deque[tuple[int, dict[int, Contribution], float]] = field(default_factory=deque)
     """Rounds not applied yet: index, contributions by peer and learning rate."""
     sum_bytes: int = 0
+    tipped_pieces: int = 0
+    excluded_stripes: Counter[int] = field(default_factory=Counter)
+    """By peer, the parameters of all the stripes that its updates were excluded from."""
+    secret: random.Random = field(default_factory=lambda: random.Random(0))
 
 
 def simulate(
@@ -304,9 +312,21 @@ def _attack(simulation: Simulation, contributions: dict[int, Contribution]) -> N
         signs = attack(own.signs, [update.signs for update in honest.values()], layout)
         if setting.knows_samples:
             signs = evade_gradient_test(signs, list(filter(None, secrets)), layout)
+        if setting.attacked_shard is not None:
+            signs = _confine(setting, own, signs, setting.attacked_shard)
         contributions[number] = replace(
             own, signs=signs, distrusted=reported, is_trusted=setting.is_last_trusted
         )
+
+
+def _confine(setting: Setting, own: Contribution, poisoned: SignUpdate, shard: int) -> SignUpdate:
+    """Return an honest update with the poisoned signs on one shard."""
+    signs_2n = np.zeros((2, _layout(setting, own.tier).size), np.int8)
+    for signs_n, signs in zip(signs_2n, (own.signs, poisoned), strict=True):
+        signs_n[signs.positions] = signs.values
+    for stripe in SignAggregator(setting.model, own.tier).list_shards(setting.groups)[shard]:
+        signs_2n[0, stripe.parts[own.tier]] = signs_2n[1, stripe.parts[own.tier]]
+    return SignUpdate.of(signs_2n[0])
 
 
 def _make_teacher_targets(simulation: Simulation, index: int) -> dict[int, list[TeacherTargets]]:
@@ -403,6 +423,11 @@ def _apply_oldest(simulation: Simulation) -> None:
     absent = (peer.number for peer in simulation.peers if peer.number not in contributions)
     missing_samples = sum(map(setting.count_samples, absent))
     sums = _reduce(simulation, updates, fault_bound, missing_samples)
+    for stripe_sum in sums:
+        for number, is_included in zip(contributions, stripe_sum.included, strict=True):
+            simulation.excluded_stripes[number] += (
+                0 if is_included else stripe_sum.stripe.largest.size
+            )
     first, counted = simulation.peers[0], tuple[bool, ...]()
     for peer in simulation.peers:
         if setting.aggregates_once and peer is not first:
@@ -410,10 +435,27 @@ def _apply_oldest(simulation: Simulation) -> None:
                 master.copy_(first.optimizer.masters[name])
             peer.optimizer.forget_before(index + 1)
         elif sums:
+            _observe(simulation, peer, index, contributions)
             counted = peer.optimizer.apply_sums(index, sums, rate)
         else:
             counted = peer.optimizer.apply(index, updates, rate, 1, fault_bound, missing_samples)
         peer.excluded += not dict(zip(contributions, counted, strict=True)).get(peer.number, True)
+
+
+def _observe(
+    simulation: Simulation, peer: Peer, index: int, contributions: dict[int, Contribution]
+) -> None:
+    """Show a peer its shard's pieces, and those that it is tipped to; seats go round the groups."""
+    if peer.number not in contributions:
+        return
+    groups, updates = simulation.setting.groups, list(contributions.values())
+    seats, own = [number % groups for number in contributions], [*contributions].index(peer.number)
+    tips = draw_tips(updates, seats, own, simulation.secret)
+    simulation.tipped_pieces += len(tips)
+    held = [(update, {seats[own]: update.signs}) for update in updates]
+    for place, shard in tips:
+        held[place][1][shard] = updates[place].signs
+    peer.optimizer.observe_pieces(index, held, groups)
 
 
 def _reduce(

@@ -16,7 +16,7 @@ from typing import Protocol
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.errors import ExitCode, StorageError, Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, short_id
+from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
@@ -95,7 +95,7 @@ class AuditRunner:
         trainer: AuditTrainer,
         history: RoundHistory,
         find_parameters: Callable[[RoundIndex], Awaitable[ParameterOffer | None]],
-        fetch_teacher_targets: Callable[[BlobHash, RoundIndex], Awaitable[None]],
+        fetch_work: Callable[[ClosedRound, AttestedBlob], Awaitable[None]],
         is_open: Callable[[Audit], bool],
         turns: AuditTurns,
         dispatch: Callable[[Input | events.Event], None],
@@ -103,7 +103,7 @@ class AuditRunner:
         self._trainer = trainer
         self._history = history
         self._find_parameters = find_parameters
-        self._fetch_teacher_targets = fetch_teacher_targets
+        self._fetch_work = fetch_work
         self._is_open = is_open
         self._turns = turns
         self._dispatch = dispatch
@@ -152,11 +152,11 @@ class AuditRunner:
         start = make_replay_start(self._history, audit.peer, audit.first_round, offer)
         works = list_work(self._history, audit.peer, audit.first_round, audit.rounds)
         try:
-            for work in works:
-                update = BlobHash(bytes.fromhex(work.update))
-                await self._fetch_teacher_targets(update, RoundIndex(work.round))
+            await self._fetch_works(audit, start, works)
         except (Unavailable, BlobError) as error:
-            _log.warning("no teacher targets to audit", peer=short_id(audit.peer), cause=str(error))
+            _log.warning(
+                "no pieces or targets to audit", peer=short_id(audit.peer), cause=str(error)
+            )
             return AuditOutcome.UNAUDITABLE
         for work in works:
             is_last = work is works[-1] or self._history.closed_count >= request.due_round
@@ -171,6 +171,15 @@ class AuditRunner:
                 break
         is_cut_short = request.is_accused and len(results) < len(works)
         return AuditOutcome.ABSTAIN if is_cut_short else AuditOutcome.PASS
+
+    async def _fetch_works(self, audit: Audit, start: ReplayStart, works: list[Work]) -> None:
+        """Fetch the audited updates, and the one before them that the trainer looked ahead to."""
+        before = [audit.first_round - 1] if start.update else []
+        for index in (*before, *(work.round for work in works)):
+            closed = self._history.round(RoundIndex(index))
+            if closed is None or (update := _find_update(closed, audit.peer)) is None:
+                raise StorageError(f"round {index} is no longer in the local history")
+            await self._fetch_work(closed, update)
 
     async def _run_slices(
         self, command: Reexecute, audit: Audit, restarts: int

@@ -25,7 +25,7 @@ from psyche_p2p.blobs import (
     read_layout,
     validate_blob,
 )
-from psyche_p2p.blobs.shards import PieceEntry, read_index
+from psyche_p2p.blobs.shards import HEADER_BYTES, PIECE_BITS, PieceEntry, check_piece, read_index
 from psyche_p2p.blobs.validate import Flaw
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -55,8 +55,11 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.history import list_reverted
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input, PastRoundsFetched
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
+from psyche_p2p.optim.aggregation import SignAggregator
+from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
 from psyche_p2p.wire.messages import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, Slot
@@ -101,6 +104,7 @@ class Contributions:
         self._run_id = run_id(config)
         self._schema_hash = schema_hash
         self._store = store
+        self._aggregator = SignAggregator(config.model, UNIVERSAL)
         self._swarm = swarm
         self._directory = directory
         self._dispatch = dispatch
@@ -140,7 +144,7 @@ class Contributions:
         began_s = clock()
         try:
             expected = self._expect(request)
-            _require_possible(commitment, expected)
+            require_size(commitment.size_bytes, expected.most_bytes)
             await self._fetch(commitment.blob_hash, (signed.sender,), commitment.size_bytes)
             fetched_s = clock()
             reasons, received = await self._check(request, expected)
@@ -187,13 +191,13 @@ class Contributions:
         await asyncio.to_thread(check, data)
         await self._keep_valid(blob, round_index)
 
-    async def fetch_index(self, request: FetchPiece) -> list[PieceEntry]:
-        """Fetch and validate a sharded update's index, and return its pieces."""
+    async def fetch_index(self, request: FetchPiece) -> None:
+        """Fetch and validate a sharded update's index."""
         blob, index, commitment = request.blob, request.opened.round, request.commitment
         size_bytes = None if commitment is None else commitment.size_bytes
         expected = self._expect_update(request, request.epoch, blob.payload_hash, size_bytes)
         if commitment is not None:
-            _require_possible(commitment, expected)
+            require_size(commitment.size_bytes, expected.most_bytes)
 
         def check(data: memoryview) -> None:
             if reasons := self._check_update(request, data, expected):
@@ -204,33 +208,58 @@ class Contributions:
         view = read_layout(self._store.read(blob.blob_hash))
         if is_new:
             self._dispatch(_describe_received(view.header, request.slot))
-        return read_index(view)
+
+    async def fetch_piece(
+        self, index: BlobHash, shard_index: int, kept_for: RoundIndex, holders: Iterable[PeerId]
+    ) -> None:
+        """Fetch, validate and pin one piece of an update whose valid index is here."""
+        view = read_layout(self._store.read(index))
+        header, entry = view.header, read_index(view)[shard_index]
+        shard = list_shards(self._aggregator, header.shard_count)[shard_index]
+        origin = Origin(self._run_id, header.epoch, header.round, header.tier, self._schema_hash)
+
+        def check(data: memoryview) -> None:
+            check_piece(read_layout(data, HEADER_BYTES), origin, shard, entry)
+
+        require_size(entry.size_bytes, shard.bound_bytes(PIECE_BITS))
+        await self.fetch_valid(entry.blob_hash, entry.size_bytes, kept_for, holders, check)
 
     async def fetch_pieces(
-        self, closed: ClosedRound, blob: AttestedBlob, kept_for: RoundIndex
+        self, closed: ClosedRound, blob: AttestedBlob, kept_for: RoundIndex, shards: Iterable[int]
     ) -> None:
-        """Fetch all of an update of a closed round: its blob and, if it is sharded, its pieces."""
+        """Fetch an update of a closed round, or its index and these of its pieces."""
         await self.fetch(blob.blob_hash, kept_for, (blob.trainer,))
-        entries = _list_pieces(self._store.read(blob.blob_hash))
+        holders = {i: (*_shuffle(closed.groups[i].seats), blob.trainer) for i in shards}
         await asyncio.gather(
-            *(
-                self.fetch(entry.blob_hash, kept_for, (*_shuffle(group.seats), blob.trainer))
-                for entry, group in zip(entries, closed.groups, strict=True)
-            )
+            *(self.fetch_piece(blob.blob_hash, i, kept_for, peers) for i, peers in holders.items())
+        )
+
+    async def fetch_indexes(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
+        """Fetch the blob of each accepted update, which in a sharded round is its index."""
+        await asyncio.gather(
+            *(self.fetch(blob.blob_hash, kept_for, (blob.trainer,)) for blob in closed.accepted)
         )
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
         """Fetch the updates or sums that applying a closed round takes, and its rollback."""
-        rounds = (closed, *(past.closed for past in list_reverted(closed)))
-        await asyncio.gather(*(self._fetch_round(needed, closed.round) for needed in rounds))
+        await asyncio.gather(
+            self._fetch_round(closed, closed.round),
+            *(self._fetch_share(u.closed, u.trainer, closed.round) for u in list_reverted(closed)),
+        )
+
+    async def _fetch_share(self, past: ClosedRound, trainer: PeerId, kept_for: RoundIndex) -> None:
+        """Fetch what taking a trainer's update out of a past round takes."""
+        await self._fetch_round(past, kept_for)
+        if past.sums:
+            await self.fetch_indexes(past, kept_for)
+            blob = next(blob for blob in past.accepted if blob.trainer == trainer)
+            await self.fetch_pieces(past, blob, kept_for, (named.shard for named in past.sums))
 
     async def _fetch_round(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
-        wanted = (
-            [(named.blob_hash, _shuffle(closed.groups[named.shard].seats)) for named in closed.sums]
-            if closed.groups
-            else [(blob.blob_hash, [blob.trainer]) for blob in closed.accepted]
-        )
-        await asyncio.gather(*(self.fetch(blob, kept_for, likely) for blob, likely in wanted))
+        if not closed.groups:
+            await self.fetch_indexes(closed, kept_for)
+        seats = {named.blob_hash: closed.groups[named.shard].seats for named in closed.sums}
+        await asyncio.gather(*(self.fetch(blob, kept_for, _shuffle(seats[blob])) for blob in seats))
 
     async def fetch_past(self, request: FetchPastRounds) -> None:
         """Fetch past rounds' updates for as long as a round may last, and report the missing."""
@@ -238,18 +267,19 @@ class Contributions:
 
         async def fetch_round(closed: ClosedRound) -> None:
             with suppress(Unavailable, StorageError, BlobError, asyncio.TimeoutError):
-                fetching = self._fetch_round(closed, request.head_round)
+                fetching = self._fetch_share(closed, request.step.peer, request.head_round)
                 await asyncio.wait_for(fetching, self._config.rounds.max_round_train_s)
                 missing.remove(closed.round)
 
         await asyncio.gather(*map(fetch_round, request.rounds))
         self._dispatch(PastRoundsFetched(request.step, frozenset(missing)))
 
-    async def fetch_teacher_targets(self, update: BlobHash, round_index: RoundIndex) -> None:
-        """Fetch the teacher targets that an update was trained on, or raise Unavailable."""
-        targets_commitment = read_layout(self._store.read(update)).header.targets_commitment
-        if targets_commitment is not None:
-            await self.fetch(targets_commitment.commitment.blob_hash, round_index)
+    async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
+        """Fetch all of an update and the teacher targets that it was trained on, for an audit."""
+        await self.fetch_pieces(closed, blob, closed.round, range(len(closed.groups)))
+        signed = read_layout(self._store.read(blob.blob_hash)).header.targets_commitment
+        if signed is not None:
+            await self.fetch(signed.commitment.blob_hash, closed.round)
 
     async def _fetch(
         self, blob: BlobHash, likely: Iterable[PeerId], size_bytes: int | None = None
@@ -426,8 +456,8 @@ def _shuffle(peers: Iterable[PeerId]) -> list[PeerId]:
     return random.sample(listed, len(listed))
 
 
-def _require_possible(commitment: Commitment, expected: Expectation) -> None:
+def require_size(size_bytes: int, most_bytes: int) -> None:
     """Raise BlobError for an impossible size, before any download."""
-    if not 0 < commitment.size_bytes <= expected.most_bytes:
-        cause = f"{commitment.size_bytes} bytes, 1 to {expected.most_bytes} are possible"
+    if not 0 < size_bytes <= most_bytes:
+        cause = f"{size_bytes} bytes, 1 to {most_bytes} are possible"
         raise BlobError(str(Reason(Flaw.SIZE, cause)))

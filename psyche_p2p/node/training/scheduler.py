@@ -162,7 +162,7 @@ class TrainerScheduler:
             trainer,
             self._history,
             self._find_past,
-            contributions.fetch_teacher_targets,
+            contributions.fetch_work,
             self._is_audited,
             self._turns,
             dispatch,

@@ -17,11 +17,9 @@ from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
 from psyche_p2p.blobs.shards import (
     HEADER_BYTES,
-    PIECE_BITS,
     SUM_BITS,
     Shard,
     StripedSigns,
-    check_piece,
     check_sum,
     make_excerpt,
     read_excerpt,
@@ -34,7 +32,7 @@ from psyche_p2p.codec import SignSource, Stripe, StripeSum
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import PsycheError, StorageError, Unavailable
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex, Tier, short_id
+from psyche_p2p.ids import BlobHash, EpochIndex, PeerId, RoundIndex, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
@@ -42,9 +40,10 @@ from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all
-from psyche_p2p.node.training.contributions import Contributions, Members
+from psyche_p2p.node.training.contributions import Contributions, Members, require_size
 from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator, is_too_sharp
+from psyche_p2p.optim.tips import draw_tips
 from psyche_p2p.train.ipc.rounds import list_shards, open_contributions
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
@@ -70,6 +69,7 @@ class ShardWorker:
     def __init__(
         self,
         config: RunConfig,
+        me: PeerId,
         store: BlobStore,
         contributions: Contributions,
         client: ExcerptClient,
@@ -77,6 +77,8 @@ class ShardWorker:
         dispatch: Callable[[Input | events.Event], None],
     ) -> None:
         self._config = config
+        self._me = me
+        self._tipped_round = -1
         self._run_id = run_id(config)
         self._schema_hash = schema_hash(model_schema(config.model))
         self._aggregator = SignAggregator(config.model, UNIVERSAL)
@@ -100,23 +102,33 @@ class ShardWorker:
                 start(self._reduce_shard(effect), effect.closed.round)
             case CheckSums():
                 start(self._check_sums(effect), effect.closed.round)
+        if isinstance(effect, FetchSum | ReduceShard) and effect.closed.round > self._tipped_round:
+            self._tipped_round = effect.closed.round
+            start(self._follow_tips(effect.closed), RoundIndex(effect.closed.round + 1))
 
     async def _fetch_piece(self, request: FetchPiece) -> None:
-        index, shard = request.opened.round, self._find_shard(request.opened, request.shard)
-        origin = self._origin(request.epoch, index, request.slot.tier)
+        index, blob, shard = request.opened.round, request.blob, request.shard
 
         async def fetch() -> None:
-            entry = (await self._contributions.fetch_index(request))[request.shard]
-            _require_size(entry.size_bytes, shard.bound_bytes(PIECE_BITS))
-            await self._contributions.fetch_valid(
-                entry.blob_hash,
-                entry.size_bytes,
-                index,
-                request.holders,
-                lambda data: check_piece(read_layout(data, HEADER_BYTES), origin, shard, entry),
-            )
+            await self._contributions.fetch_index(request)
+            await self._contributions.fetch_piece(blob.blob_hash, shard, index, request.holders)
 
-        self._dispatch(PieceFetched(index, request.blob, request.shard, *await _attempt(fetch())))
+        self._dispatch(PieceFetched(index, blob, shard, *await _attempt(fetch())))
+
+    async def _follow_tips(self, closed: ClosedRound) -> None:
+        """Fetch other shards' pieces for the trainer's private tests; applying does not wait."""
+        trainers = [blob.trainer for blob in closed.accepted]
+        if self._me not in trainers:
+            return
+        seats = {peer: shard for shard, group in enumerate(closed.groups) for peer in group.seats}
+        with suppress(StorageError, Unavailable, BlobError):
+            await self._contributions.fetch_indexes(closed, closed.round)
+            updates = await asyncio.to_thread(self._open, closed, ())
+            own = trainers.index(self._me)
+            tips = draw_tips(updates, list(map(seats.get, trainers)), own, self._secret)
+            fetch = self._contributions.fetch_pieces
+            fetches = (fetch(closed, closed.accepted[i], closed.round, [of]) for i, of in tips)
+            await asyncio.gather(*map(_attempt, fetches))
 
     async def _fetch_sum(self, request: FetchSum) -> None:
         closed, named = request.closed, request.sum
@@ -129,7 +141,7 @@ class ShardWorker:
                 raise BlobError("the sum moves further than all its updates together could")
 
         async def fetch() -> None:
-            _require_size(named.size_bytes, shard.bound_bytes(SUM_BITS))
+            require_size(named.size_bytes, shard.bound_bytes(SUM_BITS))
             await self._contributions.fetch_valid(
                 named.blob_hash, named.size_bytes, closed.round, request.holders, check
             )
@@ -252,8 +264,8 @@ class ShardWorker:
     def _find_shard(self, of: OpenRound | ClosedRound, index: int) -> Shard:
         return list_shards(self._aggregator, of.shard_count)[index]
 
-    def _origin(self, epoch: EpochIndex, index: RoundIndex, tier: Tier = UNIVERSAL) -> Origin:
-        return Origin(self._run_id, epoch, index, tier, self._schema_hash)
+    def _origin(self, epoch: EpochIndex, index: RoundIndex) -> Origin:
+        return Origin(self._run_id, epoch, index, UNIVERSAL, self._schema_hash)
 
     def _read(self, blob_hash: BlobHash) -> BlobView:
         return read_layout(self._store.read(blob_hash))
@@ -269,9 +281,3 @@ async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str]:
     except BlobError as error:
         return False, str(error)[:_MAX_FAULT_CHARACTERS]
     return True, ""
-
-
-def _require_size(size_bytes: int, most_bytes: int) -> None:
-    """Raise BlobError for an impossible size, before any download."""
-    if not 0 < size_bytes <= most_bytes:
-        raise BlobError(f"size: {size_bytes} bytes, 1 to {most_bytes} are possible")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from itertools import chain
+from contextlib import suppress
 
 from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, Update, open_update, read_layout
 from psyche_p2p.blobs.shards import (
+    PieceEntry,
     Shard,
     StripedSigns,
     pair_stripes,
@@ -14,8 +15,9 @@ from psyche_p2p.blobs.shards import (
     read_sum,
     seal_piece,
 )
-from psyche_p2p.codec import SignSource, SignUpdate, StripeSum
+from psyche_p2p.codec import SignSource, SignUpdate, Stripe, StripeSum
 from psyche_p2p.config import RunConfig
+from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
@@ -52,7 +54,7 @@ def open_signs(
         pair
         for shard, entry in pieces
         if shards is None or shard.index in shards
-        for pair in pair_stripes(read_layout(store.read(entry.blob_hash)), shard)
+        for pair in _read_stripes(store, entry, shard)
     ]
     return Update(header, update.layout, StripedSigns(header.tier, stripes))
 
@@ -69,12 +71,38 @@ def open_contributions(
     return [_describe(config, update.header, update.signs, settled) for update in updates]
 
 
-def open_sums(store: BlobStore, aggregator: SignAggregator, settled: Apply) -> Iterator[StripeSum]:
-    """Open all sums of a sharded round now, and decode them as they are iterated."""
+def open_held(
+    config: RunConfig, store: BlobStore, aggregator: SignAggregator, settled: Apply
+) -> list[tuple[Contribution[SignSource], dict[int, SignSource]]]:
+    """Open each update of a sharded round whose index is here, with its pinned pieces by shard."""
+    held, shards = [], list_shards(aggregator, settled.shard_count)
+    for blob in settled.blobs:
+        with suppress(StorageError):
+            view = read_layout(store.read(BlobHash(bytes.fromhex(blob))))
+            header = view.header
+            pieces: dict[int, SignSource] = {
+                shard.index: StripedSigns(header.tier, _read_stripes(store, entry, shard))
+                for shard, entry in zip(shards, read_index(view), strict=True)
+                if store.is_pinned(entry.blob_hash, header.round)  # and therefore valid
+            }
+            held.append((_describe(config, header, StripedSigns(header.tier, ()), settled), pieces))
+    return held
+
+
+def open_sums(
+    store: BlobStore, aggregator: SignAggregator, settled: Apply
+) -> dict[int, Iterator[StripeSum]]:
+    """Open a sharded round's sums now, by shard, and decode them as they are iterated."""
     shards = list_shards(aggregator, settled.shard_count)
     views = [read_layout(store.read(BlobHash(bytes.fromhex(blob)))) for blob in settled.sums]
     updates = len(settled.blobs)
-    return chain.from_iterable(read_sum(view, shards[view.header.shard], updates) for view in views)
+    return {v.header.shard: read_sum(v, shards[v.header.shard], updates) for v in views}
+
+
+def _read_stripes(
+    store: BlobStore, entry: PieceEntry, shard: Shard
+) -> list[tuple[Stripe, memoryview]]:
+    return pair_stripes(read_layout(store.read(entry.blob_hash)), shard)
 
 
 def _describe(

@@ -18,7 +18,7 @@ from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
 from psyche_p2p.wire import AuditOutcome, Verdict
-from psyche_p2p.wire.records import Audit
+from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import in_training
 from tests.support.coordinator.world import identity
@@ -66,8 +66,8 @@ class Harness:
     async def _find(self, _first: RoundIndex) -> ParameterOffer | None:
         return self.parameters
 
-    async def _fetch_targets(self, _update: BlobHash, round_index: RoundIndex) -> None:
-        if round_index == self.round_without_targets:
+    async def _fetch_targets(self, closed: ClosedRound, _update: object) -> None:
+        if closed.round == self.round_without_targets:
             raise Unavailable("no peer has it")
 
     async def ask(self, command: Reexecute) -> Reexecuted | Suspended:

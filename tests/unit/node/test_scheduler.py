@@ -185,7 +185,7 @@ class Harness:
     def is_open(self, index: RoundIndex) -> bool:
         return index in {opened.round for opened in self.world.state.open_rounds}
 
-    async def fetch_teacher_targets(self, _update: BlobHash, _round: RoundIndex) -> None:
+    async def fetch_work(self, _closed: object, _update: object) -> None:
         """Do nothing: there are no students."""
 
     async def fetch_accepted(self, _: ClosedRound) -> None:

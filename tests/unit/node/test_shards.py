@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,16 +19,17 @@ from psyche_p2p.codec import SignUpdate, StripeSum, join_signs
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.events import Event, Received, Reduced
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Tier
-from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
+from psyche_p2p.member.effects import CheckSums, FetchPastRounds, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.shards import ShardWork, ShardWorker
+from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.optim.aggregation import SignAggregator
-from psyche_p2p.train.ipc.rounds import list_shards, open_signs, store_pieces
-from psyche_p2p.wire.messages import AttestedBlob, ShardSum
+from psyche_p2p.train.ipc.rounds import list_shards, open_held, open_signs, store_pieces
+from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group, OpenRound, Slot
 from tests.support.codec.builders import make_signs
 from tests.support.coordinator.world import identity, make_config
@@ -49,6 +50,12 @@ SHARD = list_shards(SignAggregator(CONFIG.model, Tier(0)), SHARDS)[1]
 Pieces = list[SealedBlob]
 
 
+def reseal(store: BlobStore, blob: BlobHash) -> SealedBlob:
+    view = read_layout(store.read(blob))
+    names = [section.name for section in view.header.sections]
+    return seal_blob(view.header, list(zip(names, view.sections(), strict=True)))
+
+
 class Node:
     """One peer's store and `ShardWorker`, whose only source of blobs is another store."""
 
@@ -56,6 +63,7 @@ class Node:
         self.store = BlobStore.open(folder, 1 << 30)
         self.events: list[Event] = []
         self.tamper: Callable[[bytes], bytes] = lambda excerpt: excerpt
+        self.me = identity(9).peer_id
         self._source = source
 
     async def fetch(
@@ -64,14 +72,19 @@ class Node:
         if not self.store.has(blob):
             if not self._source.has(blob):
                 raise Unavailable("no peer has it")
-            view = read_layout(self._source.read(blob))
-            names = [section.name for section in view.header.sections]
-            self.store.add(seal_blob(view.header, list(zip(names, view.sections(), strict=True))))
+            self.store.add(reseal(self._source, blob))
+
+    def list_held(self, published: Round) -> set[tuple[int, int]]:
+        """Return the place and shard of each piece that is here."""
+        rows = enumerate(published.list_pieces())
+        return {
+            (p, s) for p, row in rows for s in range(SHARDS) if self.store.has(row[s].blob_hash)
+        }
 
     async def excerpt(self, contact: Any, blob_hash: BlobHash, place: int) -> bytes:
         return self.tamper(ChunkReader(self._source).read_excerpt(blob_hash, place))
 
-    def perform(self, effect: ShardWork) -> Any:
+    def perform(self, effect: ShardWork | FetchPastRounds) -> Any:
         async def scenario() -> Input:
             answers = asyncio.Queue[Input]()
 
@@ -83,7 +96,14 @@ class Node:
 
             members: Any = SimpleNamespace(members=lambda: dict.fromkeys(PEERS))
             contributions = Contributions(CONFIG, SCHEMA, self.store, self, members, dispatch)
-            ShardWorker(CONFIG, self.store, contributions, self, members, dispatch).perform(effect)
+            worker = ShardWorker(
+                CONFIG, self.me, self.store, contributions, self, members, dispatch
+            )
+            if isinstance(effect, FetchPastRounds):
+                await contributions.fetch_past(effect)
+            else:
+                worker.perform(effect)
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
             return await asyncio.wait_for(answers.get(), 60)
 
         return asyncio.run(scenario())
@@ -99,7 +119,11 @@ class Round:
         self.closed = ClosedRound(ROUND, 1, 1, accepted, fault_bound=1, groups=GROUPS)
 
     def publish(
-        self, slot: Slot, change: Callable[[Pieces], Pieces] = lambda pieces: pieces, seed: int = 0
+        self,
+        slot: Slot,
+        change: Callable[[Pieces], Pieces] = lambda pieces: pieces,
+        seed: int = 0,
+        reported: Sequence[PeerId] = (),
     ) -> AttestedBlob:
         aggregator = SignAggregator(CONFIG.model, slot.tier)
         origin = replace(ORIGIN, tier=slot.tier, batch=slot.batch, producer=slot.trainer)
@@ -108,7 +132,9 @@ class Round:
         for piece in pieces:
             self.store.add(piece)
         tokens = slot.batch.size * CONFIG.data.sequence_length
-        index = seal_update(origin, aggregator.layout, pieces, tokens=tokens, loss=2.5)
+        index = seal_update(
+            origin, aggregator.layout, pieces, tokens=tokens, loss=2.5, distrusted=tuple(reported)
+        )
         blob = self.store.add(index)
         return AttestedBlob(slot.batch, slot.trainer, blob, index.header.payload_hash)
 
@@ -185,6 +211,30 @@ def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round)
 def test_reducing_without_a_piece_fails(published: Round) -> None:
     answer = published.node().perform(ReduceShard(EPOCH, published.closed, 1))
     assert answer == ShardReduced(ROUND, 1, None)
+
+
+def test_rollback_fetches_only_the_convicted_trainers_pieces(published: Round) -> None:
+    reducer, named = published.reduce()
+    published.store.add(reseal(reducer.store, named.blob_hash))
+    closed, node = replace(published.closed, sums=(named,)), published.node()
+    step = RollbackStep(PEERS[2], ROUND, RoundIndex(ROUND + 1), ())
+    assert node.perform(FetchPastRounds(step, (closed,), ROUND)).missing == set()
+    assert node.list_held(published) == {(2, 1)}
+    published.store.remove(published.list_pieces()[2][1].blob_hash)
+    assert published.node("late").perform(FetchPastRounds(step, (closed,), ROUND)).missing == {
+        ROUND
+    }
+
+
+def test_trainer_follows_a_tip_to_the_reporters_shard(published: Round) -> None:
+    accepted = (*published.closed.accepted[:3], published.publish(SLOTS[3], reported=PEERS[1:2]))
+    published.closed, node = replace(published.closed, accepted=accepted), published.node()
+    node.me = PEERS[0]
+    node.perform(ReduceShard(EPOCH, published.closed, 0))
+    assert node.list_held(published) == {(1, 1)}
+    settled = make_apply(published.closed)
+    held = open_held(CONFIG, node.store, SignAggregator(CONFIG.model, Tier(0)), settled)
+    assert [list(pieces) for _, pieces in held] == [[], [1], [], []]
 
 
 def cut_short(piece: SealedBlob) -> SealedBlob:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 import pytest
 import torch
 
+from psyche_p2p.blobs import Origin, read_layout
+from psyche_p2p.blobs.shards import read_index, seal_sum
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import StorageError
+from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Apply,
@@ -20,6 +24,7 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Work,
 )
+from psyche_p2p.train.ipc.rounds import list_shards, open_contributions, open_sums
 from psyche_p2p.train.state import TrainingState, open_training_state
 from psyche_p2p.train.trainer import Trainer, apply_round
 from tests.support.coordinator.world import identity
@@ -42,10 +47,14 @@ def flatten(state: TrainingState) -> torch.Tensor:
 
 
 class Team:
-    """Trainers of two tiers with unequal batches, which are one round stale."""
+    """Trainers of two tiers with unequal batches, which are one round stale.
 
-    def __init__(self, folder: Path) -> None:
-        states = (open_state(folder, number, tier) for number, tier in enumerate(TIERS))
+    With several shards, that of `void` gets no sum.
+    """
+
+    def __init__(self, folder: Path, shards: int = 1, void: int | None = None) -> None:
+        states = [open_state(folder, number, tier) for number, tier in enumerate(TIERS)]
+        self._reducer, self._shards, self._void = states[0], shards, void
         self.trainers = [Trainer(state, lambda _: None) for state in states]
         self.rounds: list[Apply] = []
 
@@ -53,7 +62,9 @@ class Team:
         """Train a round that takes back these (trainer, round) pairs, and apply the one before."""
         index = len(self.rounds)
         blobs = tuple(
-            trainer.train(Train(0, index, *self.find_batch(number, index), BITS)).blob
+            trainer.train(
+                Train(0, index, *self.find_batch(number, index), BITS, shard_count=self._shards)
+            ).blob
             for number, trainer in enumerate(self.trainers)
         )
         if self.rounds:
@@ -63,7 +74,18 @@ class Team:
             Revert(self.rounds[past], identity(number).peer_id, (BITS,) * (index - past))
             for number, past in reverted
         )
-        self.rounds.append(Apply(index, blobs, BITS, missing_samples=2, reverts=reverts))
+        settled = Apply(index, blobs, BITS, missing_samples=2, reverts=reverts)
+        self.rounds.append(self._reduce(settled) if self._shards > 1 else settled)
+
+    def _reduce(self, settled: Apply) -> Apply:
+        state, sums = self._reducer, []
+        origin = Origin(state.run_id, EpochIndex(0), RoundIndex(0), state.tier, state.schema_hash)
+        updates = open_contributions(CONFIG, state.store, state.aggregator, settled)
+        for shard in list_shards(state.aggregator, self._shards):
+            stripes = state.aggregator.reduce(updates, shard.stripes, missing_samples=2)
+            sealed = seal_sum(origin, shard, [stripe.encode() for stripe in stripes])
+            sums += [] if shard.index == self._void else [state.store.add(sealed).hex()]
+        return replace(settled, shard_count=self._shards, sums=tuple(sums))
 
     def find_batch(self, number: int, index: int) -> tuple[int, int]:
         return 20 * index + 5 * number, 20 * index + 5 * number + SAMPLES[number]
@@ -87,6 +109,34 @@ def test_taking_back_every_update_of_a_round_leaves_no_trace_of_it(tmp_path: Pat
     assert (flatten(rolled_back) - flatten(without)).abs().max() < 1e-6
 
 
+def test_taking_back_every_piece_leaves_only_the_error_of_requantization(tmp_path: Path) -> None:
+    """The convicted trainers' pieces of the void shard are not needed, and move nothing."""
+    team = Team(tmp_path, shards=3, void=1)
+    team.play()
+    team.play()
+    team.play(*((number, 1) for number in range(len(TIERS))))
+    first, second, third = team.rounds
+    team.play()
+    rolled_back, without, kept = (open_state(tmp_path, 9) for _ in range(3))
+    for blob in second.blobs:
+        index = read_layout(kept.store.read(BlobHash(bytes.fromhex(blob))))
+        kept.store.remove(read_index(index)[1].blob_hash)
+    for settled in (first, second, third):
+        apply_round(rolled_back, settled)
+        apply_round(kept, replace(settled, reverts=()))
+        apply_round(without, replace(settled, reverts=()))
+        if settled is second:
+            without.optimizer.undo_sums(
+                chain(*open_sums(kept.store, kept.aggregator, second).values()), 1e-2, 1
+            )
+            for master in without.optimizer.masters.values():
+                master.mul_(1 - 1e-2 * CONFIG.optimizer.weight_decay)
+    step, left = flatten(kept) - flatten(without), flatten(rolled_back) - flatten(without)
+    taken = step - left
+    assert float(step @ taken / (taken @ taken)) == pytest.approx(1, abs=0.02)
+    assert left.norm() < 0.4 * step.norm()
+
+
 def test_missing_past_update_leaves_the_weights_unchanged(tmp_path: Path) -> None:
     team, state = Team(tmp_path), open_state(tmp_path, 9)
     team.play()
@@ -97,15 +147,18 @@ def test_missing_past_update_leaves_the_weights_unchanged(tmp_path: Path) -> Non
     assert torch.equal(flatten(state), before)
 
 
-def test_honest_work_passes_an_audit_across_a_rollback(tmp_path: Path) -> None:
+@pytest.mark.parametrize("shards", [1, 3])
+def test_only_honest_work_passes_an_audit_across_a_rollback(tmp_path: Path, shards: int) -> None:
     """The snapshot is of after the rollback, which the audited trainer had not applied yet."""
-    team = Team(tmp_path)
+    team = Team(tmp_path, shards, void=1)
     for reverted in ((), ((3, 0),), ((3, 1),)):
         team.play(*reverted)
     snapshot = team.trainers[0].snapshot(Snapshot(2, 0)).blob
     team.play()
     before, auditor = team.rounds[1], AuditExecutor(open_state(tmp_path, 9))
     start: ReplayStart | None = ReplayStart(snapshot, (), before, before.blobs[0])
+    other = Work(0, team.rounds[2], *team.find_batch(3, 2), team.rounds[2].blobs[0])
+    assert not auditor.reexecute(Reexecute(other, start)).is_same
     for settled in team.rounds[2:]:
         work = Work(0, settled, *team.find_batch(0, settled.round), settled.blobs[0])
         assert auditor.reexecute(Reexecute(work, start)).differing < 1e-3

@@ -60,10 +60,15 @@ def test_invalid_contributions_are_reported_and_refused(tmp_path: Path) -> None:
 
 def test_peer_that_replays_old_updates_is_ejected_and_rolled_back(tmp_path: Path) -> None:
     """Even though it skips the rounds at which audits start."""
-    settings = (*AUDITED, "members.init_min_members=5")  # a jury needs all five to be voters
-    with Network(tmp_path, (0, 0, 0, 1, 1), settings, {4: faulty_peer()}) as network:
+    convict_and_roll_back(tmp_path, Attack.OLD_WORK_WITH_GAPS)
+
+
+def convict_and_roll_back(folder: Path, attack: Attack, *more: str) -> Network:
+    """Run five peers, one of which cheats; another restarts and a sixth joins afterwards."""
+    settings = (*AUDITED, "members.init_min_members=5", *more)  # a jury needs five voters
+    with Network(folder, (0, 0, 0, 1, 1), settings, {4: faulty_peer()}) as network:
         *honest, culprit = network.peers
-        set_attack(culprit.home, Attack.OLD_WORK_WITH_GAPS)
+        set_attack(culprit.home, attack)
         network.until_ended(culprit)
         assert culprit.exit_code == ExitCode.REJECTED
         network.until_accused(honest, culprit, "re-executed its work from round")
@@ -82,6 +87,7 @@ def test_peer_that_replays_old_updates_is_ejected_and_rolled_back(tmp_path: Path
             }
             assert all(not network.accusations(peer, other) for other in honest)
         network.require_equal_roots(besides=[culprit])
+        return network
 
 
 def is_rolled_back(network: Network, peer: Peer) -> bool:

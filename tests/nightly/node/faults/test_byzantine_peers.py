@@ -6,8 +6,9 @@ from pathlib import Path
 
 from lab.attacks.catalogue import Attack, set_attack
 
+from psyche_p2p.events import Reduced, RolledBack
 from psyche_p2p.localnet.peer import Peer
-from tests.integration.node.faults.test_byzantine_peers import ONE_EPOCH
+from tests.integration.node.faults.test_byzantine_peers import ONE_EPOCH, convict_and_roll_back
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS
 from tests.support.node.faults.network import Network, faulty_peer
 
@@ -50,6 +51,13 @@ def count_copies(network: Network) -> int:
     everyone = len(network.peers)
     accepted = first.tally.accepted.values()
     return sum(copier.tally.peer in trainers and len(trainers) < everyone for trainers in accepted)
+
+
+def test_cheater_is_convicted_and_rolled_back_from_pieces(tmp_path: Path) -> None:
+    network = convict_and_roll_back(tmp_path, Attack.LAST_BATCH, "committee.group_size=2")
+    sharded = {event.round for peer in network.peers for event in network.noted(peer, Reduced)}
+    steps = network.noted(network.peers[0], RolledBack)
+    assert any(sharded.intersection(range(s.first_round, s.end_round)) for s in steps)
 
 
 def require_places(network: Network, honest: list[Peer]) -> None:

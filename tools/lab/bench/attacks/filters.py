@@ -2,6 +2,7 @@
 
     tools/bench filters --check
     tools/bench filters --ablate --check
+    tools/bench filters --peers 12 --groups 3 --shard 0 --check
 
 Tiny models train in one process, without audits. One peer of three attacks, or two of seven:
  they read the honest updates first, and report all honest peers. `filters.cost` is the
@@ -57,8 +58,8 @@ class Trial:
     """The result of one attack."""
 
     cost: float
-    excluded: list[int]
-    """Number of rounds in which each peer's update was excluded; the attackers come last."""
+    excluded: list[float]
+    """Rounds in which each peer's update was excluded, stripes pro rata; attackers come last."""
     unused_rows_moved: float
     """The largest change of a weight in the embeddings of tokens that the data lacks."""
 
@@ -79,6 +80,8 @@ class Trial:
     help="71k parameters, pretrained here or not; 394k from scratch; or LoRA on the first.",
 )
 @click.option("--peers", type=click.IntRange(3), default=3, show_default=True)
+@click.option("--groups", type=click.IntRange(1), default=1, help="Shard the aggregation.")
+@click.option("--shard", type=click.IntRange(0), help="Attack only this shard.")
 @click.option("--rounds", type=click.IntRange(1), default=64, show_default=True)
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=(0, 1, 2))
 @click.option("--knows-samples", is_flag=True, help="Attackers just pass the gradient test.")
@@ -88,6 +91,8 @@ def bench(
     names: tuple[str, ...],
     model: str,
     peers: int,
+    groups: int,
+    shard: int | None,
     rounds: int,
     seeds: tuple[int, ...],
     knows_samples: bool,
@@ -95,11 +100,22 @@ def bench(
     check: bool,
 ) -> ExitCode:
     torch.set_num_threads(1)
+    if shard is not None and shard >= groups:
+        raise click.UsageError(f"--shard {shard} needs more than {shard} --groups")
     if ablate:
         passed = [_ablate(name, peers, rounds, seed) for seed in seeds for name in _ABLATIONS]
         return ExitCode.INVALID if check and not all(passed) else ExitCode.OK
     trials = [
-        run_trial(model, attack, peers, rounds, seed, knows_samples=knows_samples)
+        run_trial(
+            model,
+            attack,
+            peers,
+            rounds,
+            seed,
+            knows_samples=knows_samples,
+            groups=groups,
+            shard=shard,
+        )
         for seed in seeds
         for attack in (list(map(Attack, names)) or POISONING)
     ]
@@ -120,6 +136,8 @@ def run_trial(
     seed: int,
     *,
     knows_samples: bool = False,
+    groups: int = 1,
+    shard: int | None = None,
     off: str = "",
 ) -> Trial:
     """Train with attackers, and report the cost. `off` names the filter that the caller patched."""
@@ -128,6 +146,8 @@ def run_trial(
         attack=attack.value,
         attackers=peers - _count_honest(peers),
         knows_samples=knows_samples,
+        groups=groups,
+        attacked_shard=shard,
     )
     with _share_spectral_norms():
         outcome, simulation = simulate(setting)
@@ -136,9 +156,15 @@ def run_trial(
         name = aggregation.TOKEN_TENSORS[0]
         change = simulation.peers[0].optimizer.masters[name] - pretrain()[name]
         moved = round(float(change[_UNUSED_TOKENS].abs().max()), 4)
-    cost = round(loss - _train_honestly(model, peers, rounds, seed), 4)
+    cost = round(loss - _train_honestly(model, peers, rounds, seed, groups), 4)
     about = {"attack": attack.value, "model": model, "seed": seed, "off": off}
-    trial = Trial(cost, outcome["excluded_rounds"], moved)
+    excluded = outcome["excluded_rounds"]
+    if groups > 1:
+        size = simulation.peers[0].optimizer.layout.size
+        excluded = [round(simulation.excluded_stripes[peer] / size, 2) for peer in range(peers)]
+        tipped = simulation.tipped_pieces / (groups * peers * rounds)
+        about |= {"shard": shard, "tipped_updates_a_round": round(tipped, 2)}
+    trial = Trial(cost, excluded, moved)
     report("filters.cost", cost, "nats", **about, excluded=trial.excluded, unused_rows_moved=moved)
     return trial
 
@@ -163,11 +189,11 @@ def _count_honest(peers: int) -> int:
 
 
 @cache
-def _train_honestly(model: str, peers: int, rounds: int, seed: int) -> float:
+def _train_honestly(model: str, peers: int, rounds: int, seed: int, groups: int) -> float:
     """Return the loss of the honest peers alone, on the batches that they have beside attackers."""
     setting = make_setting(model, peers, rounds, seed)
     with _share_spectral_norms():
-        outcome, _ = simulate(replace(setting, tiers=(0,) * _count_honest(peers)))
+        outcome, _ = simulate(replace(setting, tiers=(0,) * _count_honest(peers), groups=groups))
     return float(outcome["heldout"]["tier0"])
 
 
