@@ -200,6 +200,9 @@ class Harness:
     def find_fault(self, _offer: ParameterOffer) -> str | None:
         return None
 
+    def keep_own(self, commitment: Commitment) -> None:
+        self.keep(commitment.blob_hash, commitment.round)
+
     def keep(self, blob: BlobHash, _index: RoundIndex) -> bool:
         assert blob == BLOB
         return True
