@@ -116,7 +116,7 @@ def test_rounding_that_local_steps_amplify_does_not_fail_a_float32_model(tmp_pat
 def test_helpers_pass_across_a_rotation_and_fail_when_they_cheat(tmp_path: Path) -> None:
     """The auditor is a helper itself."""
     honest = [Participant(Precision.FLOAT32, helper=Helper(Tier(tier), 34)) for tier in (1, 2)]
-    cheater = replace(honest[1], cheats_in=2)
+    cheater = replace(honest[1], cheats_in=(2,))
     results = AuditedRun(tmp_path, make_config(TINY, 2), (*honest, cheater)).play(3)
     assert all(result.is_same for each in honest for result in results[each])
     assert [result.is_same for result in results[cheater]] == [True, True, False]

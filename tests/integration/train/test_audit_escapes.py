@@ -83,7 +83,7 @@ class Scene(RoundHistory):
         async def find(_first: RoundIndex) -> ParameterOffer:
             return ParameterOffer(Tier(0), FIRST, BlobHash(bytes.fromhex(self._weights)), 1)
 
-        async def fetch(_update: BlobHash, _round: RoundIndex) -> None:
+        async def fetch(_closed: ClosedRound, _update: AttestedBlob) -> None:
             """Do nothing: there are no students."""
 
         async def run() -> None:

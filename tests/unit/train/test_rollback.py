@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from psyche_p2p.blobs.shards import read_index, seal_sum
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex
+from psyche_p2p.optim.reputation import Reputation
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Apply,
@@ -135,6 +137,18 @@ def test_taking_back_every_piece_leaves_only_the_error_of_requantization(tmp_pat
     taken = step - left
     assert float(step @ taken / (taken @ taken)) == pytest.approx(1, abs=0.02)
     assert left.norm() < 0.4 * step.norm()
+
+
+def test_private_tests_see_the_pinned_pieces_each_shard_apart(tmp_path: Path) -> None:
+    team, store = Team(tmp_path, shards=3), open_state(tmp_path, 9).store
+    team.play()
+    index = read_layout(store.read(BlobHash(bytes.fromhex(team.rounds[0].blobs[2]))))
+    store.pin(read_index(index)[1].blob_hash, RoundIndex(0))
+    with patch.object(Reputation, "on_round") as on_round:
+        team.trainers[0].apply(team.rounds[0])
+    gains = on_round.call_args.args[1]
+    assert list(gains) == [identity(2).peer_id]
+    assert gains[identity(2).peer_id].reshape(3, 2).any(1).tolist() == [False, True, False]
 
 
 def test_missing_past_update_leaves_the_weights_unchanged(tmp_path: Path) -> None:

@@ -157,7 +157,7 @@ def run_trial(
         change = simulation.peers[0].optimizer.masters[name] - pretrain()[name]
         moved = round(float(change[_UNUSED_TOKENS].abs().max()), 4)
     cost = round(loss - _train_honestly(model, peers, rounds, seed, groups), 4)
-    about = {"attack": attack.value, "model": model, "seed": seed, "off": off}
+    about: dict[str, object] = {"attack": attack.value, "model": model, "seed": seed, "off": off}
     excluded = outcome["excluded_rounds"]
     if groups > 1:
         size = simulation.peers[0].optimizer.layout.size
