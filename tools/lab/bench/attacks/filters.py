@@ -241,10 +241,10 @@ def _share_spectral_norms() -> Iterator[None]:
     """Compute each score once for all peers of the process; it is most of their work."""
     measure, known = Strip.measure_spectral_norm, dict[int, Fraction]()
 
-    def look_up(strip: Strip) -> Fraction:
-        key = hash((strip._signs.shape, strip._signs.tobytes()))
+    def look_up(strip: Strip, shape: tuple[int, int] | None = None) -> Fraction:
+        key = hash((shape, strip._signs.shape, strip._signs.tobytes()))
         if key not in known:
-            known[key] = measure(strip)
+            known[key] = measure(strip, shape)
         return known[key]
 
     with patch.object(Strip, "measure_spectral_norm", look_up):
