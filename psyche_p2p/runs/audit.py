@@ -149,7 +149,10 @@ class _AuditWindow:
             )
         header = self._read_header(works[0])
         replay_start = make_replay_start(self._history, peer, self.first, self._snapshot)
-        auditor, results = Auditor(partial(self._open, header), self._store, works[0]), list[Reexecuted]()
+        auditor, results = (
+            Auditor(partial(self._open, header), self._store, works[0]),
+            list[Reexecuted](),
+        )
         with progress.track_steps(short_id(peer), len(works)) as advance:
             for work in works:
                 try:
