@@ -22,7 +22,7 @@ from psyche_p2p.ids import BlobHash
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.train.ipc.messages import Apply
-from psyche_p2p.wire import BlobHeader
+from psyche_p2p.wire import BlobHeader, BlobKind
 
 
 def list_shards(aggregator: SignAggregator, count: int) -> list[Shard]:
@@ -79,12 +79,11 @@ def open_held(
     for blob in settled.blobs:
         with suppress(StorageError):
             view = read_layout(store.read(BlobHash(bytes.fromhex(blob))))
-            header = view.header
-            pieces: dict[int, SignSource] = {
-                shard.index: StripedSigns(header.tier, _read_stripes(store, entry, shard))
-                for shard, entry in zip(shards, read_index(view), strict=True)
-                if store.is_pinned(entry.blob_hash, header.round)  # and therefore valid
-            }
+            header, pieces = view.header, dict[int, SignSource]()
+            for shard, entry in zip(shards, read_index(view), strict=True):
+                if _is_validated(store, entry, header, shard):
+                    stripes = _read_stripes(store, entry, shard)
+                    pieces[shard.index] = StripedSigns(header.tier, stripes)
             held.append((_describe(config, header, StripedSigns(header.tier, ()), settled), pieces))
     return held
 
@@ -97,6 +96,14 @@ def open_sums(
     views = [read_layout(store.read(BlobHash(bytes.fromhex(blob)))) for blob in settled.sums]
     updates = len(settled.blobs)
     return {v.header.shard: read_sum(v, shards[v.header.shard], updates) for v in views}
+
+
+def _is_validated(store: BlobStore, entry: PieceEntry, index: BlobHeader, shard: Shard) -> bool:
+    """Only valid blobs are pinned, but an index may list one that is not this piece."""
+    if not store.is_pinned(entry.blob_hash, index.round):
+        return False
+    header = read_layout(store.read(entry.blob_hash)).header
+    return (header.kind, header.tier, header.shard) == (BlobKind.PIECE, index.tier, shard.index)
 
 
 def _read_stripes(

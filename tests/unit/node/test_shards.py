@@ -237,6 +237,15 @@ def test_trainer_follows_a_tip_to_the_reporters_shard(published: Round) -> None:
     assert [list(pieces) for _, pieces in held] == [[], [1], [], []]
 
 
+def test_piece_of_another_shard_is_not_observed(published: Round) -> None:
+    """Half of a group can get such an update accepted, and the piece is valid where it belongs."""
+    blob = published.publish(SLOTS[0], lambda pieces: [pieces[1], pieces[1]])
+    published.store.pin(published.list_pieces()[0][1].blob_hash, ROUND)
+    settled = make_apply(replace(published.closed, accepted=(blob,)))
+    held = open_held(CONFIG, published.store, SignAggregator(CONFIG.model, Tier(0)), settled)
+    assert [list(pieces) for _, pieces in held] == [[1]]
+
+
 def cut_short(piece: SealedBlob) -> SealedBlob:
     table, stripes = piece.pieces[1:]
     return seal_blob(piece.header, [("table", table), ("stripes", stripes[:-1])])
