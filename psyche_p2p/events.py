@@ -139,6 +139,9 @@ class RoundClosed(Event):
     tokens: int
     """The tokens of the budget that the run has trained on, including this round."""
     learning_rate: float = 0.0
+    shards: int = 1
+    void_shards: tuple[int, ...] = ()
+    """The shards that take no step, because no quorum of witnesses could get their sums."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,6 +129,14 @@ _SHARED = (
         "quarters of the free disk]",
     ),
     click.option(
+        "--uplink-mbit",
+        type=click.IntRange(0, 1_000_000),
+        default=0,
+        metavar="MBIT",
+        help="This machine's upload bandwidth in Mbit/s. In a large run, a peer with less than "
+        "half of the usual one sums no shard for the others.  [default: unknown]",
+    ),
+    click.option(
         "--max-sync-upload-mbit",
         type=click.FloatRange(min=8),
         metavar="MBIT",
@@ -291,6 +299,7 @@ _PASSED_THROUGH = (
     "tier", "device", "threads", "micro_batch", "data_dir", "checkpoint", "upload", "compile",
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
     "share_data", "share_base", "assume_yes", "load_strategy", "remote_ranks", "rendezvous",
+    "uplink_mbit",
 )  # fmt: skip
 
 

@@ -231,7 +231,7 @@ class Voting:
         state, count = self._run.state, self._mempool.witness_counts.get(opened.round, 0)
         quorum = compute_quorum(len(get_present(state, opened.committee)))
         if state.sealed is not None:
-            return self._mempool.sharded[opened.round].is_held(quorum)
+            return self._mempool.sharded[opened.round].is_decided(quorum)
         if count < quorum:
             return False
         waited_ms = self._run.wall_ms(now_ms) - state.head_since_ms

@@ -111,6 +111,8 @@ class PeerOptions:
     """The blob store's disk budget; 0 derives it from the model's size."""
     parameters_bytes_per_s: float = math.inf
     """The total upload rate limit for serving weights to joining peers."""
+    uplink_mbit: int = 0
+    """The upload bandwidth that this peer states, in Mbit/s; 0 if unknown."""
     upload: str | None = None
     """The Hugging Face repository that receives this peer's checkpoints."""
     advertises_on_lan: bool = False

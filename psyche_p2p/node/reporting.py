@@ -245,6 +245,8 @@ def _round_closed(before: State, after: State) -> events.RoundClosed:
         missed=tuple(slot.trainer for slot in opened.slots if slot.trainer not in delivered),
         tokens=after.trained_tokens,
         learning_rate=learning_rate_from_bits(closed.learning_rate_bits),
+        shards=closed.shard_count,
+        void_shards=closed.void_shards,
     )
 
 
@@ -374,6 +376,8 @@ def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str
     fields: dict[str, Any] = {"round": closed.round, "accepted": closed.accepted}
     if closed.missed:
         fields["missed"] = ",".join(map(history.name_of, closed.missed))
+    if closed.void_shards:
+        fields["shards_without_sum"] = ",".join(map(str, closed.void_shards))
     if history.loss.last is not None and history.loss.last.round == closed.round:
         fields["loss"] = round(history.loss.last.loss, 3)
     if history.run is not None:

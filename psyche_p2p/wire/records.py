@@ -243,6 +243,12 @@ class ClosedRound:
         return max(1, len(self.groups))
 
     @property
+    def void_shards(self) -> tuple[int, ...]:
+        """The shards that have accepted updates, but no sum."""
+        summed = {held.shard for held in self.sums}
+        return tuple(i for i in range(len(self.groups)) if self.accepted and i not in summed)
+
+    @property
     def work(self) -> tuple[AttestedBlob, ...]:
         """The updates that their trainers may build on, and may be audited for."""
         return (*self.accepted, *self.copies, *self.probation)

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import close_sealed, encode_held, list_held
-from psyche_p2p.coordinator.shards.statements import is_bitmap, is_well_formed
+from psyche_p2p.coordinator.shards.statements import is_bitmap, is_well_formed, tally_sums
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -28,15 +28,15 @@ _MAX_SUMS = 512
 
 
 def apply_settle_round(state: State, command: SettleRound, verify: Verify) -> State:
-    """Close the sealed round with its sums. A shard without one is void, after the deadline."""
-    sums, faulty = require_settleable(state, command, verify)
-    assert state.sealed is not None, "it is settleable"
+    """Close the sealed round with its sums. A shard without one is void."""
+    sums, faulty = _require_decided(state, command, verify)
+    assert state.sealed is not None, "it was just checked"
     struck = {m.peer: replace(m, strikes=m.strikes + 1) for m in state.members if m.peer in faulty}
     sealed = replace(state.sealed, closed=replace(state.sealed.closed, sums=sums))
     return close_sealed(with_members(state, struck), sealed)
 
 
-def require_settleable(
+def _require_decided(
     state: State, command: SettleRound, verify: Verify
 ) -> tuple[tuple[ShardSum, ...], set[PeerId]]:
     """Return the sums that a quorum holds, and the reducers that more than f witnesses fault."""
@@ -47,15 +47,14 @@ def require_settleable(
     present = get_present(state, opened.committee)
     require_rising([(s.shard, s.blob_hash, s.size_bytes) for s in command.sums], "sums")
     require_rising([witnessing.witness for witnessing in command.witnessings], "witnesses")
-    holders, faults = Counter[int](), Counter[int]()
-    for witnessing in command.witnessings:
+    attestations = [
         _require_attested(state, command, witnessing, present, verify)
-        holders.update(list_held(witnessing.held))
-        faults.update(list_held(witnessing.faulty))
-    quorum = compute_quorum(len(present))
-    sums = tuple(held for i, held in enumerate(command.sums) if holders[i] >= quorum)
-    if len(sums) < opened.shard_count and state.time_ms < state.sealed.deadline_ms:
-        raise Rejected(f"{len(sums)} of {opened.shard_count} sums are held before the deadline")
+        for witnessing in command.witnessings
+    ]
+    sums, undecided = tally_sums(opened, attestations, compute_quorum(len(present)))
+    if undecided and state.time_ms < state.sealed.deadline_ms:
+        raise Rejected(f"shard {min(undecided)} is undecided before the deadline")
+    faults = Counter(seat for said in attestations for seat in list_held(said.faulty))
     seats = list_seats(opened.groups)
     return sums, {seats[i] for i, count in faults.items() if count > max_faulty(len(present))}
 
@@ -66,7 +65,7 @@ def _require_attested(
     witnessing: SumWitnessing,
     present: frozenset[PeerId],
     verify: Verify,
-) -> None:
+) -> SumAttestation:
     """Rebuild a witness's attestation, and check its form and signature."""
     opened = state.open_rounds[0]
     witness = next(iter(opened.committee[witnessing.witness :]), None)
@@ -81,6 +80,7 @@ def _require_attested(
     if not is_well_formed(opened, attestation):
         raise Rejected(f"{short_id(witness)} attests other shards or seats than this round has")
     require_signed(verify, state.genesis, witness, attestation, witnessing.signature)
+    return attestation
 
 
 def make_settle_round(state: State, attestations: Iterable[Signed]) -> SettleRound:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 from psyche_p2p.coordinator.state.signed import Signed, as_signed
 from psyche_p2p.ids import PeerId
@@ -46,13 +47,10 @@ class ShardStatements:
         self.attestations[sender] = as_signed(envelope)
         return True
 
-    def is_held(self, quorum: int) -> bool:
-        """Return True if a quorum of witnesses holds one sum of every shard."""
-        if len(self.attestations) < quorum:
-            return False
-        counts = Counter(s for signed in self.attestations.values() for s in signed.message.sums)
-        held = {shard_sum.shard for shard_sum, count in counts.items() if count >= quorum}
-        return len(held) == self._opened.shard_count
+    def is_decided(self, quorum: int) -> bool:
+        """Return True if a quorum of witnesses has decided every shard."""
+        attestations = [signed.message for signed in self.attestations.values()]
+        return len(attestations) >= quorum and not tally_sums(self._opened, attestations, quorum)[1]
 
     def _take_receipt(self, sender: PeerId, receipt: Receipt) -> bool:
         known = self.receipts.get(sender)
@@ -70,6 +68,24 @@ class ShardStatements:
             return False
         self.sums[sender] = shard_sum
         return True
+
+
+def tally_sums(
+    opened: OpenRound, attestations: Sequence[SumAttestation], quorum: int
+) -> tuple[tuple[ShardSum, ...], set[int]]:
+    """Return the sums that a quorum holds, and the shards that are still undecided.
+
+    A witness has given a shard up if it holds no sum of it, and faults a seat for a false receipt.
+    """
+    holders = Counter(held for attestation in attestations for held in attestation.sums)
+    sums = tuple(sorted(held for held, count in holders.items() if count >= quorum))
+    undecided = set(range(opened.shard_count)).difference(held.shard for held in sums)
+    size, given_up = len(opened.groups[0].seats), Counter[int]()
+    for attestation in attestations:
+        faulty = int.from_bytes(attestation.faulty, "little")
+        lacking = undecided.difference(held.shard for held in attestation.sums)
+        given_up.update(shard for shard in lacking if (faulty >> shard * size) % (1 << size))
+    return sums, {shard for shard in undecided if given_up[shard] < quorum}
 
 
 def is_well_formed(opened: OpenRound, attestation: SumAttestation) -> bool:

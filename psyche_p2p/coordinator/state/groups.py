@@ -11,6 +11,8 @@ from psyche_p2p.wire.records import Group
 
 MAX_STRIKES = 2
 """A voter with so many strikes has no seat for the rest of the epoch."""
+_USUAL_UPLINK_MBPS = 20
+"""The uplink assumed for a voter that states none."""
 
 
 def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
@@ -39,7 +41,8 @@ def list_weak(state: State) -> frozenset[PeerId]:
 
     A fast uplink earns no further seats, because any peer can claim one.
     """
-    median = median_low([v.join.capabilities.uplink_mbps for v in state.active_voters] or [0])
+    stated = (voter.join.capabilities.uplink_mbps for voter in state.active_voters)
+    median = median_low([uplink or _USUAL_UPLINK_MBPS for uplink in stated] or [0])
     return frozenset(
         member.peer
         for member in state.active_members

@@ -277,6 +277,7 @@ def make_join(
             step_ms=speed.step_ms,
             memory_bytes=0 if ready is None else ready.memory_bytes,
             device="none" if ready is None else ready.device,
+            uplink_mbps=options.uplink_mbit,
         ),
         addresses=(),
         tls_fingerprint=BlobHash(fingerprint),

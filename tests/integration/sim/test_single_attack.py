@@ -15,7 +15,7 @@ from lab.sim import world as simulation
 from lab.sim.byzantine import ByzantinePeer
 from lab.sim.duties import stub_param_roots
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, Schedule
+from lab.sim.schedule import SHARD_ATTACKS, Fault, FaultKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus.run_application import MAX_CLOCK_BEHIND_MS
@@ -36,6 +36,7 @@ from psyche_p2p.wire.records import MemberStatus
 LIMIT_MS = 30_000
 """For a round, at most."""
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)
+ONE_GROUP_ATTACKS = [attack for attack in SIMULATED if attack not in SHARD_ATTACKS]
 
 
 def crash(at_ms: int, index: int) -> Fault:
@@ -80,7 +81,7 @@ def require_fair(world: World) -> None:
     assert max(list_durations_ms(world)[10:]) < 4 * honest_ms(world.peer_count)
 
 
-@pytest.mark.parametrize("attack", SIMULATED)
+@pytest.mark.parametrize("attack", ONE_GROUP_ATTACKS)
 def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) -> None:
     require_fair(play(4, 30, attack))
 

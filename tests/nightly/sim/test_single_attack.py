@@ -6,6 +6,7 @@ import pytest
 from lab.attacks.catalogue import Attack
 
 from tests.integration.sim.test_single_attack import (
+    ONE_GROUP_ATTACKS,
     play,
     require_fair,
     require_progress_as_members_leave,
@@ -13,7 +14,7 @@ from tests.integration.sim.test_single_attack import (
 
 
 @pytest.mark.parametrize("peers", [4, 7, 13])
-@pytest.mark.parametrize("attack", Attack)
+@pytest.mark.parametrize("attack", ONE_GROUP_ATTACKS)
 def test_attackers_gain_nothing_in_500_rounds(attack: Attack, peers: int) -> None:
     require_fair(play(peers, 500, attack))
 

@@ -1,0 +1,152 @@
+"""A witness without a seat: which pieces and sums it believes, and when it steps in."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.coordinator.state.groups import list_seats
+from psyche_p2p.hashing import hash_parts
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex
+from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
+from psyche_p2p.member.inputs import PieceFetched, ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.wire import Attestation
+from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
+from tests.support.coordinator.shards import CONFIG, SUMS, make_sum, start_sharded
+from tests.support.coordinator.world import make_commitment
+from tests.support.member.follower import Follower, of_kind, published
+
+ROUND, TRUE, FALSE = RoundIndex(0), SUMS[0], make_sum(0, b"false")
+PATIENCE_MS = 33_000
+"""Half of the longest round, and a poll."""
+
+
+class Witness(Follower):
+    """The spare voter, or a reducer, with a data plane that answers at once."""
+
+    def __init__(self, seat: int | None = None) -> None:
+        world = start_sharded()
+        self.opened = world.state.open_rounds[0]
+        self.seats = list_seats(self.opened.groups)
+        (spare,) = set(self.opened.committee).difference(self.seats)
+        super().__init__(world, CONFIG, spare if seat is None else self.seats[seat])
+        self.effects: list[Effect] = []
+        self.has_pieces = True
+        self.is_lucky = False
+        """True if a spot check draws the stripe in which the false sum is wrong."""
+        self.start()
+
+    def serve(self, effects: list[Effect]) -> None:
+        self.effects += effects
+        for effect in effects:
+            match effect:
+                case FetchPiece(opened=opened, blob=blob, shard=shard):
+                    self.serve(
+                        self.handle(PieceFetched(opened.round, blob, shard, self.has_pieces))
+                    )
+                case FetchSum(sum=wanted):
+                    self.serve(self.handle(SumFetched(ROUND, wanted, is_held=True)))
+                case ReduceShard(shard=shard):
+                    self.serve(self.handle(ShardReduced(ROUND, shard, SUMS[shard])))
+                case CheckSums(shard=shard, sums=sums, stripe=stripe):
+                    is_found = len(sums) > 1 or stripe == 6 or self.is_lucky
+                    refuted = tuple(s for s in sums if s not in SUMS and is_found)
+                    self.serve(self.handle(SumsChecked(ROUND, shard, 6, refuted)))
+
+    def hear(self, sender: PeerId, message: object) -> None:
+        self.serve(self.receive(self.world.sign(sender, message)))
+
+    def hear_sums(self, *first: ShardSum | None) -> None:
+        """Seal the round; the first group's seats sign these, and the second group the truth."""
+        self.serve(self.follow())
+        signed = [*zip(self.seats, first, strict=False), *((p, SUMS[1]) for p in self.seats[4:])]
+        for seat, shard_sum in signed:
+            self.hear(seat, Reduction(self.world.state.epoch, ROUND, shard_sum))
+
+    @property
+    def attested(self) -> list[tuple[tuple[ShardSum, ...], int]]:
+        return [(said.sums, said.faulty[0]) for said in published(SumAttestation, self.effects)]
+
+
+@pytest.mark.parametrize(
+    ("givers", "salt", "is_enough"),
+    [((1, 2), b"", True), ((1,), b"", False), ((0, 1), b"", False), ((1, 2), b"twin", False)],
+)
+def test_piece_needs_two_receipts_of_others_or_the_witness_fetches_it(
+    givers: tuple[int, ...], salt: bytes, is_enough: bool
+) -> None:
+    witness = Witness()
+    state, opened, seats = witness.world.state, witness.opened, witness.seats
+    place = next(i for i, slot in enumerate(opened.slots) if slot.trainer == seats[0])
+    witness.hear(seats[0], make_commitment(state, opened, opened.slots[place]))
+    for seat in (*givers, 4, 5):
+        seen = make_commitment(state, opened, opened.slots[place], salt * (seat < 4))
+        digest = BlobHash(hash_parts("receipt", seen.blob_hash))
+        held = (1 << place).to_bytes(2, "little")
+        witness.hear(seats[seat], Receipt(state.epoch, ROUND, held, digest, 1))
+    for _ in range(2):
+        witness.serve(witness.wait(20_000))
+    assert [fetch.shard for fetch in of_kind(FetchPiece, witness.effects)] == [0] * (not is_enough)
+    assert any(attestation.blobs for attestation in published(Attestation, witness.effects))
+
+
+@pytest.mark.parametrize(
+    ("signed", "faulty", "reduces", "waits"),
+    [
+        ((TRUE, TRUE, TRUE, TRUE), 0b0000, False, False),
+        ((FALSE, TRUE, TRUE, TRUE), 0b0001, False, False),
+        ((replace(TRUE, size_bytes=1 << 60), TRUE, TRUE, TRUE), 0b0001, False, False),
+        ((FALSE, FALSE, FALSE, TRUE), 0b0111, True, False),
+        ((FALSE, FALSE, FALSE, None), 0b1111, True, True),
+        ((FALSE, TRUE, TRUE), 0b1001, False, True),
+        ((FALSE,), 0b1111, True, True),
+        ((), 0b1111, True, True),
+    ],
+)
+def test_witness_attests_only_the_true_sum(
+    signed: tuple[ShardSum | None, ...], faulty: int, reduces: bool, waits: bool
+) -> None:
+    witness = Witness()
+    witness.hear_sums(*signed)
+    assert bool(witness.attested) != waits
+    witness.serve(witness.wait(PATIENCE_MS))
+    assert witness.attested[-1] == (SUMS, faulty)
+    assert all(FALSE not in sums for sums, _ in witness.attested)
+    assert bool(of_kind(ReduceShard, witness.effects)) == reduces
+
+
+def test_dispute_changes_a_belief_only_if_its_stripe_is_wrong() -> None:
+    witness = Witness()
+    witness.hear_sums(FALSE, FALSE, FALSE, FALSE)
+    epoch = witness.world.state.epoch
+    witness.hear(witness.seats[4], Dispute(epoch, ROUND, 0, 2))
+    witness.hear(witness.seats[5], Dispute(epoch, ROUND, 1, 6))
+    assert witness.attested == [((FALSE, SUMS[1]), 0)]
+    witness.hear(witness.seats[6], Dispute(epoch, ROUND, 0, 6))
+    assert witness.attested[-1] == (SUMS, 0b1111)
+
+
+def test_spot_check_of_one_shard_opens_a_dispute() -> None:
+    witness = Witness()
+    witness.is_lucky = True
+    witness.serve(witness.follow())
+    for place, seat in enumerate(witness.seats):
+        false = make_sum(place // 4, b"false")
+        witness.hear(seat, Reduction(witness.world.state.epoch, ROUND, false))
+    (check,), (dispute,) = of_kind(CheckSums, witness.effects), published(Dispute, witness.effects)
+    assert (dispute.shard, dispute.stripe) == (check.shard, 6)
+    assert SUMS[check.shard] in witness.attested[-1][0]
+
+
+def test_starved_reducer_abstains_before_the_witnesses_stop_waiting() -> None:
+    reducer = Witness(seat=0)
+    reducer.has_pieces = False
+    reducer.serve(reducer.follow())
+    for _ in range(2):
+        reducer.serve(reducer.wait(PATIENCE_MS // 3))
+    assert [said.sum for said in published(Reduction, reducer.effects)] == [None]
+    reducer.has_pieces = True
+    for _ in range(2):
+        reducer.serve(reducer.wait(3000))
+    assert [said.sum for said in published(Reduction, reducer.effects)] == [None, TRUE]

@@ -1,0 +1,71 @@
+"""Sharded aggregation under attacks and crashes; the monitor checks every settled round."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from lab.attacks.catalogue import Attack
+from lab.sim.schedule import SHARD_ATTACKS, Fault, FaultKind, Schedule, sharded_schedule
+from lab.sim.world import World
+
+from psyche_p2p.wire.records import MemberStatus
+
+CALM = Schedule(seed=5, peers=8, rounds=4, group_size=4, checks_determinism=False)
+
+
+def play(schedule: Schedule, limit_ms: int = 120_000) -> World:
+    world = World(schedule)
+    assert world.run(limit_ms).violations == ()
+    return world
+
+
+def list_first_group(schedule: Schedule) -> list[int]:
+    """Return the seats of the first shard, which attacks on later phases do not change."""
+    world = play(schedule, 1500)
+    return [world.index_of(seat) for seat in world.peers[0].state.open_rounds[0].groups[0].seats]
+
+
+def conspire(count: int, *attacks: Attack, peers: int = 10) -> Schedule:
+    """Make the first seats of the first group Byzantine."""
+    schedule = replace(CALM, peers=peers)
+    return replace(
+        schedule, byzantine=tuple((seat, attacks) for seat in list_first_group(schedule)[:count])
+    )
+
+
+def test_without_faults_witnesses_do_no_work_of_the_groups() -> None:
+    counts = +play(CALM).shards.counts
+    assert counts.pop("pieces fetched by witnesses", 0) < 16, "a late receipt may cause a few"
+    assert counts == {"true sums settled": 8}
+
+
+@pytest.mark.parametrize("attack", SHARD_ATTACKS)
+def test_three_attackers_in_a_group_change_no_sum_and_get_no_member_dropped(attack: Attack) -> None:
+    world = play(conspire(3, attack))
+    counts = world.shards.counts
+    assert (counts["true sums settled"] >= 6, counts["void shards"]) == (True, 0)
+    assert bool(counts["strikes"]) == (attack in (Attack.FALSE_SUM, Attack.IDLE_REDUCER))
+
+
+def test_false_receipts_for_withheld_pieces_void_a_shard_and_cost_the_seats() -> None:
+    world = play(replace(conspire(3, Attack.FALSE_RECEIPT, Attack.WITHHELD_PIECES), rounds=6))
+    assert 0 < world.shards.counts["void shards"] <= 3
+    assert world.peers[0].state.closed_rounds[-1].void_shards == ()
+
+
+def test_witnesses_reduce_the_shard_of_a_group_that_dies_whole() -> None:
+    schedule = replace(CALM, peers=13)
+    group = list_first_group(schedule)
+    crash = Fault(FaultKind.CRASH, 1500, 10**7, tuple(group))
+    world = play(replace(schedule, faults=(crash,)), 25_000)
+    state = next(peer for peer in world.peers if peer.is_online).state
+    assert state.trained_samples == state.rules.total_samples
+    assert sum(member.status is MemberStatus.ACTIVE for member in state.members) == 9
+    assert world.shards.counts["shards reduced by witnesses"]
+    assert not world.shards.counts["void shards"]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_invariants_hold_in_random_schedules(seed: int) -> None:
+    assert World(sharded_schedule(seed, rounds=3)).run(600_000).is_finished
