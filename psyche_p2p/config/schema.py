@@ -233,9 +233,9 @@ class CommitteeConfig(Section):
     """
     rollback_rounds: Annotated[int, Field(ge=0, le=4096)] = 256
     """How far a rollback can reach back. Every peer keeps all updates of so many rounds."""
-    group_size: Annotated[int, Field(ge=0, le=256)] = 256
+    group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
-    With fewer voters than two groups need, every peer fetches and sums all updates.
+    With fewer voters than two groups need, so always with 256, every peer sums all updates.
     """
 
 

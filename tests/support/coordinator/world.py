@@ -104,6 +104,7 @@ def make_config(**sections: dict[str, Any]) -> RunConfig:
             "max_seq_len": 128,
             "max_tier": 2,
         },
+        "committee": {"group_size": 256},  # `World` signs no sums
         "data": {"sequence_length": 128},
     }
     for name, section in sections.items():
