@@ -36,6 +36,8 @@ TRANSFER_WINDOW_ROUNDS = 8
 """Transfer time is the median over this many rounds, so one disturbed round has no effect."""
 LATENCY_ALLOWANCE_S = 1.0
 """Transfer time attributed to latency, not bandwidth; consensus on a round takes about as long."""
+_SHARDED_TRANSFER = 5 / 3
+"""Transfer time of pieces and sums over that of the pieces. One reducer could delay the sums."""
 KEPT_COMMITMENT_ROUNDS = 16
 """Rounds for which own commitments are kept: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
@@ -63,8 +65,8 @@ class _Round:
     published: dict[object, Envelope] = field(default_factory=dict)
     held_ms: int = 0
     """The time at which the last update arrived."""
-    sealed_ms: int | None = None
-    """The time at which the log fixed its updates, if it then waits for sums."""
+    is_sealed: bool = False
+    """True once the log has fixed its updates, and waits for their sums."""
     needed_ms: list[int] = field(default_factory=list)
     """The time each update took, from the moment that its trainer could begin."""
     slowest: dict[bool, tuple[int, Slot]] = field(default_factory=dict)
@@ -155,7 +157,7 @@ class _TransferTimeEstimator:
         known = sorted(self._percents)
         return known[len(known) // 2] if known else 0
 
-    def on_closed(self, tracked: _Round, now_ms: int) -> None:
+    def on_closed(self, tracked: _Round) -> None:
         """Record a closed round, unless fewer updates arrived than could be awaited."""
         awaited = count_awaited(tracked.opened)
         if not 0 < awaited <= len(tracked.transfer_and_train_s):
@@ -163,10 +165,9 @@ class _TransferTimeEstimator:
         fetched_s, trained_s = (
             sorted(times)[awaited - 1] for times in zip(*tracked.transfer_and_train_s, strict=True)
         )
-        if tracked.sealed_ms is not None:  # the sums travel after the pieces
-            fetched_s += max(0.0, (now_ms - tracked.sealed_ms) / 1000 - LATENCY_ALLOWANCE_S)
         trained_s = max(trained_s, tracked.opened.planned_ms / 1000)  # with the optimizer steps
         batches = tracked.opened.stretch * max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
+        batches *= _SHARDED_TRANSFER if tracked.opened.groups else 1
         self._percents.append(min(max(1, round(100 * batches)), MAX_TRANSFER_PERCENT))
 
 
@@ -215,7 +216,7 @@ class Rounds:
             closed = self._rounds.get(self._closed_count)
             self._pace.on_closed(closed, self._actions.now_ms)
             if closed is not None:
-                self._transfer.on_closed(closed, self._actions.now_ms)
+                self._transfer.on_closed(closed)
             self._forget_before(state)
         self._closed_count = state.closed_count
         if self._has_lost_commitments:
@@ -237,12 +238,12 @@ class Rounds:
         """End the work and the statements on a round whose updates the log has fixed."""
         sealed = self._state.sealed
         tracked = None if sealed is None else self._rounds.get(sealed.closed.round)
-        if tracked is not None and tracked.sealed_ms is None:
-            tracked.sealed_ms, tracked.published = self._actions.now_ms, {}
+        if tracked is not None:
+            tracked.is_sealed, tracked.published = True, {}
 
     def is_open(self, index: RoundIndex) -> bool:
         """Return True if this round still accepts work."""
-        return index in self._rounds and self._rounds[index].sealed_ms is None
+        return index in self._rounds and not self._rounds[index].is_sealed
 
     def list_repeats(self) -> list[Envelope]:
         """Return this peer's statements about the open rounds, for retransmission."""
@@ -254,7 +255,7 @@ class Rounds:
 
     def _begin(self, tracked: _Round) -> None:
         """Start our work on a round, and fetch the contributions already announced."""
-        if self._closed_count >= self._forgotten_before and tracked.sealed_ms is None:
+        if self._closed_count >= self._forgotten_before and not tracked.is_sealed:
             self._contribute(tracked)
         self._fetch_announced(tracked)
         self._attest_if_complete(tracked)
@@ -437,7 +438,7 @@ class Rounds:
         """Publish the updates held for a round, and the param roots from before it opened."""
         opened, held = tracked.opened, tracked.held
         reached = self._find_reached(opened)
-        is_new = len(held) > tracked.attested_count and tracked.sealed_ms is None
+        is_new = len(held) > tracked.attested_count and not tracked.is_sealed
         if self._me not in opened.committee or reached is None or not is_new:
             return
         tracked.attested_count = len(held)
