@@ -38,6 +38,7 @@ class _Shard:
     needed: int
     own: ShardSum | None = None
     """The sum that this peer computed."""
+    own_ms: int = 0
     is_collecting: bool = False
     """True once this peer fetches the pieces, to reduce the shard."""
     is_reducing: bool = False
@@ -64,8 +65,9 @@ class Sums:
         self._mempool = mempool
         self._statements = mempool.sharded[self._closed.round]
         self._actions = actions
-        self._abstain_ms = actions.now_ms + state.sealed.patience_ms // 2
-        self._impatient_ms = actions.now_ms + state.sealed.patience_ms
+        self._patience_ms = state.sealed.patience_ms
+        self._abstain_ms = actions.now_ms + self._patience_ms // 2
+        self._impatient_ms = actions.now_ms + self._patience_ms
         self._is_witness = me in state.open_rounds[0].committee
         member = state.find_member(me)
         self._is_trainer = member is not None and Role.TRAINER in member.join.roles
@@ -115,7 +117,7 @@ class Sums:
 
     def on_reduced(self, reduced: ShardReduced) -> None:
         shard = self._shards[reduced.shard]
-        shard.own, shard.is_reducing = reduced.sum, False
+        shard.own, shard.own_ms, shard.is_reducing = reduced.sum, self._actions.now_ms, False
         if reduced.sum is None:
             self._pieces.forget(shard.index)
             return
@@ -157,7 +159,10 @@ class Sums:
     def _advance(self, shard: _Shard, *, is_retry: bool = False) -> None:
         is_over = self._is_impatient or self._have_all_spoken(shard)
         if shard.own is not None:
-            shard.believed = shard.own if is_over else None
+            # attackers may have starved a reducer: it gets time to fetch the pieces from us
+            is_early = self._actions.now_ms < shard.own_ms + self._patience_ms
+            is_awaited = is_early and self._has_abstention(shard)
+            shard.believed = shard.own if is_over and not is_awaited else None
         elif shard.index == self._pieces.shard:
             self._reduce(shard, is_retry=is_retry)
         elif self._is_witness or self._is_trainer:
@@ -175,6 +180,9 @@ class Sums:
             for seat in shard.seats
             if seat in self._responsive or seat in said.receipts or seat in said.sums
         )
+
+    def _has_abstention(self, shard: _Shard) -> bool:
+        return any(self._statements.sums.get(seat, True) is None for seat in shard.seats)
 
     def _list_signers(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
         return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
@@ -212,7 +220,7 @@ class Sums:
         """Believe the one sum that is left, wait, or reduce the shard."""
         held = tuple(s for s in signed if shard.fetches.get(s) is Fetch.HELD)
         self._check(shard, held)
-        has_abstention = any(self._statements.sums.get(seat, True) is None for seat in shard.seats)
+        has_abstention = self._has_abstention(shard)
         is_agreed = len(signed) == 1 and signed.total() >= shard.needed and not has_abstention
         is_fetching = any(shard.fetches.get(s) is Fetch.PENDING for s in signed)
         is_checking = shard.checking is not None and not self._is_impatient

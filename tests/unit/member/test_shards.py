@@ -116,6 +116,18 @@ def test_witness_attests_only_the_true_sum(
     assert bool(of_kind(ReduceShard, witness.effects)) == reduces
 
 
+def test_reducer_is_not_faulted_for_a_piece_that_the_witnesses_got_late() -> None:
+    witness = Witness()
+    witness.has_pieces = False
+    witness.hear_sums(FALSE, FALSE, FALSE, None)
+    witness.serve(witness.wait(PATIENCE_MS))
+    witness.has_pieces = True
+    for _ in range(2):
+        witness.serve(witness.wait(5000))
+    witness.hear(witness.seats[3], Reduction(witness.world.state.epoch, ROUND, TRUE))
+    assert witness.attested == [(SUMS[1:], 0), (SUMS, 0b0111)]
+
+
 def test_dispute_changes_a_belief_only_if_its_stripe_is_wrong() -> None:
     witness = Witness()
     witness.hear_sums(FALSE, FALSE, FALSE, FALSE)
