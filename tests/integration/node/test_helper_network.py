@@ -8,7 +8,8 @@ from psyche_p2p.events import Audited, UpdateExcluded
 from tests.support.node.faults.network import Network
 
 _WINDOW = 4
-_SETTINGS = (
+HELPERS = {1: ("--helper-fraction", "0.5"), 2: ("--helper-fraction", "0.25")}
+SETTINGS = (
     "members.init_min_members=3",
     "rounds.max_round_train_s=60",
     "rounds.epoch_s=3000",
@@ -17,19 +18,24 @@ _SETTINGS = (
 )
 
 
+def require_audited_helpers(network: Network) -> None:
+    """Wait until all three trainers are audited after a rotation; all must pass and agree."""
+    trainers = network.peers[:3]
+
+    def list_audits() -> list[Audited]:
+        return [audit for peer in trainers for audit in network.noted(peer, Audited)]
+
+    def are_all_audited() -> bool:
+        later = (audit for audit in list_audits() if audit.first_round >= _WINDOW)
+        return len({audit.peer for audit in later if audit.rounds}) == len(trainers)
+
+    network.until("every trainer is audited after a rotation", are_all_audited)
+    assert {audit.verdict for audit in list_audits()} == {"pass"}
+    network.require_equal_roots(besides=network.peers[3:])
+    assert not any(network.noted(peer, UpdateExcluded) for peer in trainers)
+    assert "as a helper 50%" in trainers[1].log_path.read_text()
+
+
 def test_helpers_pass_audits_in_later_windows_and_keep_equal_roots(tmp_path: Path) -> None:
-    words = {1: ("--helper-fraction", "0.5"), 2: ("--helper-fraction", "0.25")}
-    with Network(tmp_path, (0, 1, 1), _SETTINGS, words=words) as network:
-
-        def list_audits() -> list[Audited]:
-            return [audit for peer in network.peers for audit in network.noted(peer, Audited)]
-
-        def are_all_audited() -> bool:
-            later = (audit for audit in list_audits() if audit.first_round >= _WINDOW)
-            return len({audit.peer for audit in later if audit.rounds}) == len(network.peers)
-
-        network.until("every peer is audited after a rotation", are_all_audited)
-        assert {audit.verdict for audit in list_audits()} == {"pass"}
-        network.require_equal_roots()
-        assert not any(network.noted(peer, UpdateExcluded) for peer in network.peers)
-        assert "as a helper 50%" in network.peers[1].log_path.read_text()
+    with Network(tmp_path, (0, 1, 1), SETTINGS, words=HELPERS) as network:
+        require_audited_helpers(network)

@@ -12,7 +12,7 @@ from tests.support.lab.programs import run_program
 
 
 def test_runs_are_made_once_and_compared_with_the_plain_mix(tmp_path: Path) -> None:
-    arms = ("0,2,2+gate+kd", "0,2,2+gate+scalar")
+    arms = ("0,1,1+gate+kd", "0,1,1+gate+scalar", "0,1,1+helper")
     arguments = ["synergy", str(tmp_path), "--start", "pretrained", "--seeds", "2", "--rounds", "4"]
     arguments += [f"--arm={arm}" for arm in arms]
     first = run_program("bench", *arguments)
@@ -25,7 +25,7 @@ def test_runs_are_made_once_and_compared_with_the_plain_mix(tmp_path: Path) -> N
     rows = [json.loads(line) for line in first.stdout.splitlines()]
     assert len(rows) == 3 * len(arms)
     for row in rows:
-        own, plain = (read(arm, row["figure"].split(".")[1]) for arm in (row["arm"], "0,2,2"))
+        own, plain = (read(arm, row["figure"].split(".")[1]) for arm in (row["arm"], "0,1,1"))
         assert own != plain
         assert (row["value"], row["spread"]) == pytest.approx((mean(own), stdev(own)), abs=1e-4)
         assert row["against_plain"][0] == pytest.approx(mean(own) - mean(plain), abs=1e-4)

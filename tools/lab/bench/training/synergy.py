@@ -60,8 +60,13 @@ _BATCH, _PEERS, _PRETRAINING_STEPS_A_ROUND = 16, 3, 10
 _PHASE_A_SHARE, _RAMP_SHARE = 0.2, 0.3
 _HELPER_PERCENTS = {1: 50, 2: 34}
 """By tier: either way a quarter of the full FFN."""
-_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+gate+scalar", "+helper")
-ARMS = ("0", "0,0,0", *(mix + option for mix in ("0,1,1", "0,2,2") for option in _OPTIONS))
+_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+helper")
+ARMS = (
+    "0",
+    "0,0,0",
+    *(mix + option for mix in ("0,1,1", "0,2,2") for option in _OPTIONS),
+    "0,1,1+gate+scalar",
+)
 
 
 def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
