@@ -186,11 +186,13 @@ class ExpertLoadMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class DeviceMemoryMeasured(Event):
-    """Free memory of the trainer's device after its last micro-batch."""
+    """Free memory of the trainer's device after its last micro-batch, and its utilization."""
 
     NAME: ClassVar[str] = "device_memory"
     round: int
     free_bytes: int
+    utilization: float = 0.0
+    """The fraction of the time since the last such event that was spent in training steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -502,6 +504,8 @@ class DistillProgressed(Event):
     """The expert loads of the last step, as in `expert_load`."""
     free_bytes: int
     """Free device memory, as in `device_memory`."""
+    utilization: float
+    """As in `device_memory`; low if the student waits for rollouts."""
 
 
 @dataclass(frozen=True, slots=True)

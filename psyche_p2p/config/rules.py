@@ -304,6 +304,8 @@ def _data(config: RunConfig) -> Iterator[Problem]:
     if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
         yield Problem("data.bos_token_id", data.bos_token_id, allowed)
+    if data.answer_token_id >= (limit := 1 if data.provider == "custom" else model.vocab_size):
+        yield Problem("data.answer_token_id", data.answer_token_id, f"must be below {limit}")
     if data.serve_to_peers and data.provider != "tokens":
         yield Problem("data.serve_to_peers", True, "must be false unless data.provider is tokens")
     yield from _list_keys("data", data, ("files", "mirrors", "parts"))

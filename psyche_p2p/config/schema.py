@@ -370,6 +370,12 @@ class DataConfig(DataPlace):
     """The token id that replaces the first token of every sample, for models that expect `<bos>`. 0
     disables this.
     """
+    answer_token_id: Count = 0
+    """The token id that ends a reply's reasoning and begins its answer (200006 in Harmony). Each of
+    the two spans then has its own mean loss. With 0 the loss is one mean over all tokens.
+    """
+    answer_weight: Fraction = 0.5
+    """The weight of the answers' mean loss; the reasoning's has the rest."""
     shuffle_seed: Count = 0
     """The seed of the shuffled sample order."""
     serve_to_peers: bool = False

@@ -97,6 +97,8 @@ class StudentLoss:
     def __init__(self, plan: DistillationPlan, targets: TeacherTargets) -> None:
         self.plan = plan
         self.targets = targets
+        self.token_weights_bt: Tensor | None = None
+        """Factors on the labels' losses, for span normalization; the statistics ignore them."""
         self._covered_share: float | None = None
         self._seen: list[tuple[DistillationStats, int]] = []
         self._parts: list[StudentLoss] = []
@@ -124,6 +126,8 @@ class StudentLoss:
         kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
         loss = kind(labels_bt, targets, self.plan.weights, self._covered_share)
         hidden_btd = model.hidden(inputs_bt, view)
+        if self.token_weights_bt is not None:
+            loss.shares_n = loss.shares_n * self.token_weights_bt[samples].flatten()
         value = linear_loss(hidden_btd.flatten(0, 1), model.output_weight, loss, model.softcap)
         self.record(self._stats_of(loss), len(tokens_bt))
         return value
@@ -181,7 +185,7 @@ class DistilledLoss:
         padding = labels_bt.shape[1] - targets.shape[1]
         covered_bt = labels_bt.clone()
         covered_bt[:, :padding] = IGNORED
-        self.shares_n = mean_shares(labels_bt.flatten())
+        self.shares_n = self._even_shares_n = mean_shares(labels_bt.flatten())
         self.covered_shares_n = mean_shares(covered_bt.flatten())
         local_share = (covered_bt != IGNORED).sum() / (labels_bt != IGNORED).sum().clamp(min=1)
         self._emphasis = local_share / covered_share if covered_share else 1.0
@@ -225,7 +229,8 @@ class DistilledLoss:
 
     def _accumulate(self, part: slice, ce_n: Tensor, divergence_n: Tensor, p_nk: Tensor) -> Tensor:
         """Add to `sums`, and return each position's KL weight relative to its share of the mean."""
-        share_n, covered_n = self.shares_n[part].to(ce_n), self.covered_shares_n[part].to(ce_n)
+        share_n = self._even_shares_n[part].to(ce_n)
+        covered_n = self.covered_shares_n[part].to(ce_n)
         self.sums.cross_entropy += ce_n @ share_n
         self.sums.divergence += divergence_n @ covered_n
         self.sums.student_top_mass += p_nk.sum(dim=1) @ covered_n

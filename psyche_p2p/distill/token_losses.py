@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from psyche_p2p.model.nn.loss import linear_loss
+from psyche_p2p.model.nn.feed_forward import FfnView
+from psyche_p2p.model.nn.loss import count_predicted, linear_loss, split_tokens
+from psyche_p2p.model.nn.transformer import Transformer
 
 MIN_TAIL_MASS = 5e-4
 """The floor on the teacher's tail mass, which bounds the gradient of a student that disagrees."""
@@ -28,18 +29,30 @@ Formula = Callable[..., Tensor]
 
 @dataclass(frozen=True, slots=True)
 class DistillBatch:
-    """A right-padded batch with its loss; `shares_bt` and `columns` align with `tokens_bt`."""
+    """A right-padded batch and its `BatchLoss`; `shares_bt` and `columns` align with the tokens."""
 
     tokens_bt: Tensor
     shares_bt: Tensor
     formula: Formula
     columns: tuple[Tensor, ...]
 
-    def split(self, samples: int) -> Sequence[DistillBatch]:
-        """Split the batch into micro-batches of `samples` conversations."""
-        tensors = (self.tokens_bt, self.shares_bt, *self.columns)
-        parts = zip(*(torch.split(tensor, samples) for tensor in tensors), strict=True)
-        return [DistillBatch(part[0], part[1], self.formula, part[2:]) for part in parts]
+    def __call__(
+        self, model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
+    ) -> Tensor:
+        # `accumulate_gradients` multiplies by these samples' share of the predicted tokens
+        scale = count_predicted(self.tokens_bt) / count_predicted(tokens_bt)
+        return self.compute_share(model, samples, view) * scale
+
+    def compute_share(
+        self, model: Transformer, samples: slice, view: FfnView | None = None
+    ) -> Tensor:
+        """Return these samples' part of the loss; only weighted tokens pass the LM head."""
+        hidden_btd = model.hidden(split_tokens(self.tokens_bt[samples])[0], view)
+        shares_bt = self.shares_bt[samples, 1:]
+        counts_bt = shares_bt > 0
+        columns = [column[samples, 1:][counts_bt] for column in self.columns]
+        loss = _TokenLoss(shares_bt[counts_bt], self.formula, columns)
+        return linear_loss(hidden_btd[counts_bt], model.output_weight, loss, model.softcap)
 
     def to(self, device: torch.device) -> DistillBatch:
         columns = tuple(column.to(device) for column in self.columns)
@@ -48,28 +61,14 @@ class DistillBatch:
         )
 
 
-def accumulate_batch(student: Any, batch: DistillBatch, samples: int) -> float:
-    """Accumulate the batch's gradient in a transformers model, and return the batch's loss."""
-    total = 0.0
-    for part in batch.split(samples):
-        loss = compute_loss(student, part)
-        loss.backward()  # type: ignore[no-untyped-call]
-        total += loss.item()
-    return total
-
-
-def compute_loss(student: Any, batch: DistillBatch) -> Tensor:
-    """Compute a batch's loss, applying the LM head only to tokens with a nonzero weight.
-
-    The student must pass `require_plain_logits` and have no bias in its LM head.
-    """
-    out = student.base_model(input_ids=batch.tokens_bt[:, :-1], use_cache=False)
-    shares_bt = batch.shares_bt[:, 1:]
-    counts_bt = shares_bt > 0
-    columns = [column[:, 1:][counts_bt] for column in batch.columns]
-    weight_vd = student.get_output_embeddings().weight
-    loss = _TokenLoss(shares_bt[counts_bt], batch.formula, columns)
-    return linear_loss(out.last_hidden_state[counts_bt], weight_vd, loss)
+def find_spans(tokens_bt: Tensor, answer_token: int) -> Tensor:
+    """Return each token's span: 0 if masked, 2 from `answer_token` to the next mask, else 1."""
+    places_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
+    answered_bt, masked_bt = (
+        torch.where(found_bt, places_t, -1).cummax(dim=1).values
+        for found_bt in (tokens_bt == answer_token, tokens_bt < 0)
+    )
+    return (1 + (answered_bt > masked_bt)) * ((tokens_bt >= 0) & (places_t > 0))
 
 
 def span_shares(

@@ -31,6 +31,7 @@ METRICS: Mapping[str, MetricSpec] = {
     "psyche_forwarded_bytes_total": MetricSpec("counter", "Bytes relayed for others, as a hub."),
     "psyche_paths": MetricSpec("gauge", "Paths to other peers, by kind: direct or relayed."),
     "psyche_free_memory_bytes": MetricSpec("gauge", "Free memory on a trainer's device."),
+    "psyche_device_utilization_ratio": MetricSpec("gauge", "Fraction of time in training steps."),
     "psyche_teacher_divergence": MetricSpec("gauge", "Distillation loss, in nats per token."),
     "psyche_rollouts_finished_ratio": MetricSpec("gauge", "Fraction of rollouts not truncated."),
     "psyche_rollouts": MetricSpec("gauge", "Rollouts in a teacher's last batch, by mode."),
@@ -103,6 +104,7 @@ def _sample_peers(summary: Summary) -> Iterator[Sample]:
         yield Sample("psyche_paths", {**labels, "kind": "relayed"}, peer.relayed_paths)
         if peer.free_bytes is not None:
             yield Sample("psyche_free_memory_bytes", labels, peer.free_bytes)
+            yield Sample("psyche_device_utilization_ratio", labels, peer.utilization)
 
 
 def _sample_distillation(summary: Summary) -> Iterator[Sample]:

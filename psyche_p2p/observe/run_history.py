@@ -223,6 +223,7 @@ class RunHistory:
         self.distill_stats: DistillStatsMeasured | None = None
         self.rollout_stats: RolloutStatsMeasured | None = None
         self.free_bytes: int | None = None
+        self.utilization = 0.0
         """Free memory on the trainer's device."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
@@ -459,6 +460,7 @@ class PeerHistory:
                 self.run_history.rollout_stats = event
             case DeviceMemoryMeasured():
                 self.run_history.free_bytes = event.free_bytes
+                self.run_history.utilization = event.utilization
         self.is_starting |= isinstance(event, Restarted) and event.what == "node"
         self.ended = event if isinstance(event, Stopped) else None
         peer = self.started.peer if self.started is not None else PeerId("")

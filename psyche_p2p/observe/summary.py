@@ -92,6 +92,7 @@ class PeerView:
     direct_paths: int
     relayed_paths: int
     free_bytes: int | None
+    utilization: float
     """Free memory on its trainer's device."""
     distill_stats: DistillStatsMeasured | None
     """Its latest statistics as a student."""
@@ -238,6 +239,7 @@ def _view_peer(history: PeerHistory, now_ms: int) -> PeerView:
         direct_paths=len(history.paths.direct),
         relayed_paths=len(history.paths.relayed),
         free_bytes=history.run_history.free_bytes,
+        utilization=history.run_history.utilization,
         distill_stats=history.run_history.distill_stats,
         rollout_stats=history.run_history.rollout_stats,
     )

@@ -144,7 +144,7 @@ def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
         case ExpertLoadMeasured():
             return {f"expert_load/{10 * tenth}%": load for tenth, load in enumerate(event.loads)}
         case DeviceMemoryMeasured():
-            return {"free_memory_gb": event.free_bytes / 1e9}
+            return {"free_memory_gb": event.free_bytes / 1e9, "utilization": event.utilization}
         case DistillStatsMeasured():
             return {"teacher_divergence": event.kd_raw}
         case RolloutStatsMeasured():

@@ -96,11 +96,11 @@ class StagedPlan(Section):
 
     seed: Count = 0
     learning_rate: PositiveFloat = 3e-4
-    """AdamW's peak; it falls to a tenth within each stage."""
+    """The peak of the Muon steps; it falls to a tenth within each stage."""
     warmup_steps: Count = 100
     batch_conversations: Positive = 64
     micro_batch_size: Positive = 8
-    """Conversations per forward pass; it affects memory only."""
+    """Conversations per forward pass and device; it affects memory only."""
     longest_conversation: Positive = 4096
     """In tokens; longer ones are left out."""
     heldout_conversations: Positive = 256

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -43,15 +42,16 @@ class RolloutWorker:
 
     def __init__(
         self,
-        student: Any,
+        sync_student: Callable[[], Any],
         plan: StagedPlan,
         source: BatchSource,
         teacher: Teacher,
         workers: Executor,
         emit: Callable[[Event], None],
     ) -> None:
-        self._student = student
-        self._copy = copy.deepcopy(student).eval()
+        """`sync_student` updates and returns the transformers copy of the student."""
+        self._sync_student = sync_student
+        student = self._copy = sync_student()
         self._plan = plan
         self._source = source
         self._teacher = teacher
@@ -90,7 +90,7 @@ class RolloutWorker:
 
     def _start_generating(self, share: float) -> Future[RolloutBatch]:
         if self._batches % self._plan.on_policy.weight_sync_interval == 0:
-            self._copy.load_state_dict(self._student.state_dict())
+            self._sync_student()
         self._batches += 1
         phases = self._plan.on_policy.phases
         phase = next((phase for phase in phases if share < phase.until), phases[-1])

@@ -1,4 +1,7 @@
-"""The training loop of offline distillation: warm start, rescored data, on-policy rollouts.
+"""The stages of offline distillation: warm start, rescored data, on-policy rollouts.
+
+The student is a run's `Trainer`, on one device or many. It has no peers, so a stage is a single
+round of local steps, whose result it keeps instead of publishing a sign update.
 
 In stage 3 a copy of the student generates a batch while the teacher scores the previous one and the
 student trains on the one before that. So rollouts are at least two steps stale
@@ -11,31 +14,74 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 import torch
 
+from psyche_p2p.config import canonical_bytes
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.distill.teachers import Teacher
-from psyche_p2p.distill.token_losses import DistillBatch, accumulate_batch, compute_loss
+from psyche_p2p.distill.token_losses import DistillBatch
 from psyche_p2p.events import DistillProgressed, Event
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.nn.gradients import Precision, is_bfloat16_fast, may_use_bfloat16
+from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rollout_worker import RolloutWorker
-from psyche_p2p.offline_distill.router_balance import RouterBalancer
 from psyche_p2p.train.devices.memory import available_bytes
+from psyche_p2p.train.ipc.messages import Setup, Warned
+from psyche_p2p.train.ranks.leader import launch_ranks
+from psyche_p2p.train.state import TrainingState, open_training_state
+from psyche_p2p.train.teacher import RolloutModel
+from psyche_p2p.train.trainer import Trainer
 
 _log = get_logger(__name__)
-_BETAS = (0.9, 0.95)
+_ENDLESS = 1 << 40  # local steps
 _FINAL_LR_FRACTION = 0.1
-_MAX_GRAD_NORM = 1.0
 _LOG_INTERVAL_S = 5.0
 
 
+def open_student(
+    student: Checkpoint,
+    plan: StagedPlan,
+    device: str,
+    stack: ExitStack,
+    on_loss: Callable[[str], None] = lambda _: None,
+) -> TrainingState:
+    """Load a student on a list of devices, as the only trainer of a run; see `launch_ranks`."""
+    batch, length = (
+        plan.batch_conversations,
+        min(plan.longest_conversation, student.config.max_seq_len),
+    )
+    values = {
+        "run": {"name": "distill", "total_tokens": batch * length},
+        "rounds": {"global_batch_size_start": batch, "global_batch_size_end": batch},
+        "model": student.config.model_dump(),
+        "data": {"provider": "tokens", "files": ["*"], "sequence_length": length},
+    }
+    setup = Setup(
+        config=canonical_bytes(check_run_config(values, "the student")).decode(),
+        store=str(Path(stack.enter_context(TemporaryDirectory())) / "store"),
+        store_bytes=1,
+        peer="",
+        tier=0,
+        device=device,
+        threads=torch.get_num_threads(),
+        micro_batch=plan.micro_batch_size,
+        checkpoint=str(student.folder),
+        offload="off",  # the working weights are the result, so they must be fp32
+    )
+    return open_training_state(setup, None, launch_ranks(setup, stack, on_loss), NoSamples())
+
+
 class StagedDistiller:
-    """A trainer that takes a student through the three stages.
+    """A schedule that takes a student through the three stages.
 
     The loss on `canary`, out-of-domain text, is reported beside the held-out loss: forgetting shows
     there first. `emit` receives every event; log lines are shorter and rate-limited.
@@ -43,13 +89,14 @@ class StagedDistiller:
 
     def __init__(
         self,
-        student: Any,
+        student: TrainingState,
         plan: StagedPlan,
         source: BatchSource,
         canary: DistillBatch | None = None,
         emit: Callable[[Event], None] = lambda _: None,
     ) -> None:
-        self.student = student
+        self._student = student
+        self._trainer = Trainer(student, _log_warning)
         self._plan = plan
         self._source = source
         self._canary = canary
@@ -73,9 +120,16 @@ class StagedDistiller:
     def train_on_policy(self, teacher: Teacher) -> None:
         """Run stage 3: reverse KL on the student's rollouts."""
         rng, anchor = np.random.default_rng(self._plan.seed + 3), self._plan.on_policy.anchor
+        student, copy = self._student, RolloutModel(self._student.config.model)
+
+        def sync_student() -> Any:
+            student.optimizer.keep_working()
+            copy.sync_weights(student.optimizer.masters, student.device)
+            return copy.model
+
         with ThreadPoolExecutor(2, thread_name_prefix="rollouts") as workers:
             worker = RolloutWorker(
-                self.student, self._plan, self._source, teacher, workers, self._emit
+                sync_student, self._plan, self._source, teacher, workers, self._emit
             )
 
             def choose(share: float) -> DistillBatch:
@@ -86,38 +140,34 @@ class StagedDistiller:
 
     def _train(self, stage: str, budget: int, choose: Callable[[float], DistillBatch]) -> None:
         """Train on `budget` tokens; `choose` maps the stage's progress to the next batch."""
-        plan, student = self._plan, self.student.train()
-        optimizer = torch.optim.AdamW(student.parameters(), betas=_BETAS, weight_decay=0.0)
-        precision = _choose_precision(student)
+        plan, student, optimizer = self._plan, self._student, self._student.optimizer
+        optimizer.reset_state()
+        optimizer.begin_round(0, 0, plan.learning_rate, _ENDLESS)
         step = done = 0
         began_s = time.monotonic()
-        with RouterBalancer(student) as experts:
-            while done < budget:
-                batch = choose(done / budget).to(student.device)
-                warmup = min(1.0, (step + 1) / (plan.warmup_steps + 1))
-                decay = 1 - (1 - _FINAL_LR_FRACTION) * done / budget
-                optimizer.param_groups[0]["lr"] = plan.learning_rate * warmup * decay
-                with precision.autocast(student.device):
-                    loss = accumulate_batch(student, batch, plan.micro_batch_size)
-                torch.nn.utils.clip_grad_norm_(student.parameters(), _MAX_GRAD_NORM)
-                optimizer.step()
-                optimizer.zero_grad(set_to_none=True)
-                experts.update_biases()
-                done += int((batch.shares_bt > 0).sum())
-                step += 1
-                if step % plan.evaluate_every == 0 or done >= budget:
-                    progress = DistillProgressed(
-                        stage=stage,
-                        step=step,
-                        tokens=done,
-                        tokens_per_s=round(done / (time.monotonic() - began_s)),
-                        loss=loss,
-                        heldout=self.heldout_loss(),
-                        canary=math.nan if self._canary is None else self._measure(self._canary),
-                        expert_loads=experts.loads,
-                        free_bytes=available_bytes(student.device),
-                    )
-                    self._report(progress, is_last=done >= budget)
+        while done < budget:
+            batch = choose(done / budget).to(student.device)
+            warmup = min(1.0, (step + 1) / (plan.warmup_steps + 1))
+            decay = 1 - (1 - _FINAL_LR_FRACTION) * done / budget
+            optimizer.learning_rate = plan.learning_rate * warmup * decay
+            loss = self._trainer.take_step(0, batch.tokens_bt, batch)
+            done += int((batch.shares_bt > 0).sum())
+            step += 1
+            if step % plan.evaluate_every == 0 or done >= budget:
+                progress = DistillProgressed(
+                    stage=stage,
+                    step=step,
+                    tokens=done,
+                    tokens_per_s=round(done / (time.monotonic() - began_s)),
+                    loss=loss,
+                    expert_loads=measure_loads(student.model),
+                    free_bytes=available_bytes(student.device),
+                    utilization=self._trainer.measure_utilization(),
+                    heldout=self.heldout_loss(),
+                    canary=math.nan if self._canary is None else self._measure(self._canary),
+                )
+                self._report(progress, is_last=done >= budget)
+        optimizer.keep_working()
 
     def _report(self, progress: DistillProgressed, *, is_last: bool) -> None:
         self._emit(progress)
@@ -142,12 +192,12 @@ class StagedDistiller:
 
     @torch.no_grad()
     def _measure(self, batch: DistillBatch) -> float:
-        parts = batch.split(self._plan.micro_batch_size)
-        return sum(
-            compute_loss(self.student, part.to(self.student.device)).item() for part in parts
-        )
+        student, batch = self._student, batch.to(self._student.device)
+        size = student.micro_batch * len(student.devices)
+        parts = (slice(first, first + size) for first in range(0, len(batch.tokens_bt), size))
+        return sum(batch.compute_share(student.model, part).item() for part in parts)
 
 
-def _choose_precision(student: Any) -> Precision:
-    gains = may_use_bfloat16(student.parameters()) and is_bfloat16_fast(student.device)
-    return Precision.BFLOAT16 if gains else Precision.FLOAT32
+def _log_warning(event: object) -> None:
+    if isinstance(event, Warned):
+        _log.warning(event.text)

@@ -128,7 +128,7 @@ class SignMuon:
         self._rng = rng or np.random.default_rng()
         self.reputation = Reputation(self._rng)
         self._window = (-1, -1)
-        self._learning_rate = 0.0
+        self.learning_rate = 0.0
         self._stretch = 1
         self.local_steps = config.local_steps
         """The number of local steps that this peer takes in the current round."""
@@ -155,7 +155,7 @@ class SignMuon:
             self._window = window
             self._momentum.zero_()
             self._residual.zero_()
-        self._learning_rate, self._stretch, self._gradient_sample = learning_rate, stretch, None
+        self.learning_rate, self._stretch, self._gradient_sample = learning_rate, stretch, None
         rounds, steps = self._config.reset_interval_rounds, self._config.local_steps * stretch
         self.local_steps, share = min(steps, samples or steps), self._compute_share(stretch)
         self._steps_left = (rounds - round_index % rounds) * self.local_steps
@@ -188,13 +188,18 @@ class SignMuon:
         device = next(iter(self._working.values())).device
         muon_step_(gradients, self.dtype, device)
         left = self._steps_left = max(0, self._steps_left - 1)
-        rate = self._learning_rate * (_LAST_GAINS[left] if left < len(_LAST_GAINS) else 1)
+        rate = self.learning_rate * (_LAST_GAINS[left] if left < len(_LAST_GAINS) else 1)
         for name, step in gradients.items():
             residual[name].sub_(step, alpha=rate / VECTOR_UNIT if step.ndim < 2 else rate)
         if self.local_steps > 1:
             for name, step in gradients.items():
                 working = self._working[name]
                 working.sub_(step.to(working.device), alpha=rate)
+
+    def keep_working(self) -> None:
+        """Copy the working weights to the masters, to train alone and without sign updates."""
+        for name, working in self._working.items():
+            self.masters[name].copy_(working)
 
     def make_update(self, round_index: int) -> SignUpdate:
         """Choose the round's sign update and subtract it from the residual."""
@@ -211,7 +216,7 @@ class SignMuon:
         limit = self._threshold
         parts = cut(self._residual.numel(), self._residual.device)
         signs = join_signs([_find_above(self._residual, part, limit) for part in parts])
-        if len(signs) or not self._learning_rate:
+        if len(signs) or not self.learning_rate:
             return signs
         ends = int(self._residual.argmax()), int(self._residual.argmin())
         largest = max(ends, key=lambda position: abs(float(self._residual[position])))
@@ -238,7 +243,7 @@ class SignMuon:
     @torch.no_grad()
     def commit_update(self, round_index: int, signs: SignUpdate) -> None:
         """Subtract `signs` from the residual, whether or not `choose_signs` produced them."""
-        step_size = self._compute_step_size(self._learning_rate, self._stretch)
+        step_size = self._compute_step_size(self.learning_rate, self._stretch)
         for part in cut(self._residual.numel(), self._residual.device):
             here = signs.on(part)
             _move(self._residual[part], here, -step_size)
@@ -433,7 +438,7 @@ class SignMuon:
     @property
     def _threshold(self) -> float:
         """The residual that gives a sign; signs that move nothing are not worth their bytes."""
-        step_size = self._compute_step_size(self._learning_rate, self._stretch)
+        step_size = self._compute_step_size(self.learning_rate, self._stretch)
         return step_size / 2 / self._compute_share(self._stretch) or math.inf
 
     def _compute_decay(self, learning_rate: float) -> float:

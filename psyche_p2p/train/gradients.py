@@ -9,10 +9,12 @@ from torch import Tensor
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
+from psyche_p2p.distill.token_losses import DistillBatch, cross_entropy, find_spans, span_shares
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.custom import CustomModel
 from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
+from psyche_p2p.model.nn.loss import count_predicted
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.devices.memory import return_freed_memory
 from psyche_p2p.train.devices.offload import GradientSums
@@ -69,6 +71,12 @@ class GradientAccumulator:
         if isinstance(loss, StudentLoss):
             loss.register_batch(tokens_bt)
         config = self._config
+        if config.data.answer_token_id:
+            weights = (1 - config.data.answer_weight, config.data.answer_weight)
+            shares_bt = span_shares(find_spans(tokens_bt, config.data.answer_token_id), weights)
+            if isinstance(loss, StudentLoss):
+                loss.token_weights_bt = shares_bt[:, 1:] * count_predicted(tokens_bt)
+            loss = loss or DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
         self._model.suffix_gate = compute_gate(config.distillation, config.model, round_index)
         if self._full_micro_batch and round_index >= self._grows_from:
             self.micro_batch, self._full_micro_batch = (

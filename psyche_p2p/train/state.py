@@ -147,12 +147,15 @@ class TrainingState:
 
 
 def open_training_state(
-    setup: Setup, trainable: Trainable | None = None, launch: Launch | None = None
+    setup: Setup,
+    trainable: Trainable | None = None,
+    launch: Launch | None = None,
+    samples: SampleSource | None = None,
 ) -> TrainingState:
     """Load the model, optimizer, data and blob store that a setup describes.
 
     `trainable` supplies the model and data of a run with a custom architecture. With `launch` the
-    model and the optimizer state are sharded across its ranks.
+    model and the optimizer state are sharded across its ranks. `samples` replaces the run's data.
 
     Raises:
         PsycheError: This machine lacks the memory, the device, the data or the model.
@@ -214,7 +217,7 @@ def open_training_state(
         micro_batch=micro_batch,
         model=model,
         optimizer=optimizer,
-        samples=_load_samples(config, setup, trainable),
+        samples=samples or _load_samples(config, setup, trainable),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
         tokenizer_files=dict(read_tokenizer_files(checkpoint.folder))

@@ -211,21 +211,21 @@ class RolloutModel:
 
     def __init__(self, config: ModelConfig, base: FrozenBase | None = None) -> None:
         plain = without_adapter(config)
-        self._model = build_hf_model(plain, config.intermediate_size, has_head=True)
+        self.model = build_hf_model(plain, config.intermediate_size, has_head=True)
         self._values, self._experts = read_hf_config(config), config.num_experts
         if base is not None:
             self._fill(base.checkpoint.read_state())
-            self._model.tie_weights()
-            add_adapters(self._model, config, base.form.precision)
+            self.model.tie_weights()
+            add_adapters(self.model, config, base.form.precision)
 
     def sync_weights(self, masters: Mapping[str, Tensor], device: torch.device) -> None:
-        self._model.to(device)
+        self.model.to(device)
         self._fill(masters)
-        self._model.tie_weights()
+        self.model.tie_weights()
 
     def _fill(self, state: Mapping[str, Tensor]) -> None:
         named = with_hf_names(fuse_experts(state, self._experts), self._values)
-        report = self._model.load_state_dict(named, strict=False)
+        report = self.model.load_state_dict(named, strict=False)
         if report.unexpected_keys:
             cause = f"transformers does not know {report.unexpected_keys[0]!r}"
             raise ModelError(f"{cause} of this run's model", "install the version in the lock")
@@ -241,5 +241,5 @@ class RolloutModel:
         stop = stop_token or _NO_STOP
         return [
             rollout.tokens
-            for rollout in generate_rollouts(self._model, prompts, stop, max_new_tokens, choose)
+            for rollout in generate_rollouts(self.model, prompts, stop, max_new_tokens, choose)
         ]

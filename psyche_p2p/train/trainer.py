@@ -33,6 +33,7 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.gradients import BatchLoss
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
@@ -113,6 +114,7 @@ class Trainer:
         self._param_round = 0  # rounds applied to the master weights
         self._is_fresh = True  # the optimizer state is empty
         self._gradient_s = 0.0  # of the last `take_steps`
+        self._busy_s, self._busy_since = 0.0, time.perf_counter()
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
@@ -180,6 +182,7 @@ class Trainer:
             distillation=stats,
             expert_loads=measure_loads(state.model),
             free_bytes=available_bytes(state.device),
+            utilization=self.measure_utilization(),
             rollout_mismatch=rollout_mismatch,
         )
 
@@ -348,19 +351,32 @@ class Trainer:
             self._milestones = (
                 Progress(command.round, reached, count) for reached in range(done + size, end, size)
             )
-            wait_for_devices(self._state)  # or the last optimizer step would be timed with this
-            began = time.perf_counter()
-            loss = self._gradients.compute(command.round, part_bt, part_loss)
-            self._gradient_s += time.perf_counter() - began
-            if not math.isfinite(loss):
-                # before the gradient can reach the optimizer state, and through it later rounds
-                batch = BatchInterval(command.batch_start, command.batch_end)
-                raise ModelError(f"the loss of batch {batch} is {loss}", "lower the learning rate")
-            optimizer.step(self._gradients.read())
-            total += loss * len(part_bt)
+            total += self.take_step(command.round, part_bt, part_loss) * len(part_bt)
             done = end
             self._emit(Progress(command.round, done, count))
         return total / count
+
+    def take_step(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None) -> float:
+        """Run one local optimizer step on these samples, and return their loss."""
+        entered = time.perf_counter()
+        wait_for_devices(self._state)  # or the last optimizer step would be timed with this
+        began = time.perf_counter()
+        value = self._gradients.compute(round_index, tokens_bt, loss)
+        self._gradient_s += time.perf_counter() - began
+        if not math.isfinite(value):  # before it can reach the optimizer state, and later rounds
+            raise ModelError(
+                f"the loss in round {round_index} is {value}", "lower the learning rate"
+            )
+        self._state.optimizer.step(self._gradients.read())
+        self._busy_s += time.perf_counter() - entered
+        return value
+
+    def measure_utilization(self) -> float:
+        """Return the fraction of the time since the last call that was spent in `take_step`."""
+        now = time.perf_counter()
+        utilization = self._busy_s / (now - self._busy_since)
+        self._busy_s, self._busy_since = 0.0, now
+        return round(utilization, 3)
 
     def _report_micro_batch(self) -> None:
         if (progress := next(self._milestones, None)) is not None:

@@ -13,6 +13,7 @@ import random
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -31,10 +32,13 @@ from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.distill.rollouts import generate_rollouts, multinomial_sampler
 from psyche_p2p.distill.teachers import ModelTeacher
 from psyche_p2p.errors import require_library
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
-from psyche_p2p.offline_distill.stages import StagedDistiller
+from psyche_p2p.offline_distill.stages import StagedDistiller, open_student
+from psyche_p2p.train.state import TrainingState
+from psyche_p2p.train.teacher import RolloutModel
 
 _CAPITALS = {
     "France": "Paris",
@@ -136,6 +140,38 @@ def make_teacher(vocab_size: int) -> Any:
     return GptOssForCausalLM(config)
 
 
+def train_teacher(teacher: Any, plan: StagedPlan, source: BatchSource) -> None:
+    """Train the teacher with AdamW: GPT-OSS is not a family that a run's trainer supports."""
+    optimizer = torch.optim.AdamW(teacher.parameters(), betas=(0.9, 0.95), weight_decay=0.0)
+    step = done = 0
+    while done < _TEACHER_TOKENS:
+        batch, step = source.plain(), step + 1
+        factor = min(1.0, step / (plan.warmup_steps + 1)) * (1 - 0.9 * done / _TEACHER_TOKENS)
+        optimizer.param_groups[0]["lr"] = plan.learning_rate * factor
+        log_p_btv = teacher(input_ids=batch.tokens_bt[:, :-1]).logits.log_softmax(-1)
+        picked_bt = log_p_btv.gather(2, batch.tokens_bt[:, 1:, None])[..., 0]
+        (-picked_bt * batch.shares_bt[:, 1:]).sum().backward()
+        torch.nn.utils.clip_grad_norm_(teacher.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        done += int((batch.shares_bt > 0).sum())
+
+
+def load_student(
+    model: Any, plan: StagedPlan, stack: ExitStack, device: str = "cpu"
+) -> TrainingState:
+    """Open a transformers model as `psyche-peer distill` opens its student."""
+    model.save_pretrained(folder := stack.enter_context(tempfile.TemporaryDirectory()))
+    return open_student(open_checkpoint(Path(folder)), plan, device, stack)
+
+
+def export_student(student: TrainingState) -> Any:
+    """Return a transformers model with the student's weights after its last stage."""
+    copy = RolloutModel(student.config.model)
+    copy.sync_weights(student.optimizer.masters, student.device)
+    return copy.model
+
+
 def make_student(vocab_size: int) -> Any:
     """Build a smaller, dense Llama."""
     from transformers import LlamaConfig, LlamaForCausalLM
@@ -193,8 +229,7 @@ class Miniature:
         self._vocab_size = len(self._truth.used)
         torch.manual_seed(0)
         self.teacher = make_teacher(self._vocab_size)
-        plan = _plan(0, warm_start=WarmStart(tokens=_TEACHER_TOKENS))
-        StagedDistiller(self.teacher, plan, BatchSource(plan, self._truth, None)).warm_start()
+        train_teacher(self.teacher, _plan(0), BatchSource(_plan(0), self._truth, None))
         self._scorer = ModelTeacher(self.teacher)
         scoring = Scoring("miniature", "medium", self.data.manifest.digest.hex(), _ROWS // 2, 100)
         began_s = time.process_time()
@@ -209,7 +244,7 @@ class Miniature:
         """Evaluate a student against the true answers and the teacher."""
         return examine(student.eval(), self.teacher, self._truth)
 
-    def run(self, seed: int) -> Iterator[dict[str, Any]]:
+    def run(self, seed: int, device: str) -> Iterator[dict[str, Any]]:
         """Yield the student's result after each stage, then the control's at equal CPU time.
 
         The control's learning rate decays once per stage too, so that the evaluations are
@@ -221,30 +256,38 @@ class Miniature:
             rescored=Rescored(tokens=_STAGES[1]),
             on_policy=OnPolicy(tokens=_STAGES[2], max_new_tokens=_LONGEST, may_shorten=False),
         )
-        student = self._make_student(seed)
-        distiller = StagedDistiller(student, plan, BatchSource(plan, self.data, self._scores))
-        stages: dict[str, Callable[[], None]] = {
-            "warm start": distiller.warm_start,
-            "rescored": distiller.train_rescored,
-            "on policy": lambda: distiller.train_on_policy(self._scorer),
-        }
-        spent_s: list[float] = []
-        for name, learn in stages.items():
-            spent_s.append(_time(learn) + (self._scoring_s if name == "rescored" else 0))
-            yield self._result(seed, name, sum(spent_s), student)
-        student, batches = self._make_student(seed), BatchSource(plan, self.data, None)
-        speed, total_s = _STAGES[0] / spent_s[0], 0.0
-        for name, seconds in zip(stages, spent_s, strict=True):
-            plan = _plan(seed, warm_start=WarmStart(tokens=round(speed * seconds)))
-            total_s += _time(StagedDistiller(student, plan, batches).warm_start)
-            yield self._result(seed, f"data alone, beside {name}", total_s, student)
+        spent_s: dict[str, float] = {}
+        with ExitStack() as stack:
+            student = load_student(self._make_student(seed), plan, stack, device)
+            distiller = StagedDistiller(student, plan, BatchSource(plan, self.data, self._scores))
+            stages: dict[str, Callable[[], None]] = {
+                "warm start": distiller.warm_start,
+                "rescored": distiller.train_rescored,
+                "on policy": lambda: distiller.train_on_policy(self._scorer),
+            }
+            for name, learn in stages.items():
+                spent_s[name] = _time(learn) + (self._scoring_s if name == "rescored" else 0)
+                yield self._result(seed, name, sum(spent_s.values()), student)
+        if "," in device:  # the other ranks' CPU time is not counted
+            return
+        with ExitStack() as stack:
+            student = load_student(self._make_student(seed), plan, stack, device)
+            batches = BatchSource(plan, self.data, None)
+            speed, total_s = _STAGES[0] / spent_s["warm start"], 0.0
+            for name, seconds in spent_s.items():
+                plan = _plan(seed, warm_start=WarmStart(tokens=round(speed * seconds)))
+                total_s += _time(StagedDistiller(student, plan, batches).warm_start)
+                yield self._result(seed, f"data alone, beside {name}", total_s, student)
 
     def _make_student(self, seed: int) -> Any:
         torch.manual_seed(seed)
         return make_student(self._vocab_size)
 
-    def _result(self, seed: int, after: str, seconds: float, student: Any) -> dict[str, Any]:
-        return {"seed": seed, "after": after, "cpu_s": round(seconds), **self.examine(student)}
+    def _result(
+        self, seed: int, after: str, seconds: float, student: TrainingState
+    ) -> dict[str, Any]:
+        figures = self.examine(export_student(student))
+        return {"seed": seed, "after": after, "cpu_s": round(seconds), **figures}
 
 
 def _plan(seed: int, **stages: Any) -> StagedPlan:
@@ -279,8 +322,11 @@ def _read(conversation: Ids) -> Ids:
     show_default=True,
     help="Fraction of rows with a random answer.",
 )
+@click.option(
+    "--device", default="cpu", show_default=True, help="cpu,cpu for two ranks, without a control."
+)
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
-def distill_in_miniature(seeds: int, wrong: float, as_json: bool) -> None:
+def distill_in_miniature(seeds: int, wrong: float, device: str, as_json: bool) -> None:
     """Distill a tiny model in three stages, and evaluate it after each.
 
     right: fraction of correct answers; whole: fraction of well-formed replies; divergence: reverse
@@ -289,7 +335,7 @@ def distill_in_miniature(seeds: int, wrong: float, as_json: bool) -> None:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         miniature = Miniature(Path(folder), wrong)
-        runs = (miniature.run(seed) for seed in range(seeds))
+        runs = (miniature.run(seed, device) for seed in range(seeds))
         for result in chain([miniature.examine_teacher()], chain.from_iterable(runs)):
             show_result(result, as_json=as_json)
 

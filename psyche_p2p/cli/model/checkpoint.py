@@ -11,7 +11,8 @@ import click
 
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import PretrainedConfig, load_run_config
+from psyche_p2p.config.rules import find_model_contradictions
 from psyche_p2p.errors import ExitCode, ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
@@ -21,6 +22,7 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_ch
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import fold_gate, fold_learned_gate
+from psyche_p2p.model.nn.moe import upcycle
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
@@ -130,6 +132,36 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
             _require_slice(part, full)
             config, state = full.config, merge_prefix(full.read_state(), part.read_state())
         root = write_merged(out, config, state, full, replace=replace_old)
+    _print_written(out, root)
+
+
+@checkpoint.command(
+    "upcycle", epilog="Example: psyche-peer checkpoint upcycle --experts 8 dense moe"
+)
+@click.option(
+    "--experts", type=click.IntRange(2, 256), required=True, help="Routed experts per layer."
+)
+@click.option(
+    "--top-k", type=click.IntRange(1, 256), default=2, show_default=True, help="Experts per token."
+)
+@click.argument("source", metavar="IN", type=PATH)
+@click.argument("out", metavar="OUT", type=PATH)
+def upcycle_(experts: int, top_k: int, source: Path, out: Path) -> None:
+    """Turn the dense Llama IN into a mixture of experts that computes the same, and write OUT."""
+    dense = _open(source)
+    pretrained = PretrainedConfig(files=dense.config.pretrained.files)
+    changes = {"num_experts": experts, "experts_per_token": top_k, "pretrained": pretrained}
+    config = dense.config.model_copy(update=changes)
+    problem = next(find_model_contradictions(config), None)
+    if problem or dense.config.num_experts:
+        cause = f"cannot upcycle {str(source)!r}: {problem or 'it has experts'}"
+        raise ModelError(
+            cause, "give a dense Llama without RoPE scaling, and --top-k up to --experts"
+        )
+    options = WriteOptions(dtype=dense.dtype, tokenizer_files=read_tokenizer_files(source))
+    with show_activity("upcycling"):
+        state = upcycle(fold_gate(dense.read_state(UNIVERSAL), dense.suffix_gate), config, seed=0)
+        root = write_checkpoint(out, config, state, options=options).param_root
     _print_written(out, root)
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
+import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any
 
 import click
-import torch
 
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
 from psyche_p2p.cli.options import PATH
@@ -20,19 +19,20 @@ from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, 
 from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.distill.teachers import Api, require_plain_logits
+from psyche_p2p.distill.teachers import Api
 from psyche_p2p.distill.token_losses import DistillBatch
-from psyche_p2p.errors import DataError, ModelError, StorageError
+from psyche_p2p.errors import DataError, ExitCode, ModelError, StorageError
 from psyche_p2p.events import Scored
-from psyche_p2p.files import new_folder
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.offline_distill.batches import BatchSource, plain_text
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rescoring import open_scores
-from psyche_p2p.offline_distill.stages import StagedDistiller
-from psyche_p2p.train.devices.select import DEVICE_HELP, choose_device
-from psyche_p2p.train.teacher import load_hf_model, open_teacher
+from psyche_p2p.offline_distill.stages import StagedDistiller, open_student
+from psyche_p2p.train.devices.select import DEVICE_HELP
+from psyche_p2p.train.teacher import open_teacher
 
 _CANARY_TEXTS, _CANARY_TOKENS = 1024, 128
 
@@ -61,7 +61,13 @@ _CANARY_TEXTS, _CANARY_TOKENS = 1024, 128
     help="Out-of-domain text, as for psyche-peer data prepare. It is not trained on: its loss is "
     "shown beside the held-out loss, and rises if the student forgets.",
 )
-@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
+@click.option(
+    "--device",
+    default="auto",
+    show_default=True,
+    help=f"The student's device: {DEVICE_HELP}. A list such as cuda:1,cuda:2 shards it (FSDP2).",
+)
+@click.option("--teacher-device", help="A local teacher's device.  [default: the student's first]")
 @click.option("--out", type=PATH, required=True, help="The directory for each stage's model.")
 def distill(
     data: Path,
@@ -72,6 +78,7 @@ def distill(
     plan_path: Path | None,
     canary: str | None,
     device: str,
+    teacher_device: str | None,
     out: Path,
 ) -> None:
     """Distill a large teacher into a small student, on this machine.
@@ -96,7 +103,7 @@ def distill(
         "on-policy": (
             plan.on_policy.tokens,
             lambda distiller: distiller.train_on_policy(
-                open_teacher(str(place), api, device, VOCAB_SIZE)
+                open_teacher(str(place), api, teacher_device or device.split(",")[0], VOCAB_SIZE)
             ),
         ),
     }
@@ -107,27 +114,27 @@ def distill(
     if later is not None:
         cause = f"{str(later)!r} exists, but the earlier stage {wanted[len(done)]} does not"
         raise StorageError(cause, "move it away, or choose another --out")
-    student = _load_student(out / done[-1] if done else student_path, device)
-    out.mkdir(parents=True, exist_ok=True)
-    with EventLog.open(out / EVENTS) as log:
+    first = open_checkpoint(out / done[-1] if done else student_path)
+    if first.config.vocab_size != VOCAB_SIZE:
+        cause = f"the student has {first.config.vocab_size} tokens, the data {VOCAB_SIZE}"
+        raise ModelError(cause, "teacher and student need the same vocabulary")
+    options = WriteOptions(tokenizer_files={TOKENIZER: (data / TOKENIZER).read_bytes()})
+    with ExitStack() as stack:
+        student = open_student(first, plan, device, stack, _exit_on_rank_loss)
+        out.mkdir(parents=True, exist_ok=True)
+        log = stack.enter_context(EventLog.open(out / EVENTS))
         if scored is not None:
             scoring = scored.scoring
             log.write(Scored(scoring.reasoning_mean or 0.0, scoring.answer_mean or 0.0))
         for name in wanted[len(done) :]:
             stages[name][1](StagedDistiller(student, plan, source, canary_batch, log.write))
-            _save(student, data / TOKENIZER, out / name)
+            write_checkpoint(out / name, first.config, student.optimizer.masters, options=options)
             click.echo(str(out / name))
 
 
-def _load_student(folder: Path, device: str) -> Any:
-    """Load the student in fp32, and refuse one whose loss `compute_loss` would get wrong."""
-    student = load_hf_model(folder, VOCAB_SIZE).to(choose_device(device), torch.float32)
-    cure = "choose a student of another architecture, such as Llama"
-    require_plain_logits(student, cure)
-    if student.get_output_embeddings().bias is not None:
-        cause = f"{type(student).__name__} has a bias in its LM head, which is not supported"
-        raise ModelError(cause, cure)
-    return student
+def _exit_on_rank_loss(cause: str) -> None:
+    click.echo(f"error: {cause}; the same command repeats this stage", err=True)
+    os._exit(ExitCode.RESOURCES)  # the main thread may be blocked in a collective
 
 
 def _read_canary(place: str, tokenizer: Path) -> DistillBatch:
@@ -139,9 +146,3 @@ def _read_canary(place: str, tokenizer: Path) -> DistillBatch:
     if not texts:
         raise DataError(f"there is no text in {place!r}", "give a file or directory of text")
     return plain_text(texts)
-
-
-def _save(student: Any, tokenizer: Path, folder: Path) -> None:
-    with new_folder(folder) as partial:
-        student.save_pretrained(partial)
-        shutil.copy(tokenizer, partial)

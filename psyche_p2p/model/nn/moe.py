@@ -12,7 +12,8 @@ Shape suffixes: b batch, t position, n token, d hidden, e expert, k selected exp
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Mapping
 
 import torch
 import torch.nn.functional as F
@@ -20,6 +21,8 @@ from torch import Tensor, nn
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.nn.feed_forward import ACTIVATIONS, FeedForward, FfnView
+from psyche_p2p.model.spec.init import initial_values
+from psyche_p2p.model.spec.schema import parameter_shapes
 
 _BALANCE_SIZE = 1e-12
 """Scale of the bias gradients. Steps are normalized with an epsilon of about this size
@@ -98,21 +101,29 @@ def balance_loads(model: nn.Module) -> Tensor | None:
 
 
 def measure_loads(model: nn.Module) -> tuple[float, ...]:
-    """Return the deciles of expert load in the last forward pass."""
+    """Return the 11 deciles of expert load (mean 1) in the last forward pass; none if dense."""
     loads = [module.loads_e for module in model.modules() if isinstance(module, Router)]
-    return load_deciles([load for load in loads if load is not None])
-
-
-def load_deciles(loads: Sequence[Tensor]) -> tuple[float, ...]:
-    """Return the 11 deciles, minimum to maximum, of all layers' expert loads (mean 1).
-
-    The result is empty for a dense model.
-    """
-    if not loads:
+    if not (known := [load.cpu() for load in loads if load is not None]):
         return ()
-    all_loads = torch.cat([load.cpu() for load in loads]).float()
+    all_loads = torch.cat(known).float()
     deciles = torch.quantile(all_loads, torch.linspace(0, 1, 11))
     return tuple(round(decile, 3) for decile in deciles.tolist())
+
+
+def upcycle(dense: Mapping[str, Tensor], config: ModelConfig, seed: int) -> dict[str, Tensor]:
+    """Return weights of the MoE model `config` that compute what a dense model's do.
+
+    Every expert is a copy of the FFN (sparse upcycling, arXiv 2212.05055). The routed experts'
+    weights sum to 1, so they and the shared expert each supply half of the output.
+    """
+    state = {}
+    for name, shape in parameter_shapes(config).items():
+        source = re.sub(r"shared_experts\.|experts\.\d+\.", "", name)
+        if source not in dense:  # a router
+            state[name] = torch.from_numpy(initial_values(config, seed, name, shape))
+        else:
+            state[name] = dense[source] * (0.5 if "down_proj" in name else 1.0)
+    return state
 
 
 def fuse_experts(state: Mapping[str, Tensor], count: int) -> dict[str, Tensor]:

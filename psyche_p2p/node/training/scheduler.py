@@ -229,7 +229,9 @@ class TrainerScheduler:
         if made.expert_loads:
             self._dispatch(events.ExpertLoadMeasured(made.round, made.expert_loads))
         if made.free_bytes:
-            self._dispatch(events.DeviceMemoryMeasured(made.round, made.free_bytes))
+            self._dispatch(
+                events.DeviceMemoryMeasured(made.round, made.free_bytes, made.utilization)
+            )
         speed = self._speed.on_round(made.speed)
         self._dispatch(speed)
         commitment = self._commit(made, train.epoch, batch, speed.tokens_per_s)

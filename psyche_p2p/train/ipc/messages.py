@@ -303,6 +303,8 @@ class Trained:
     """The deciles of an MoE model's relative expert loads."""
     free_bytes: int = 0
     """The device's free memory; 0 if it was not measured."""
+    utilization: float = 0.0
+    """The fraction of the time since the last batch that was spent in training steps."""
     rollout_mismatch: float | None = None
     """0 if the teacher's rollouts came from the run's model, about 1 if not; None if unchecked."""
 

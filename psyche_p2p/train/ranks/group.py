@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from psyche_p2p.codec import SignUpdate
+from psyche_p2p.distill import token_losses
 from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
 from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.distill.targets import TeacherTargets
@@ -35,8 +36,10 @@ _IDLE = timedelta(days=3650)
 _ALLOWED = (
     *(SignUpdate, GradientSignSample, PrefixView, GatedView, SuffixGate),
     *(StudentLoss, DistillationPlan, LossWeights, TeacherTargets, DistillationStats),
+    *(token_losses.DistillBatch, token_losses.cross_entropy),
+    *(token_losses.reverse_divergence, token_losses.sampled_divergence),
 )
-"""The only classes that a message may name. None of them runs code when it is built."""
+"""The only classes and functions that a message may name. None of them has an effect."""
 Transfer = Callable[[Tensor], object]
 """Sends a CPU tensor, or fills it."""
 

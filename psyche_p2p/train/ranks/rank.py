@@ -99,7 +99,7 @@ class Rank:
         self.optimizer = SignMuon(config.optimizer, config.model, self._working, model.held_tier)
         self.optimizer.dtype = precision.dtype
         self.masters: Mapping[str, Tensor] = {}
-        """On rank 0, the weights of the whole model that the next call distributes."""
+        """On rank 0, the weights of the whole model that the next call reads or writes."""
         self.gradients: Mapping[str, Tensor] = {}
         """The whole batch's gradients of the owned tensors."""
         self.pause: Callable[[], None] = lambda: None
@@ -109,6 +109,17 @@ class Rank:
         """Make `masters` the working weights."""
         self._receive_masters(self._working)
         self._publish()
+
+    def keep_working(self) -> None:
+        """Copy the owners' working weights to `masters`."""
+        for name, owner in self._owners.items():
+            if self.group.rank == owner == 0:
+                self.masters[name].copy_(self._working[name])
+            elif self.group.rank == 0:
+                dist.recv(arrived := self.masters[name].to(self.group.device), owner)
+                self.masters[name].copy_(arrived)
+            elif self.group.rank == owner:
+                dist.send(self._working[name], 0)
 
     def begin_round(self, first_pending: int, args: Any, kwargs: Any) -> None:
         """Run `SignMuon.begin_round` on `masters`, with the updates from `first_pending` on."""
@@ -154,8 +165,9 @@ class Rank:
         rng = np.random.default_rng(seed)
         return norms, GradientSignSample.of(self.gradients, self._layout, rng)
 
-    def descend(self, clip_scale: float) -> None:
+    def descend(self, clip_scale: float, learning_rate: float) -> None:
         """Take a local step."""
+        self.optimizer.learning_rate = learning_rate
         self.optimizer.descend(without_idle_experts(self.gradients), clip_scale)
         if self.optimizer.local_steps > 1:
             self._publish()

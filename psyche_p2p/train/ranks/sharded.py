@@ -82,7 +82,11 @@ class ShardedSignMuon(SignMuon):
         if seed is not None:
             downhill_2n = np.sum([sample.downhill_2n for sample in samples], 0, np.int8)
             self._gradient_sample = replace(samples[0], downhill_2n=downhill_2n)
-        self._team.call(Rank.descend, scale)
+        self._team.call(Rank.descend, scale, self.learning_rate)
+
+    def keep_working(self) -> None:
+        self._team.rank.masters = self.masters
+        self._team.call(Rank.keep_working)
 
     def choose_signs(self) -> SignUpdate:
         chosen = self._team.call(Rank.choose_signs)

@@ -138,7 +138,7 @@ def test_rounds_applied_during_training_do_not_change_the_update(
         (beside, next_beside), (after, next_after) = found
         assert [type(event) for event in beside] == [Applied, Applied, Trained], "they did not wait"
         turned = [beside[-1], *beside[:-1], *next_beside]
-        of_the_machine = {"seconds": 0, "free_bytes": 0, "speed": 0}
+        of_the_machine = {"seconds": 0, "free_bytes": 0, "utilization": 0, "speed": 0}
         for event, other in zip(turned, [*after, *next_after], strict=True):
             assert asdict(event) | of_the_machine == asdict(other) | of_the_machine
 

@@ -87,6 +87,7 @@ def require_events(folder: Path) -> None:
     assert [event.stage for event in progress] == ["warm start", "rescored", "on policy"]
     assert all(event.canary > 1 < event.heldout for event in progress)
     assert all(event.tokens and event.tokens_per_s and event.free_bytes for event in progress)
+    assert all(0 <= event.utilization <= 1 for event in progress)
     (rollout_stats,) = [event for event in events if isinstance(event, RolloutStatsMeasured)]
     assert (sum(rollout_stats.replies), set(rollout_stats.lengths), rollout_stats.whole) == (
         2,
@@ -127,20 +128,17 @@ def test_invalid_plan_is_refused_with_its_key(
 
 
 @pytest.mark.parametrize(
-    ("family", "settings", "reason"),
-    [
-        ("granite", {"logits_scaling": 8.0}, "scales or soft-caps its logits"),
-        ("phi", {}, "has a bias in its LM head"),
-    ],
+    ("family", "vocab_size", "reason"),
+    [("phi", VOCAB_SIZE, "model_type"), ("llama", 64, "need the same vocabulary")],
 )
-def test_student_whose_loss_would_be_wrong_is_refused(
+def test_unsuitable_student_is_refused(
     folder: Path,
     capsys: pytest.CaptureFixture[str],
     family: str,
-    settings: dict[str, float],
+    vocab_size: int,
     reason: str,
 ) -> None:
-    save_tiny_model(folder / family, family, VOCAB_SIZE, **settings)
+    save_tiny_model(folder / family, family, vocab_size)
     Path("plan.toml").write_text("heldout_conversations = 1\n" + NO_TOKENS)
     command = ["distill", "tokens", "--student", family, "--plan", "plan.toml", "--out", "out"]
     assert _exit_code(cli, command) == ExitCode.MODEL

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
@@ -10,13 +10,14 @@ from torch import Tensor, nn
 
 from psyche_p2p.distill.token_losses import (
     DistillBatch,
-    accumulate_batch,
     cross_entropy,
+    find_spans,
     reverse_divergence,
     sampled_divergence,
     span_shares,
     teacher_weights,
 )
+from psyche_p2p.model.nn.gradients import accumulate_gradients
 
 VOCAB, LENGTH = 40, 8
 SPANS_BT = torch.tensor(
@@ -33,16 +34,25 @@ class Student(nn.Module):
         self.embedding = nn.Embedding(VOCAB, 6)
         self.head = nn.Linear(6, VOCAB, bias=False)
 
-    def base_model(self, input_ids: Tensor, **_: object) -> SimpleNamespace:
-        return SimpleNamespace(last_hidden_state=self.embedding(input_ids))
+        self.output_weight, self.softcap = self.head.weight, None
 
-    def get_output_embeddings(self) -> nn.Linear:
-        return self.head
+    def hidden(self, tokens_bt: Tensor, _view: object) -> Any:
+        return self.embedding(tokens_bt)
 
     @torch.no_grad()
     def logprobs(self, tokens_bt: Tensor) -> Tensor:
         log_p: Tensor = self.head(self.embedding(tokens_bt)).log_softmax(-1)
         return log_p
+
+
+def accumulate_batch(student: Any, batch: DistillBatch, samples: int) -> float:
+    return accumulate_gradients(student, batch.tokens_bt, micro_batch=samples, batch_loss=batch)
+
+
+def test_answer_span_lasts_from_its_token_to_the_next_prompt() -> None:
+    tokens_bt = torch.tensor([[~9, ~7, 1, 2, 9, 3, ~9, 4, 9], [1, 2, 3, 9, 4, 9, 5, ~0, ~0]])
+    spans = [[0, 0, 1, 1, 2, 2, 0, 1, 2], [0, 1, 1, 2, 2, 2, 2, 0, 0]]
+    assert find_spans(tokens_bt, 9).tolist() == spans
 
 
 def random_tokens(seed: int = 1) -> Tensor:

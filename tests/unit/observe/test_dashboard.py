@@ -208,7 +208,7 @@ def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
     with EventLog.open(events) as log:
         log.write(DistillStatsMeasured(20, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8))
         log.write(RolloutStatsMeasured(20, ("low", "high"), (5, 3), (40.0, 300.5), 0.75))
-        log.write(DeviceMemoryMeasured(20, 5_000))
+        log.write(DeviceMemoryMeasured(20, 5_000, 0.75))
     families = text_string_to_metric_families(request(page, "/metrics")[2].decode())
     found = {
         (sample.name, sample.labels.get("mode")): sample.value
@@ -217,6 +217,7 @@ def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
         if sample.labels.get("peer") == ME
     }
     assert found["psyche_teacher_divergence", None] == 0.25
+    assert found["psyche_device_utilization_ratio", None] == 0.75
     assert found["psyche_free_memory_bytes", None] == 5_000
     assert found["psyche_rollouts_finished_ratio", None] == 0.75
     assert found["psyche_rollouts", "low"] == 5

@@ -73,7 +73,7 @@ def test_distillation_statistics_are_logged() -> None:
     assert [find_values(PeerHistory(), event) for event in events] == [
         {"teacher_divergence": 0.25},
         {"rollouts_finished_ratio": 0.6, "rollouts/any": 5, "rollout_tokens/any": 40.0},
-        {"free_memory_gb": 0.005},
+        {"free_memory_gb": 0.005, "utilization": 0.0},
     ]
 
 

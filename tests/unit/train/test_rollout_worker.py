@@ -80,7 +80,13 @@ class LazyExecutor(Executor):
 def worker_of(student: Parrot, teacher: SlowTeacher, **policy: Any) -> Any:
     plan = StagedPlan(batch_conversations=4, on_policy=OnPolicy(max_new_tokens=8, **policy))
     source: Any = Prompts()
-    return RolloutWorker(student, plan, source, teacher, LazyExecutor(), lambda _: None)
+    copy = Parrot()
+
+    def sync() -> Parrot:
+        copy.load_state_dict(student.state_dict())
+        return copy
+
+    return RolloutWorker(sync, plan, source, teacher, LazyExecutor(), lambda _: None)
 
 
 def mode_of(rollout: Rollout) -> Mode:

@@ -133,7 +133,7 @@ def test_rollout_model_matches_the_training_model(tmp_path: Path, kind: str) -> 
         for parameter in state.model.parameters():
             parameter.add_(torch.randn(parameter.shape), alpha=0.1)
         rollout_model.sync_weights(dict(state.model.named_parameters()), state.device)
-        logits_btv = rollout_model._model(tokens_bt).logits
+        logits_btv = rollout_model.model(tokens_bt).logits
         torch.testing.assert_close(logits_btv, state.model(tokens_bt), atol=1e-4, rtol=1e-4)
 
 

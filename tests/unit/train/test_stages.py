@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from threading import Semaphore
 from typing import Any
@@ -14,6 +15,7 @@ import pytest
 import torch
 from lab.distill_in_miniature import (
     SmallConversations,
+    load_student,
     make_rows,
     make_student,
     prepare_rows,
@@ -25,18 +27,27 @@ from psyche_p2p.distill.rollouts import generate_rollouts
 from psyche_p2p.distill.teachers import Logprobs, ModelTeacher, Reply
 from psyche_p2p.errors import DataError
 from psyche_p2p.events import DistillProgressed, Event
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.offline_distill import stages
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
-from psyche_p2p.offline_distill.router_balance import RouterBalancer
 from psyche_p2p.offline_distill.stages import StagedDistiller
+from tests.support.model.configs import tiny_config
 
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> SmallConversations:
     rows = list(make_rows(400, wrong=0.0, seed=0))
     return prepare_rows(tmp_path_factory.mktemp("rows"), rows)[0]
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
 
 
 def student_of(data: SmallConversations, seed: int, spread: float = 0.02) -> Any:
@@ -95,18 +106,20 @@ def test_batches_respect_the_length_limit(data: SmallConversations) -> None:
         BatchSource(cramped, data, None)
 
 
-def test_on_policy_stage_is_deterministic(data: SmallConversations) -> None:
+def test_on_policy_stage_is_deterministic(data: SmallConversations, stack: ExitStack) -> None:
     policy = OnPolicy(tokens=1_000, max_new_tokens=12, may_shorten=False, anchor=0.3)
     plan, weights = plan_of(on_policy=policy), []
     for _ in range(2):
-        student = student_of(data, seed=3)
+        student = load_student(student_of(data, seed=3), plan, stack)
         teacher = ModelTeacher(student_of(data, seed=2))
         StagedDistiller(student, plan, BatchSource(plan, data, None)).train_on_policy(teacher)
-        weights.append(torch.cat([weight.detach().flatten() for weight in student.parameters()]))
+        weights.append(
+            torch.cat([weight.flatten() for weight in student.optimizer.masters.values()])
+        )
     assert torch.equal(*weights)
 
 
-def test_scoring_overlaps_with_generation(data: SmallConversations) -> None:
+def test_scoring_overlaps_with_generation(data: SmallConversations, stack: ExitStack) -> None:
     begun = Semaphore(0)
 
     class Watched(BatchSource):
@@ -122,16 +135,22 @@ def test_scoring_overlaps_with_generation(data: SmallConversations) -> None:
             return super().score(replies, top)
 
     plan = plan_of(on_policy=OnPolicy(tokens=500, max_new_tokens=12, anchor=0.0))
-    distiller = StagedDistiller(student_of(data, seed=3), plan, Watched(plan, data, None))
+    distiller = StagedDistiller(
+        load_student(student_of(data, seed=3), plan, stack), plan, Watched(plan, data, None)
+    )
     distiller.train_on_policy(WaitingTeacher(student_of(data, seed=2)))
 
 
-def test_rescored_stage_lowers_the_heldout_loss(data: SmallConversations, tmp_path: Path) -> None:
+def test_rescored_stage_lowers_the_heldout_loss(
+    data: SmallConversations, stack: ExitStack, tmp_path: Path
+) -> None:
     teacher = ModelTeacher(student_of(data, seed=4))
     scoring = Scoring("tiny", "medium", data.manifest.digest.hex(), 300, longest=100)
     scores = score_conversations(data, teacher, scoring, tmp_path / "scores")
     plan = plan_of(warm_start=WarmStart(tokens=1), rescored=Rescored(tokens=6_000))
-    distiller = StagedDistiller(student_of(data, seed=5), plan, BatchSource(plan, data, scores))
+    distiller = StagedDistiller(
+        load_student(student_of(data, seed=5), plan, stack), plan, BatchSource(plan, data, scores)
+    )
     distiller.warm_start()
     before = distiller.heldout_loss()
     distiller.train_rescored()
@@ -139,14 +158,17 @@ def test_rescored_stage_lowers_the_heldout_loss(data: SmallConversations, tmp_pa
 
 
 def test_every_evaluation_is_an_event_and_logs_are_rate_limited(
-    data: SmallConversations, monkeypatch: pytest.MonkeyPatch
+    data: SmallConversations, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stages, "_LOG_INTERVAL_S", math.inf)
     events, lines = list[Event](), Mock()
     monkeypatch.setattr(stages, "_log", lines)
     plan = plan_of(warm_start=WarmStart(tokens=2_000), evaluate_every=1)
     StagedDistiller(
-        student_of(data, seed=1), plan, BatchSource(plan, data, None), emit=events.append
+        load_student(student_of(data, seed=1), plan, stack),
+        plan,
+        BatchSource(plan, data, None),
+        emit=events.append,
     ).warm_start()
     progress = [event for event in events if isinstance(event, DistillProgressed)]
     assert [event.step for event in progress] == [*range(1, len(progress) + 1)]
@@ -155,28 +177,13 @@ def test_every_evaluation_is_an_event_and_logs_are_rate_limited(
     assert logged == [progress[0].tokens, progress[-1].tokens]
 
 
-def test_moe_student_gets_balanced_expert_loads(data: SmallConversations) -> None:
-    from transformers import Glm4MoeConfig, Glm4MoeForCausalLM
-
-    torch.manual_seed(0)
-    config = Glm4MoeConfig(
-        vocab_size=len(data.used),
-        hidden_size=32,
-        intermediate_size=32,
-        moe_intermediate_size=16,
-        num_hidden_layers=1,
-        num_attention_heads=2,
-        num_key_value_heads=2,
-        n_routed_experts=8,
-        num_experts_per_tok=2,
-        first_k_dense_replace=0,
-    )
-    student: Any = Glm4MoeForCausalLM(config)
-    plan = plan_of(warm_start=WarmStart(tokens=60_000))
-    source, events = BatchSource(plan, data, None), list[Any]()
-    StagedDistiller(student, plan, source, emit=events.append).warm_start()
+def test_moe_student_gets_balanced_expert_loads(
+    data: SmallConversations, stack: ExitStack, tmp_path: Path
+) -> None:
+    config = tiny_config(vocab_size=len(data.used), num_experts=8, num_layers=1, max_seq_len=64)
+    write_checkpoint(tmp_path / "moe", config, initial_state(config, 0))
+    plan, events = plan_of(warm_start=WarmStart(tokens=60_000)), list[Any]()
+    student = stages.open_student(open_checkpoint(tmp_path / "moe"), plan, "cpu", stack)
+    StagedDistiller(student, plan, BatchSource(plan, data, None), emit=events.append).warm_start()
     assert len(events[-1].expert_loads) == 11
-    with RouterBalancer(student) as experts:
-        student(input_ids=source.heldout().tokens_bt)
-        experts.update_biases()
-    assert 1 < experts.loads[-1] < 1.5, "2.2 if nothing balances them"
+    assert 1 < events[-1].expert_loads[-1] < 1.5

@@ -173,7 +173,7 @@ def test_nan_loss_never_reaches_the_momentum(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gradients, "accumulate_gradients", lambda *_, **__: float("nan"))
-    with pytest.raises(ModelError, match=r"the loss of batch \[0, 4\) is nan; lower"):
+    with pytest.raises(ModelError, match=r"the loss in round 0 is nan; lower"):
         trainer.train(COMMAND)
     monkeypatch.setattr(gradients, "accumulate_gradients", accumulate_gradients)
     again = trainer.train(COMMAND)
