@@ -45,7 +45,7 @@ class TrafficMeter:
         """Add the traffic of the processes' connections since the last sample."""
         try:
             files = {name for pid in pids for name in _list_open_files(pid)}
-            ours = [tcp for tcp in _list_connections() if f"socket:[{tcp.inode}]" in files]
+            ours = list(_list_connections(files))
         except OSError:
             return
         inner = {tcp.ports[::-1] for tcp in ours if tcp.is_local}  # within these processes
@@ -65,10 +65,12 @@ def _list_open_files(pid: int) -> Iterator[str]:
             yield str(link.readlink())
 
 
-def _list_connections() -> Iterator[_Connection]:
+def _list_connections(files: set[str]) -> Iterator[_Connection]:
     for family, header_bytes in _HEADER_BYTES.items():
         for body in _dump_sockets(family):
             port, other_port, host, other_host, inode = _SOCKET.unpack_from(body)
+            if f"socket:[{inode}]" not in files:
+                continue
             overhead = (
                 _HEADER_BYTES[socket.AF_INET] if host.startswith(_IPV4_AS_IPV6) else header_bytes
             )

@@ -25,7 +25,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import CONNECT_TIMEOUT_S
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.net.limits import CallLimiter, CallLimits, source_key
+from psyche_p2p.net.limits import CallLimiter, CallLimits, compute_slowdown, source_key
 from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.host import Host, PeerStream
 from psyche_p2p.net.streams.own_address import OwnAddress
@@ -415,7 +415,8 @@ class Paths:
                 await stream.write(bytes(_PING_BYTES))
                 await stream.read_exactly(_PING_BYTES)
                 route.round_trips_s.append(_now() - sent_s)
-                await asyncio.sleep(_PING_S)
+                peers = 0 if stream.remote.is_quic else len(self.host.connections)
+                await asyncio.sleep(_PING_S * compute_slowdown(peers))
 
 
 def _now() -> float:

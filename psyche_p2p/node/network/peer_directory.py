@@ -17,6 +17,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
+from psyche_p2p.net.limits import compute_slowdown
 from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.records import MemberStatus
@@ -116,9 +117,9 @@ class PeerDirectory:
         """Refresh until cancelled, more often while a participant is missing."""
         while True:
             await self._try_refresh()
-            pause_s = (
-                _FAST_REFRESH_S if self.has_missing_peers() or not self._records else _REFRESH_S
-            )
+            is_urgent = self.has_missing_peers() or not self._records
+            pause_s = _FAST_REFRESH_S if is_urgent else _REFRESH_S
+            pause_s *= compute_slowdown(len(self._listed))
             self._is_stale.clear()
             try:
                 await asyncio.wait_for(self._is_stale.wait(), pause_s)

@@ -27,6 +27,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BlockHash, PeerId, SchemaHash, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.limits import compute_slowdown
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.storage.wal import FileWal
 from psyche_p2p.node.sync.genesis_inputs import NO_MANIFEST, GenesisInputs
@@ -41,7 +42,7 @@ _RENEW_S = 10.0
 _FORGET_MS = 25_000  # a peer whose join has not been renewed for so long is not ready any more
 _ATTEMPT_MS = 4000
 _HOLD_MS = 3000  # so close to founding, a renewed join would change the genesis
-_OLDEST_JOIN_S = 20.0
+_RENEW_TOGETHER_S = 20.0
 _STEADY_MS = 2000
 """Minimum time between different joins of a peer, or founders would see different ones."""
 EARLY_VOTES = 256
@@ -59,6 +60,9 @@ class Others(Protocol):
 
     async def fetch_genesis(self) -> LogHead | None:
         """Return the log head that most peers report; None if no peer has one."""
+
+    async def poll_genesis(self) -> LogHead | None:
+        """Like `fetch_genesis`, but ask only a few peers unless one of them has a log."""
 
     async def explain(self, peer: PeerId, schema: SchemaHash) -> str:
         """Explain why a peer with this schema would sign another genesis; '' if unknown."""
@@ -179,10 +183,10 @@ class Founder:
     async def _ask_others(self) -> LogHead:
         """Poll peers until they report a genesis. Runs as a task, since a peer may hang."""
         while True:
-            head = await self._others.fetch_genesis()
+            head = await self._others.poll_genesis()
             if head is not None:
                 return head
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_S * compute_slowdown(len(self._ready)))
 
     async def _found(self, asking: asyncio.Task[LogHead], *, can_found: bool) -> LogHead:
         joined_at = sent_at = reported_at = float("-inf")
@@ -191,7 +195,7 @@ class Founder:
             if can_found and self._is_time_to_renew(now_s - joined_at):
                 joined_at = sent_at = now_s
                 own = self._send_join()
-            if can_found and now_s - sent_at >= _RESEND_S:
+            if can_found and now_s - sent_at >= _RESEND_S * compute_slowdown(len(self._ready)):
                 sent_at = now_s
                 self._publish(own)
             head = self._try_to_found()
@@ -246,6 +250,11 @@ class Founder:
             cause = await asyncio.wait_for(self._others.explain(peer, schema), _EXPLAIN_S)
         except asyncio.TimeoutError:
             cause = NO_MANIFEST
+        if cause == NO_MANIFEST:
+            _log.info(
+                "a founder has signed something else, and does not say why", peer=short_id(peer)
+            )
+            return
         _log.warning(
             "a peer signed a different genesis",
             peer=short_id(peer),
@@ -318,9 +327,14 @@ class Founder:
             self._enough_since_ms = self._now_ms
 
     def _is_time_to_renew(self, age_s: float) -> bool:
-        """Return whether to sign a new join: a repeated one is deduplicated, an old one expires."""
-        is_near = self._is_time_in(_HOLD_MS)
-        return age_s >= (_OLDEST_JOIN_S if is_near else _RENEW_S)
+        """Return whether to sign a new join: a repeated one is deduplicated, an old one expires.
+
+        A new join changes the genesis. So while founding, all peers renew at the same times of day:
+        if each did in its own time, no genesis of many founders would last for an attempt.
+        """
+        if age_s < _RENEW_S or not self._is_time_in(_HOLD_MS):
+            return age_s >= _RENEW_S
+        return self._clock.time_ms() / 1000 % _RENEW_TOGETHER_S <= age_s - _RENEW_S
 
     def _is_time(self) -> bool:
         return self._inputs is not None and self._is_time_in(0)

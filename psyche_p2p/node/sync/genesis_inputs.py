@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
@@ -28,6 +29,7 @@ from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.train.ipc.messages import Ready, decode_roots
 
 _MAX_REFUSED = 1024
+_POLLED = 4
 _log = get_logger(__name__)
 
 
@@ -158,6 +160,16 @@ class OtherPeers:
             self._refused.clear()  # Sybil identities are unbounded
         descriptions = await describe(self._client, self._contacts(), run_id, refused=self._refused)
         return most_common_head(descriptions)
+
+    async def poll_genesis(self) -> LogHead | None:
+        """Like `fetch_genesis`, but ask only a few peers unless one of them has a log."""
+        contacts = self._contacts()
+        if len(contacts) > 2 * _POLLED:
+            some = random.SystemRandom().sample(contacts, _POLLED)
+            answers = await describe(self._client, some, self._ours.run_id, refused=self._refused)
+            if most_common_head(answers) is None and len(self._refused) <= _MAX_REFUSED:
+                return None
+        return await self.fetch_genesis()
 
     async def describe_schema(self, theirs: SchemaHash) -> str:
         """Name the first field that differs in the schema with this hash; '' if no peer has it."""

@@ -153,6 +153,8 @@ class Stage:
         """Report no genesis, but only once `answers` is set."""
         await self.answers.wait()
 
+    poll_genesis = fetch_genesis
+
     async def explain(self, peer: PeerId, schema: SchemaHash) -> str:
         """Return a fake explanation of the mismatch."""
         return f"{peer} begins with {schema.hex()[:8]}"
@@ -272,6 +274,22 @@ def test_mismatched_founders_do_not_agree_and_log_why(
         short_id(first): f"{text}: {first} begins with {OUR_HASH.hex()[:8]}",
         short_id(other): f"{text}: {other} begins with 6f6f6f6f",
     }
+
+
+def test_founders_renew_their_joins_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every renewal changes the genesis: spread over time, those of 32 would never let it rest."""
+    founder, now_s = Stage(1, tmp_path).founder, 0
+    monkeypatch.setattr(founder, "_is_time_in", lambda _: True)
+    monkeypatch.setattr(SystemClock, "time_ms", lambda _: 1000 * now_s)
+    joined_s, renewals = list(range(100, 110)), set()
+    for now_s in range(110, 170):
+        for place, since_s in enumerate(joined_s):
+            if founder._is_time_to_renew(now_s - since_s):
+                joined_s[place] = now_s
+                renewals.add(now_s)
+    assert renewals == {120, 140, 160}
 
 
 # Attacks on genesis

@@ -23,7 +23,6 @@ from lab.trainer.options import TrainerOptions
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Restarted, Stopped
-from psyche_p2p.node.sync.genesis_inputs import NO_MANIFEST
 from tests.support.node.faults.network import OPEN_NANO, PEER, Network, faulty_peer
 from tests.support.node.faults.operator import begin, end, read_until, refuse
 from tests.support.node.faults.other_python import make_stdlib
@@ -276,7 +275,6 @@ def test_no_such_run(
 def test_founders_on_two_pythons(founders: list[subprocess.Popen[str]]) -> None:
     """Neither exits, since the other may be fixed; each logs which file differs."""
     for peer in founders:
-        lines = (read_until(peer, "a peer signed a different genesis") for _ in range(5))
-        line = next(line for line in lines if NO_MANIFEST not in line)
+        line = read_until(peer, "a peer signed a different genesis")
         pattern = r'cause="abc.py differs: \d+ bytes of hash \w+ here, \d+ bytes of hash \w+ there"'
         assert re.search(pattern, line), line
