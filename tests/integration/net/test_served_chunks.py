@@ -15,12 +15,13 @@ from psyche_p2p.blobs import (
     compute_blob_hash,
     decode_manifest,
 )
+from psyche_p2p.blobs.shards import Shard, seal_sum
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest, encode
-from tests.support.blobs.builders import make_large
+from tests.support.blobs.builders import ORIGIN, make_large
 from tests.support.net.builders import make_person, member_client, serve_members
 
 
@@ -74,3 +75,17 @@ def test_manifest_of_largest_blob_fits_in_a_message(tmp_path: Path) -> None:
             return await client.manifest(host.contact(), blob_hash)
 
     assert decode_manifest(asyncio.run(ask()), blob_hash, MAX_BLOB_BYTES) == largest
+
+
+async def test_excerpt_is_a_table_and_one_stripe(tmp_path: Path) -> None:
+    alice, bob = make_person("alice"), make_person("bob")
+    stripes = [b"first", bytes(CHUNK_BYTES), b"third"]
+    sealed = seal_sum(ORIGIN, Shard(0, 2, ()), stripes)
+    async with serve_members(bob, tmp_path, [alice]) as host, member_client(alice) as client:
+        striped, dense = host.store.add(sealed), host.store.add(make_large(CHUNK_BYTES))
+        for place, stripe in enumerate(stripes):
+            excerpt = await client.excerpt(host.contact(), striped, place)
+            assert excerpt == bytes(sealed.pieces[1]) + stripe
+        for blob, place in ((striped, 3), (dense, 0), (BlobHash(bytes(32)), 0)):
+            with pytest.raises(NotHeld):
+                await client.excerpt(host.contact(), blob, place)

@@ -18,6 +18,7 @@ from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.cli.main import main
+from psyche_p2p.codec import StripeSum
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import Tier
 from psyche_p2p.member.effects import Effect, Send
@@ -35,6 +36,7 @@ DIE_SCATTERING = "die-scattering"
 """Die when asked for a second piece, so that one group has a part of the update."""
 CORRUPT = "corrupt"
 FLIP_SERVED = "flip-served"
+FALSE_SUM = "false-sum"
 OTHER_CONFIG = "other-config"
 OTHER_SCHEMA = "other-schema"
 
@@ -86,6 +88,13 @@ def _read(blob: OpenBlob, index: int) -> bytes:
     return bytes(data)
 
 
+_encode_truly = StripeSum.encode
+
+
+def _encode_reversed(true: StripeSum) -> bytes:
+    return _encode_truly(replace(true, signs=replace(true.signs, down=~true.signs.down)))
+
+
 def _begin(faults: list[str], arguments: list[str]) -> None:
     FaultyPeer.home = home = Path(arguments[arguments.index("--home") + 1])
     if CORRUPT in faults:
@@ -96,6 +105,8 @@ def _begin(faults: list[str], arguments: list[str]) -> None:
         (node_peer, "Driver", FaultyPeer),
         (OpenBlob, "read", _read),
     ]
+    if FALSE_SUM in faults:
+        replacements.append((StripeSum, "encode", _encode_reversed))
     if OTHER_CONFIG in faults:
         replacements.append((services, "ServedRun", ForgingRun))
     if OTHER_SCHEMA in faults:

@@ -13,10 +13,12 @@ _TIERS = (0, 0, 1)
 _SETTINGS = ("members.init_min_members=3", "rounds.max_round_train_s=10", "rounds.cooldown_s=0.5")
 
 
-def open_sharded_network(folder: Path, peers: int, *settings: str) -> Network:
-    """Return a network of three trainers; the other peers are witnesses."""
+def open_sharded_network(folder: Path, peers: int, *settings: str, faults: str = "") -> Network:
+    """Return a network of three trainers; the second is faulty, and the others are witnesses."""
     witnesses = peers - len(_TIERS)
-    return Network(folder, _TIERS, (*_SETTINGS, *settings), {1: faulty_peer()}, witnesses=witnesses)
+    return Network(
+        folder, _TIERS, (*_SETTINGS, *settings), {1: faulty_peer(faults)}, witnesses=witnesses
+    )
 
 
 def until_sharded(network: Network) -> None:
