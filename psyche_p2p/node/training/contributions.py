@@ -111,6 +111,7 @@ class Contributions:
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
+        self._reported: set[tuple[BlobHash, RoundIndex]] = set()
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
         self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
@@ -203,10 +204,11 @@ class Contributions:
             if reasons := self._check_update(request, data, expected):
                 raise BlobError(str(reasons[0]))
 
-        is_new = (blob.blob_hash, index) not in self._kept
+        is_new = (key := (blob.blob_hash, index)) not in self._kept
         await self.fetch_valid(blob.blob_hash, size_bytes, index, request.holders, check)
         view = read_layout(self._store.read(blob.blob_hash))
-        if is_new:
+        if is_new and key not in self._reported:  # its pieces may be fetched side by side
+            self._reported.add(key)
             self._dispatch(_describe_received(view.header, request.slot))
 
     async def fetch_piece(
@@ -342,6 +344,7 @@ class Contributions:
         """Unpin the blobs of earlier rounds."""
         self._store.release_rounds(round_index)
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
+        self._reported &= self._kept
 
     def _check_update(
         self, request: FetchUpdate | FetchPiece, data: memoryview, expected: Expectation
