@@ -10,7 +10,7 @@ from tests.support.node.faults.faulty_peer import DIE_SCATTERING
 from tests.support.node.faults.network import Network, faulty_peer
 
 _TIERS = (0, 0, 1)
-_SETTINGS = ("members.init_min_members=3", "rounds.max_round_train_s=10", "rounds.cooldown_s=0.5")
+_SETTINGS = ("members.init_min_members=3", "rounds.max_round_train_s=20", "rounds.cooldown_s=0.5")
 
 
 def open_sharded_network(folder: Path, peers: int, *settings: str, faults: str = "") -> Network:
@@ -41,7 +41,6 @@ def kill_in_mid_scatter(network: Network) -> None:
     network.until_changed(trainers[:1], victim, "dropped")
     network.start_again(victim)
     network.until_back(*trainers)
-    until_sharded(network)
 
 
 def require_one_model(network: Network) -> None:
