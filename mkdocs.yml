@@ -37,6 +37,7 @@ nav:
       - how-to/administer.md
       - how-to/pay.md
       - how-to/export.md
+      - how-to/score.md
       - how-to/distill.md
       - how-to/check-gpu.md
       - how-to/troubleshoot.md

@@ -41,6 +41,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.node.benchmarks.benchmarker import Benchmarker
 from psyche_p2p.node.idleness import IdleWatch
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
@@ -123,6 +124,7 @@ class Driver:
             member, endpoint, directory, tree, self._dispatch, self._dispatcher.inputs.join
         )
         self._idle = IdleWatch(self._me, services.run.config, self._dispatch, self._model.measure)
+        self._benchmarker = Benchmarker(services, member, self._dispatch)
         self._timer: asyncio.TimerHandle | None = None
         self._released = asyncio.Event()
         """Set by each block after which this peer is not an active member."""
@@ -132,6 +134,7 @@ class Driver:
         services, tree, state = self._services, self._tree, self._member.state
         services.contributions.genesis = state.genesis
         self._model.start(tree)
+        self._benchmarker.start(tree)
         services.served.follow(state, View(0))
         if state.height:
             services.advertiser.publish_invite_code(TrustedBlock(state.height, state.block_hash))
@@ -172,6 +175,7 @@ class Driver:
             if member.is_finished:
                 finished.set()
             event = await inputs.get()
+            self._benchmarker.on_input(event)
             await self._perform_all(member.handle(event, self._now_ms()))
             inputs.task_done()
 
@@ -220,6 +224,8 @@ class Driver:
 
     def _dispatch(self, message: Input | events.Event) -> None:
         self._dispatcher.dispatch(message)
+        if isinstance(message, events.CheckpointWritten):
+            self._benchmarker.on_checkpoint(message)
 
     def _append(self, step: AppendBlock) -> None:
         """Store a decided block and pass the new state to the services."""
@@ -231,6 +237,7 @@ class Driver:
             self._dispatch(event)
         self._idle.on_block(step.before, state)
         services.follow(state)
+        self._benchmarker.on_state(state)
         block, inviter = TrustedBlock(height, state.block_hash), services.admission.inviter
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
@@ -292,6 +299,7 @@ class Driver:
 
         async def finish() -> None:
             await self._model.drain()
+            await self._benchmarker.drain()
             done.set()
 
         self._tree.start("last-work", finish())

@@ -353,6 +353,8 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.info("evaluated", **fields)
             for warning in find_warnings(history, only_new=True):
                 _log.warning(warning)
+        case events.Benchmarked():
+            _log.info("benchmark scored", accuracy=round(event.accuracy, 4), **asdict(event))
         case events.DistillStatsMeasured():
             _progress_log.info("distillation stats", **asdict(event))
         case events.RootAgreed():
@@ -413,10 +415,10 @@ def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
 
 
 def write_model_card(
-    folder: Path, config: RunConfig, history: RoundHistory, param_round: RoundIndex
+    folder: Path, config: RunConfig, history: RoundHistory, rounds: RoundIndex, seen: RunHistory
 ) -> None:
     """Write a checkpoint's model card. A failure is only logged."""
-    text = describe_model(config, history, param_round)
+    text = describe_model(config, history, rounds, seen)
     try:
         write_atomically(folder / MODEL_CARD_FILE, text.encode())
     except StorageError as error:

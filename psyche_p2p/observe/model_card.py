@@ -1,6 +1,7 @@
 """Render a checkpoint's model card, the README.md that model hubs show (pure).
 
-Every figure comes from the block log, so all peers write the same model card for a checkpoint.
+The section "Evaluation" is the writing peer's view. All else comes from the block log, and is the
+same on all peers.
 """
 
 from __future__ import annotations
@@ -11,16 +12,20 @@ from collections import Counter
 from collections.abc import Iterator
 
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.schema import BENCHMARKS
 from psyche_p2p.coordinator.credit.payouts import count_carried
 from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
+from psyche_p2p.observe.run_history import RunHistory
 
 MODEL_CARD_FILE = "README.md"
 _CONTRIBUTORS = 100
 _MARKS = re.compile(r"([\\`*_{}\[\]()<>#|~!&$:])")
 
 
-def describe_model(config: RunConfig, history: RoundHistory, param_round: RoundIndex) -> str:
+def describe_model(
+    config: RunConfig, history: RoundHistory, param_round: RoundIndex, seen: RunHistory
+) -> str:
     """Render the model card for the weights after `param_round` rounds."""
     run, agreed = config.run, history.agreement(param_round)
     lines = [*_metadata(config), f"# {run.name}", ""]
@@ -38,7 +43,25 @@ def describe_model(config: RunConfig, history: RoundHistory, param_round: RoundI
         f"Data: {_name_data(config)} (manifest `{config.data.manifest}`).",
         "",
     ]
-    return "\n".join([*lines, *(() if agreed is None else _describe_work(config, agreed, history))])
+    lines += () if agreed is None else _describe_work(config, agreed, history)
+    if rows := [_row(*map(str, cells)) for cells in _list_results(seen, param_round)]:
+        note = "As known to the peer that wrote this file. The run's log does not confirm these."
+        head = _row("measure", "tier", "after rounds", "result"), _row("---", *["---:"] * 3)
+        lines += ["## Evaluation", "", note, "", *head, *rows, ""]
+    return "\n".join(lines)
+
+
+def _list_results(seen: RunHistory, param_round: int) -> Iterator[tuple[str, int, int, str]]:
+    """Yield the first and the latest held-out loss, and the latest scores, up to a round."""
+    for tier, curve in sorted(seen.heldout.items()):
+        for point in dict.fromkeys((curve.first, curve.last)):
+            if point is not None and point.round <= param_round:
+                yield "held-out loss", tier, point.round, f"{point.loss:.4f}"
+    for (tier, task), score in sorted(seen.scores.items()):
+        if score.param_round <= param_round:
+            name = f"{task} (0-shot {BENCHMARKS[task][1]}, {score.documents:,} documents)"
+            doubt = ", by one peer" * (score.checked < score.documents)
+            yield name, tier, score.param_round, f"{score.accuracy:.1%}{doubt}"
 
 
 def as_merged(readme: str) -> str:

@@ -4,6 +4,7 @@
 - `resume`: `resume_from_checkpoint`
 - `audit`: `audit_run`
 - `infer`: `find_checkpoint`, `load_checkpoint`, `evaluate`, `generate`, `chat`
+- `benchmarks`: `Harness`
 
 Import from these modules. The package re-exports nothing, so importing it does not load torch.
 """

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -117,6 +118,7 @@ def load_checkpoint(
     device: str = "cpu",
     precision: BasePrecision = BasePrecision.FLOAT32,
     on_plan: Callable[[LoadPlan], None] = lambda _: None,
+    base: Path | None = None,
 ) -> LoadedModel:
     """Load a checkpoint for inference. A LoRA adapter is loaded with its base model.
 
@@ -127,6 +129,7 @@ def load_checkpoint(
         device: auto, cpu, cuda, cuda:N or mps.
         precision: The precision in which the weights, or an adapter's base model, are held.
         on_plan: Receives the resolved tier and FFN width before loading a model that has tiers.
+        base: The base model of an adapter in float32. Default: the one that it names.
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
@@ -138,7 +141,7 @@ def load_checkpoint(
     if is_quantized:
         return LoadedModel(load_quantized(folder, precision, place), folder)
     if is_adapter(folder):
-        return LoadedModel(load_merged(folder).to(place), folder)
+        return LoadedModel(load_merged(folder, base).to(place), base or folder)
     plan = plan_load(open_checkpoint(folder), None if tier is None else Tier(tier), strategy)
     on_plan(plan)
     return LoadedModel(load_model(plan).to(place), folder)
@@ -314,6 +317,13 @@ def _complete(
     ids = echoed + generate_tokens(loaded.model, prompt_ids, sampling, limit, eos_ids, send)
     on_text("".join(unsent))
     return Generation(tokenizer.decode(ids), tuple(ids))
+
+
+def as_harness_model(loaded: LoadedModel) -> Any:
+    """Wrap a model for lm-evaluation-harness, which must be installed."""
+    from psyche_p2p.runs.harness_model import HarnessModel
+
+    return HarnessModel(loaded.model, _require_tokenizer(loaded))
 
 
 def _require_tokenizer(loaded: LoadedModel) -> Path:

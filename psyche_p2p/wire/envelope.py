@@ -54,6 +54,7 @@ class Kind(IntEnum):
     REDUCTION = 31
     DISPUTE = 32
     SUM_ATTESTATION = 33
+    SCORES = 40
 
 
 _MESSAGE_TYPES: dict[Kind, type[Any]] = {
@@ -66,6 +67,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
     Kind.EXCLUSION: messages.Exclusion,
+    Kind.SCORES: messages.Scores,
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,

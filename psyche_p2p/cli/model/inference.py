@@ -1,4 +1,4 @@
-"""`psyche-peer eval` and `generate`: measure a model's loss, and sample text from it."""
+"""`psyche-peer eval` and `generate`: measure a model's loss or scores, and sample text from it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.activity import show_activity
-from psyche_p2p.cli.options import PATH, allow_host_option, with_options
+from psyche_p2p.cli.options import PATH, allow_host_option, task_dir_option, with_options
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
@@ -21,6 +21,7 @@ from psyche_p2p.model.nn.inference import TierLoss
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.runs import infer
+from psyche_p2p.runs.benchmarks import Harness
 from psyche_p2p.runs.progress import Progress
 
 _LABEL_WIDTH = 19
@@ -84,12 +85,26 @@ _model_options = with_options(
     help="Evaluate on at most this many samples.",
 )
 @click.option("--all-tiers", is_flag=True, help="Also measure the smaller tiers of the model.")
+@click.option(
+    "--tasks",
+    metavar="NAME,...",
+    help="Score these tasks of lm-evaluation-harness instead of the loss. Needs the `eval` extra.",
+)
+@task_dir_option
+@click.option("--limit", type=click.IntRange(min=1), help="Score this many documents of each task.")
+@click.option("--num-fewshot", type=click.IntRange(min=0), help="The examples in each prompt.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
     """Measure the loss (nats per token) and perplexity of MODEL, beside those of its base model.
 
     MODEL is a run's directory, a checkpoint, a LoRA adapter or a Hugging Face hub name.
+    With --tasks, such as arc_easy,piqa, the command scores benchmarks instead.
     """
+    if args["tasks"] is not None:
+        if data is not None or args["all_tiers"]:
+            raise click.UsageError("--tasks takes no --data, and one tier: --matformer-tier")
+        _score_tasks(args, as_json=as_json)
+        return
     run_file = Path(args["model"]).expanduser() / RUN_FILE
     if data is None and not run_file.exists():
         raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
@@ -109,6 +124,23 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
                 f"{role + tier + ':':6} loss {row.loss:.4f}, perplexity {row.perplexity:.3f} "
                 f"({row.token_count} tokens)"
             )
+
+
+def _score_tasks(args: dict[str, Any], *, as_json: bool) -> None:
+    models, scores = _find_models(args), {}
+    with show_activity("loading the tasks"):
+        harness = Harness(args["tasks"].split(","), args["task_dir"])
+    for role, folder in models.items():
+        model = infer.as_harness_model(_load(folder, args))
+        with show_activity(f"scoring the {role}"):
+            scores[role] = harness.evaluate(model, args["limit"], args["num_fewshot"])
+    if as_json:
+        click.echo(json.dumps(scores))
+        return
+    for task, metrics in scores["model"].items():
+        for metric in metrics:
+            values = (f"{role} {found[task][metric]:.4f}" for role, found in scores.items())
+            click.echo(f"{task} {metric}: {', '.join(values)}")
 
 
 @click.command(epilog="Example: psyche-peer generate my-run --chat")

@@ -96,9 +96,9 @@ def write_merged(
     return write_checkpoint(out, config, state, base.held_tier, options).param_root
 
 
-def load_merged(folder: Path) -> Transformer:
+def load_merged(folder: Path, base_folder: Path | None = None) -> Transformer:
     """Load the base model of the adapter in `folder`, with the adapter merged in."""
-    base = open_checkpoint(find_base_of(folder))
+    base = open_checkpoint(base_folder or find_base_of(folder))
     return model_from_state(*merge_adapter(folder, base))
 
 

@@ -306,7 +306,8 @@ class ModelWorker:
             self._scheduler.measure()
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
-        write_model_card(folder, self._model.config, self._member.history, param_round)
+        history, seen = self._member.history, self._served.history
+        write_model_card(folder, self._model.config, history, param_round, seen)
         self._dispatch(events.CheckpointWritten(param_round, str(folder)))
         if self._uploader is not None:
             self._uploader.offer(folder, param_round)
@@ -326,7 +327,7 @@ class ModelWorker:
         except asyncio.TimeoutError:
             _log.warning("the newest weights were not saved", cause="the trainer is busy")
         if saved is not None:
-            write_model_card(saved[1], model.config, history, saved[0])
+            write_model_card(saved[1], model.config, history, saved[0], self._served.history)
         found = saved or checkpoints.find_newest()
         if found is None:
             return None
@@ -348,6 +349,10 @@ class ModelWorker:
         """Wait for the newest checkpoint's upload or for `stop`."""
         if self._uploader is not None:
             await self._uploader.drain(stop)
+            newest = self._checkpoints and self._checkpoints.find_newest()
+            if newest and self._served.history.scores:  # its model card has changed since
+                self._uploader.offer(newest[1], newest[0])
+                await self._uploader.drain(stop)
 
 
 def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:

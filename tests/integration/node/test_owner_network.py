@@ -219,7 +219,10 @@ async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> 
         assert taken.origin is not None
         assert taken.origin.param_roots == state.param_roots
         assert taken.param_root in state.param_roots
-        readmes.add((Path(written.folder) / MODEL_CARD_FILE).read_text())
+        readme = (Path(written.folder) / MODEL_CARD_FILE).read_text()
+        from_the_log, _, measured = readme.partition("## Evaluation")
+        assert f"| {state.param_round} |" in measured
+        readmes.add(from_the_log)
         assert len(list(Path(written.folder).parent.iterdir())) <= 2
     (readme,) = readmes  # the same on both peers
     assert f"{state.param_round:,} rounds and {state.trained_tokens:,} tokens" in readme

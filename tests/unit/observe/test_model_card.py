@@ -1,7 +1,8 @@
-"""The model card: figures from the block log only, and escaping of peer-supplied text."""
+"""The model card: its figures, and escaping of peer-supplied text."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from huggingface_hub import ModelCard
@@ -9,9 +10,11 @@ from huggingface_hub import ModelCard
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.rollbacks import mark_audited
-from psyche_p2p.ids import RoundIndex, short_id
+from psyche_p2p.events import Benchmarked, Evaluated, Event
+from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.observe.model_card import as_merged, describe_model
+from psyche_p2p.observe.run_history import RunHistory
 from tests.support.coordinator.closing import in_training
 from tests.support.coordinator.world import make_config
 
@@ -27,11 +30,16 @@ def list_states(rounds: int) -> list[State]:
     return states
 
 
-def describe(states: list[State], rounds: int, config: RunConfig = CONFIG) -> str:
+def describe(
+    states: list[State], rounds: int, config: RunConfig = CONFIG, seen: Iterable[Event] = ()
+) -> str:
     history = RoundHistory()
     for state in states:
         history.on_state(state)
-    return describe_model(config, history, RoundIndex(rounds))
+    measured = RunHistory()
+    for event in seen:
+        measured.on_event(0, event, PeerId(""))
+    return describe_model(config, history, RoundIndex(rounds), measured)
 
 
 def test_model_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
@@ -89,3 +97,20 @@ def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
     readme = describe(list_states(2), 3)
     assert "before the run's log had confirmed them" in readme
     assert "trained by |" not in readme
+
+
+def test_evaluation_has_the_losses_and_scores_up_to_these_weights() -> None:
+    losses = [Evaluated(0, 0, 5.5), Evaluated(2, 0, 4.0), Evaluated(3, 0, 3.25)]
+    scores = [
+        Benchmarked(2, 0, "piqa", 30, 40, 40),
+        Benchmarked(3, 1, "sciq", 1, 8, 0),
+        Benchmarked(4, 0, "boolq", 1, 8, 8),
+    ]
+    plain, readme = describe(list_states(3), 3), describe(list_states(3), 3, seen=losses + scores)
+    assert readme.startswith(plain)
+    assert readme.splitlines()[-4:] == [
+        "| held-out loss | 0 | 0 | 5.5000 |",
+        "| held-out loss | 0 | 3 | 3.2500 |",
+        "| piqa (0-shot acc_norm, 40 documents) | 0 | 2 | 75.0% |",
+        "| sciq (0-shot acc, 8 documents) | 1 | 3 | 12.5%, by one peer |",
+    ]

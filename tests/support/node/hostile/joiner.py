@@ -46,6 +46,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.local_model import load_model
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.train.base_files import fetch_base
 from psyche_p2p.train.ipc.messages import Load, Save, Setup, Train
 from psyche_p2p.train.state import open_training_state, seal_parameters, settle_offload
@@ -148,7 +149,7 @@ class Machine:
         directory.checkpoints.mkdir(exist_ok=True)
         checkpoint = directory.checkpoints / "round-0"
         trainer.save(Save(str(checkpoint)))
-        write_model_card(checkpoint, config, RoundHistory(), RoundIndex(0))
+        write_model_card(checkpoint, config, RoundHistory(), RoundIndex(0), RunHistory())
         for path in checkpoint.glob("*.json"):
             for key in json.loads(path.read_bytes()).keys() & founder.DANGEROUS_KEYS.keys():
                 permitted.violations.append(f"checkpoint: {path.name} has {key}")

@@ -1,0 +1,1 @@
+"""Benchmarks within a run: the peers share the documents and check each other."""
