@@ -73,7 +73,7 @@ def test_event_names_are_stable() -> None:
         "continued", "device_memory", "distill_progress", "distill_stats", "diverged", "evaluated",
         "expert_load", "finished", "former_points",
         "idle", "invited", "join_refused", "member", "members", "paths",
-        "peer_fault", "phase", "received", "restarted", "resynced", "rollback_ordered",
+        "peer_fault", "phase", "received", "reduced", "restarted", "resynced", "rollback_ordered",
         "rolled_back", "rollout_stats", "root_agreed",
         "round_closed", "run_found", "sampled", "scored", "started", "stopped", "teacher_stats",
         "traffic", "trained", "update_excluded", "weights_download_progress",
