@@ -41,7 +41,9 @@ _CURES = {
 }
 
 
-def write_atomically(path: Path, data: bytes, *, mode: int = 0o644, replace: bool = True) -> None:
+def write_atomically(
+    path: Path, data: bytes | Iterator[bytes], *, mode: int = 0o644, replace: bool = True
+) -> None:
     """Write a file so that a crash at any moment leaves the old content or the new, on disk.
 
     With `replace=False` an existing file is left alone and reported. Every failure is a
@@ -55,7 +57,7 @@ def write_atomically(path: Path, data: bytes, *, mode: int = 0o644, replace: boo
     try:
         with os.fdopen(descriptor, "wb") as file:
             os.fchmod(file.fileno(), mode)
-            file.write(data)
+            file.writelines(data if isinstance(data, Iterator) else [data])
             file.flush()
             os.fsync(file.fileno())
         if replace:

@@ -44,6 +44,7 @@ from psyche_p2p.node.network.invite_code import (
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
+    DEFAULT_KEPT_BLOCKS,
     RUN_FILE,
     TOKENS_FOLDER,
     PeerOptions,
@@ -136,6 +137,16 @@ _SHARED = (
         metavar="MBIT",
         help="This machine's upload bandwidth in Mbit/s. In a large run, a peer with less than "
         "half of the usual one sums no shard for the others.  [default: unknown]",
+    ),
+    click.option(
+        "--keep-blocks",
+        "kept_blocks",
+        type=click.IntRange(min=0),
+        metavar="N",
+        default=DEFAULT_KEPT_BLOCKS,
+        show_default=True,
+        help="Prune the block log, but keep its newest N blocks and all that rollbacks and audits "
+        "need. Of an older epoch, only the certified state at its end stays. 0 keeps every block.",
     ),
     click.option(
         "--max-sync-upload-mbit",
@@ -311,6 +322,7 @@ _PASSED_THROUGH = (
     "share_data", "share_base", "assume_yes", "load_strategy", "remote_ranks", "rendezvous",
     "uplink_mbit",
     "benchmark_device", "task_dir",
+    "kept_blocks",
 )  # fmt: skip
 
 

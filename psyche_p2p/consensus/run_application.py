@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
+from typing import NoReturn, TypeAlias
 
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.coordinator import (
@@ -147,3 +147,12 @@ class RunApplication:
         self._state = self._checked[1]
         self._committee, self._proposers, self._members = None, (), frozenset()
         self._checked = None
+
+
+def make_follower(state: State) -> RunApplication:
+    """Return an application that validates and applies decided blocks, and proposes none."""
+    return RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
+
+
+def _never_sign(_context: str, _message: bytes) -> NoReturn:
+    raise AssertionError("a follower never signs")

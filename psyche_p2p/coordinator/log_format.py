@@ -1,29 +1,35 @@
-"""The block log's file format: a head, then one frame per decided block.
+"""The block log's file format: a head, then one frame per decided block or anchor.
 
 frame 1   "psyche-p2p log 1"
 frame 2   the run's configuration, canonical
 frame 3   Genesis
 frame 4   the founders' Certificate over the genesis; empty in a run with authorities
-frame 5.. DecidedBlock, from height 1 on without gaps
+frame 5.. a DecidedBlock, or "A", two heights, a checksum and an Anchor
+
+Blocks follow each other from height 1 on. An anchor of a later height skips there.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
 from psyche_p2p.coordinator.state.replicated import State, genesis_state
 from psyche_p2p.coordinator.state.signed import Verify
-from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireError
+from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireCode, WireError
+from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.framing import encode_frame
-from psyche_p2p.wire.messages import Certificate, DecidedBlock
+from psyche_p2p.wire.messages import Anchor, Certificate, DecidedBlock
 
 LOG_MAGIC = b"psyche-p2p log 1"
 MAX_LOG_FRAME_BYTES = max_encoded_bytes(Genesis)
+ANCHOR_HEADER = struct.Struct("<cQQ8s")
+_ANCHOR_MARK = b"A"  # no DecidedBlock begins with this tag
 
 
 class BrokenLog(RemoteError):
@@ -51,9 +57,29 @@ def encode_log_head(head: LogHead) -> bytes:
     return b"".join(encode_frame(part) for part in parts)
 
 
-def encode_log_entry(decided: DecidedBlock) -> bytes:
-    """Encode a decided block as a log frame."""
-    return encode_frame(encode(decided))
+def encode_log_entry(entry: DecidedBlock | Anchor) -> bytes:
+    """Encode a decided block or an anchor as a log frame; ValueError if it is too large."""
+    data = encode(entry)
+    if isinstance(entry, Anchor):
+        heights = entry.start_height, entry.block.height
+        data = ANCHOR_HEADER.pack(_ANCHOR_MARK, *heights, hash_bytes(data)) + data
+    return encode_frame(data)
+
+
+def peek_anchor(frame: bytes) -> tuple[int, int] | None:
+    """Return the heights that an anchor's frame spans, from its header; None for other frames."""
+    if len(frame) < ANCHOR_HEADER.size or not frame.startswith(_ANCHOR_MARK):
+        return None
+    _, start, end, _ = ANCHOR_HEADER.unpack_from(frame)
+    return start, end
+
+
+def unwrap_anchor(frame: bytes) -> bytes:
+    """Return the encoded anchor in a frame. Raises WireError if the checksum differs."""
+    data = frame[ANCHOR_HEADER.size :]
+    if not data or not hash_bytes(data).startswith(ANCHOR_HEADER.unpack_from(frame)[-1]):
+        raise WireError(WireCode.MALFORMED, "an anchor does not match its checksum")
+    return data
 
 
 def decode_log_head(frames: Iterator[bytes]) -> LogHead:
@@ -76,22 +102,24 @@ def decode_log_head(frames: Iterator[bytes]) -> LogHead:
         raise BrokenLog(0, error.cause) from error
 
 
-def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock]:
-    """Yield the blocks in the remaining frames. Raises BrokenLog at a bad frame or a gap."""
+def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock | Anchor]:
+    """Yield the entries in the remaining frames. Raises BrokenLog at a bad frame or a gap."""
     height = 0
-    frames = iter(frames)
-    while True:
-        height += 1
-        try:
-            frame = next(frames, None)
-            if frame is None:
-                return
-            decided = decode(DecidedBlock, frame)
-        except WireError as error:
-            raise BrokenLog(height, error.cause) from error
-        if decided.block.height != height:
-            raise BrokenLog(height, f"height {decided.block.height} was found instead")
-        yield decided
+    try:
+        for frame in frames:
+            entry: DecidedBlock | Anchor
+            if (span := peek_anchor(frame)) is None:
+                entry = decode(DecidedBlock, frame)
+                is_next = entry.block.height == height + 1
+            else:
+                entry = decode(Anchor, unwrap_anchor(frame))
+                is_next = span == (entry.start_height, entry.block.height) and span[0] <= height
+            if not is_next:
+                raise BrokenLog(height + 1, f"height {entry.block.height} was found instead")
+            height = max(height, entry.block.height)
+            yield entry
+    except WireError as error:
+        raise BrokenLog(height + 1, error.cause) from error
 
 
 def begin_log(head: LogHead, verify: Verify = verify_signature) -> State:

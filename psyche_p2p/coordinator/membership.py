@@ -57,7 +57,7 @@ def apply_admit(state: State, command: Admit, verify: Verify) -> State:
     roster = state.roster.redeem(command.peer, command.join.ticket, state.time_ms)
     state = replace(state, accounts=roster.accounts, invitations=roster.invitations)
     waiting = _make_room(state, command)
-    noted = note_nonce(state, command.peer, command.join.nonce)
+    noted = note_nonce(state, command.peer, command.join.nonce, command.join.name)
     applicants = with_applicants(waiting, (Applicant(command.peer, command.join),))
     return replace(noted, applicants=applicants)
 
@@ -260,10 +260,10 @@ def contribution_points(rules: Rules, samples: int, tier: Tier) -> int:
     return max(1, work // _WORK_PER_POINT)
 
 
-def note_nonce(state: State, peer: PeerId, nonce: int) -> State:
+def note_nonce(state: State, peer: PeerId, nonce: int, name: str | None = None) -> State:
     """Record the nonce of a peer's newest join or withdrawal, opening an account if needed."""
     opened, account = _open_account(state, peer)
-    updated = replace(account, nonce=nonce)
+    updated = replace(account, nonce=nonce, name=account.name if name is None else name)
     return replace(opened, accounts=opened.accounts.updated({peer: updated}))
 
 

@@ -8,8 +8,9 @@ log never orders what a peer could not compute. The other rounds stay, and the l
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import islice
 
 from psyche_p2p.coordinator.state.committee import select_committee
 from psyche_p2p.coordinator.state.quorum import compute_quorum
@@ -41,7 +42,16 @@ def find_audited_round(state: State) -> RoundIndex:
     liable = [account.unaudited_round for account in state.accounts if _is_liable(account)]
     queued = [rollback.first_round for rollback in state.rollbacks]
     queued += [step.first_round for step in state.rollback_steps]
-    return min([state.closed_count, *liable, *queued])
+    return min([state.closed_count, *liable, *queued, *_list_unreverted(state)])
+
+
+def _list_unreverted(state: State, steps: Iterable[RollbackStep] = ()) -> Iterator[RoundIndex]:
+    """Yield the first round that each step, and all earlier steps together, left in the weights."""
+    if state.unreverted_round is not None:
+        yield state.unreverted_round
+    for step in steps:
+        rounds = map(RoundIndex, range(step.first_round, step.end_round))
+        yield from islice((index for index in rounds if index not in step.held), 1)
 
 
 def order_rollback(state: State, peers: Iterable[PeerId]) -> State:
@@ -186,4 +196,5 @@ def settle_rollbacks(state: State) -> State:
         closed_rounds=(*earlier, replace(closed, rollback_steps=tuple(steps))),
         rollbacks=tuple(queue),
         rollback_steps=(),
+        unreverted_round=min(_list_unreverted(state, steps), default=None),
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
-from itertools import islice
 from typing import Any
 
 from psyche_p2p.coordinator import State
@@ -73,16 +72,16 @@ class RoundHistory:
         self._progress: dict[RoundIndex, tuple[int, int, RoundIndex]] = {}
         """`first_sample`, `tokens` and `audited_round` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
-        self._unreverted: tuple[int, ...] = ()
-        """The first round that a rollback had to leave in the weights, if any."""
+        self.known_round = RoundIndex(0)
+        """The first round that this history has seen: it may begin at an anchor."""
+        self.usable_round = 0
+        """Earlier rounds cannot be applied: they are unknown, or take unknown ones back."""
         self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
         """The number of closed rounds."""
         self.start_round = RoundIndex(0)
         """The number of rounds already applied to the run's initial weights."""
-        self.names: dict[PeerId, str] = {}
-        """The name under which each peer first earned points."""
 
     @property
     def agreed_roots(self) -> Mapping[RoundIndex, Roots]:
@@ -90,17 +89,18 @@ class RoundHistory:
         return {param_round: agreed.roots for param_round, agreed in self._agreed.items()}
 
     def on_state(self, state: State) -> None:
-        """Record a state; call with the first state, and then after every block."""
+        """Record a state; call with the genesis or an anchor, and then after every block."""
         self.closed_count, self._reset_interval_rounds = (
             state.closed_count,
             state.rules.reset_interval_rounds,
         )
+        if self._previous is None:
+            self.start_round = state.rules.first_round
+            self.known_round = self.usable_round = state.closed_count
         for closed in state.closed_rounds[-1:]:
             if closed.round not in self._rounds:
                 self._add(closed)
         self._note_progress(state)
-        if not self._agreed:
-            self.start_round = state.param_round
         if state.param_round not in self._agreed:
             self._agreed[state.param_round] = AgreedRoots(
                 state.height,
@@ -111,7 +111,6 @@ class RoundHistory:
                 _count_certified(self._previous or state),
                 state.accounts,
             )
-            self._note_names(state)
             _keep_last(self._agreed)
         self._previous = state
 
@@ -148,13 +147,13 @@ class RoundHistory:
     def first_round(self) -> RoundIndex:
         """The earliest round from which all closed rounds are known here."""
         first = self.closed_count
-        while first - 1 in self._rounds:
+        while self.round(RoundIndex(first - 1)) is not None:
             first = RoundIndex(first - 1)
         return first
 
     def round(self, index: RoundIndex) -> ClosedRound | None:
         """Return a closed round, or None if it is still open or was pruned."""
-        return self._rounds.get(index)
+        return self._rounds.get(index) if index >= self.usable_round else None
 
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
@@ -186,10 +185,11 @@ class RoundHistory:
         self._rounds[closed.round] = closed
         if not closed.rollback_steps:
             return
+        if any(index < self.known_round for step in closed.rollback_steps for index in step.held):
+            self.usable_round = closed.round + 1
+            return
         reverted = []
         for step in closed.rollback_steps:
-            lost = (i for i in range(step.first_round, step.end_round) if i not in step.held)
-            self._unreverted = tuple(sorted((*self._unreverted, *islice(lost, 1)))[:1])
             for past in self.list_worked(step.peer, step.held):
                 since = (self._rounds[RoundIndex(i + 1)] for i in range(past.round, closed.round))
                 rates = tuple(later.learning_rate_bits for later in since if later.accepted)
@@ -197,17 +197,11 @@ class RoundHistory:
         values = {field.name: getattr(closed, field.name) for field in fields(closed)}
         self._rounds[closed.round] = _RevertingRound(**values, reverted=tuple(reverted))
 
-    def _note_names(self, state: State) -> None:
-        for member in state.members:
-            account = None if member.peer in self.names else state.find_account(member.peer)
-            if account is not None and account.earned_points:
-                self.names[member.peer] = member.join.name
-
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
         earlier, *_ = next(reversed(self._progress.values()), (state.rules.first_sample,))
         ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
-        audited = RoundIndex(min([find_audited_round(state), *self._unreverted]))
+        audited = find_audited_round(state)
         self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens, audited
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
         _keep_last(self._progress)

@@ -29,6 +29,8 @@ class RollbackDuties:
     def on_state(self, state: State) -> None:
         """Follow the log to its next step."""
         step = find_next_step(state)
+        if step is not None and step.first_round < self._history.known_round:
+            step = None  # this peer began at an anchor, and is still catching up
         if step != self._step:
             self._step, self._missing, self._is_fetching = step, None, False
         if step is not None and not self._is_fetching and self._missing != frozenset():

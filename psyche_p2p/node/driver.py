@@ -53,7 +53,8 @@ from psyche_p2p.node.reporting import (
     report_step,
 )
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.sync.catch_up import BlockPuller, compare_later
+from psyche_p2p.node.sync.catch_up import BlockPuller, watch_anchors
+from psyche_p2p.node.sync.forks import compare_later
 from psyche_p2p.node.sync.orders import list_queued
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
@@ -137,7 +138,7 @@ class Driver:
         self._benchmarker.start(tree)
         services.served.follow(state, View(0))
         if state.height:
-            services.advertiser.publish_invite_code(TrustedBlock(state.height, state.block_hash))
+            services.advertiser.publish_invite_code(self._get_trusted_block())
         if state.amendments:
             self._dispatch(amended_event(state))
         self._dispatcher.emit(phase_event(state))
@@ -145,8 +146,9 @@ class Driver:
             self._dispatcher.emit(event)
         tree.start("anti-entropy", self._run_anti_entropy())
         tree.start("log-watch", self._puller.watch())
+        client = services.endpoint.joiner_client
+        tree.start("anchor-watch", watch_anchors(self._synced.log, client, services.directory))
         if not services.directory.join_endpoints():
-            client = services.endpoint.joiner_client
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
         if orders := list_queued(services.run.folder, state):
             services.inbox.on_envelope(orders[0])  # ahead of any block that could finish the run
@@ -231,6 +233,9 @@ class Driver:
         """Store a decided block and pass the new state to the services."""
         services, height, state = self._services, step.decided.block.height, step.after
         self._synced.log.append(step.decided)
+        self._synced.log.on_state(state)
+        if state.epoch != step.before.epoch and (kept := services.run.options.kept_blocks):
+            self._synced.log.prune(kept)  # between epochs, where no round waits
         if height % _WAL_PRUNE_INTERVAL == 0:
             self._synced.wal.forget_through(height)
         for event in report_step(step.before, state, step.decided.block):
@@ -238,7 +243,7 @@ class Driver:
         self._idle.on_block(step.before, state)
         services.follow(state)
         self._benchmarker.on_state(state)
-        block, inviter = TrustedBlock(height, state.block_hash), services.admission.inviter
+        block, inviter = self._get_trusted_block(), services.admission.inviter
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
             services.advertiser.publish_invite_code(block)
@@ -247,6 +252,11 @@ class Driver:
         services.served.follow(state, self._member.view)
         if not self._is_active(state):
             self._released.set()
+
+    def _get_trusted_block(self) -> TrustedBlock:
+        """Return the block before this epoch, or the genesis: neither is ever pruned."""
+        start = self._synced.log.epoch_start
+        return TrustedBlock(start.height, start.block_hash)
 
     def _set_timer(self, time_ms: int) -> None:
         if self._timer is not None:

@@ -54,10 +54,14 @@ class Replay:
     def __init__(self, peer: PeerId) -> None:
         self._peer = peer
         self.history = RoundHistory()
+        self._height = 0
         self._joined_ms: int | None = None
         """Time of the join that opened this peer's account, by this peer's own clock."""
 
     def on_state(self, state: State) -> None:
+        if state.height != self._height + 1:  # the log has skipped to an anchor
+            self.history = RoundHistory()
+        self._height = state.height
         account = state.find_account(self._peer)
         if account is None:
             self._joined_ms = None

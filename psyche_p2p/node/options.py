@@ -20,6 +20,7 @@ BASE_FOLDER, RUN_FILE = "base", "run.toml"
 """Names of the files that `run create` puts into a run directory, where founders find them."""
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
+DEFAULT_KEPT_BLOCKS = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +114,8 @@ class PeerOptions:
     compile: bool = False
     store_bytes: int = 0
     """The blob store's disk budget; 0 derives it from the model's size."""
+    kept_blocks: int = DEFAULT_KEPT_BLOCKS
+    """The newest blocks that pruning leaves in the log; 0 leaves all."""
     parameters_bytes_per_s: float = math.inf
     """The total upload rate limit for serving weights to joining peers."""
     uplink_mbit: int = 0
@@ -172,7 +175,7 @@ def parse_trusted_block(text: str) -> TrustedBlock:
     block: TrustedBlock | None = None
     with suppress(ValueError):
         block = TrustedBlock(Height(int(height)), BlockHash(bytes.fromhex(digest)))
-    if block is None or block.height < 1 or len(block.block_hash) != DIGEST_BYTES:
+    if block is None or block.height < 0 or len(block.block_hash) != DIGEST_BYTES:
         raise ConfigError(
             f"--trusted-block {text!r} is not a block",
             "copy it from a peer of the run, which prints it with --log-level debug",

@@ -16,7 +16,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import DivergenceError
 from psyche_p2p.files import allow_open_files
-from psyche_p2p.log import activity
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
@@ -28,9 +28,12 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import report_traffic
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.event_log import follow_events
+
+_log = get_logger(__name__)
 
 
 class Peer:
@@ -67,9 +70,15 @@ class Peer:
         keep_freed_memory()
         allow_open_files()
         await asyncio.to_thread(self._load_event_history)
-        async with AsyncExitStack() as stack:
-            services = await finish_unless(stop, self._start(stack))
-            return None if services is None else await self._serve(stack, services, stop)
+        while True:
+            async with AsyncExitStack() as stack:
+                services = await finish_unless(stop, self._start(stack))
+                try:
+                    return None if services is None else await self._serve(stack, services, stop)
+                except LeftBehind as error:  # a member cannot skip blocks, but a starting peer can
+                    _log.warning("starting again from a later anchor", cause=error.cause)
+            self._driver, self._started_ms = None, self._clock.time_ms()
+            self._dispatcher.inputs = asyncio.Queue()
 
     def _load_event_history(self) -> None:
         for recorded in follow_events(self._options.events):

@@ -97,10 +97,10 @@ def _describe_work(config: RunConfig, agreed: AgreedRoots, history: RoundHistory
     else:
         yield "No round is audited yet for all of its trainers."
     yield ""
-    yield from _contributors(config, agreed, history)
+    yield from _contributors(config, agreed)
 
 
-def _contributors(config: RunConfig, agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:
+def _contributors(config: RunConfig, agreed: AgreedRoots) -> Iterator[str]:
     """Yield the table of contributors, with former members but not ejected ones."""
     points = Counter({account.peer: account.earned_points for account in agreed.accounts})
     points += count_carried(config.resume.credits)
@@ -110,9 +110,9 @@ def _contributors(config: RunConfig, agreed: AgreedRoots, history: RoundHistory)
         return
     yield _row("trained by", "key", "share of the work")
     yield _row("---", "---", "---:")
-    total = sum(points.values())
+    total, names = sum(points.values()), {account.peer: account.name for account in agreed.accounts}
     for peer in sorted(points, key=lambda peer: -points[peer])[:_CONTRIBUTORS]:
-        name = _escape_markdown(history.names.get(peer, "")) or "(no name)"
+        name = _escape_markdown(names.get(peer, "")) or "(no name)"
         yield _row(name, f"`{short_id(peer)}`", f"{points[peer] / total:.1%}")
     if len(points) > _CONTRIBUTORS:
         yield _row(f"{len(points) - _CONTRIBUTORS:,} others", "", "")

@@ -119,6 +119,8 @@ class _AuditWindow:
 
     def _find_snapshot(self) -> ParameterOffer:
         """Find a valid snapshot of the weights at or before the first audited round."""
+        if self.first < self._history.first_round:
+            raise StorageError(f"round {self.first} is no longer kept", "choose a later --round")
         if self._history.round(self.first) is None:
             raise StorageError(f"round {self.first} is not settled yet", "choose an earlier one")
         roots = self._history.agreed_roots

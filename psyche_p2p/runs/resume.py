@@ -12,8 +12,10 @@ from pathlib import Path
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import MAX_CREDITS, CarriedCredit
+from psyche_p2p.consensus.anchors import verify_entries
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.credit.payouts import VestingHistory, count_points, get_paid_epoch
+from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
@@ -27,8 +29,9 @@ from psyche_p2p.node.options import (
     RUN_FILE,
     TOKENS_FOLDER,
 )
+from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.orders import read_local_state
+from psyche_p2p.node.sync.orders import apply_queued
 from psyche_p2p.runs.folder import link_beside, make_run_folder, write_run_file
 
 
@@ -129,7 +132,12 @@ def _replay_earlier_run(
     places += [Home(home.expanduser()).locate_run(origin.run_id)] if home else []
     for place in (place for place in places if place.log.is_file()):
         history = VestingHistory()
-        state = read_local_state(place, history.on_state)
+        with copied_log(place.log) as log:
+            state = begin_log(log.head)
+            states = verify_entries(state, log.entries())
+            for state in states:
+                history.on_state(state)
+        state = apply_queued(place, state)
         if state.run_id == origin.run_id:
             paid = history.count_vested(state, get_paid_epoch(state))
             return state, tuple(

@@ -93,7 +93,7 @@ SPECS: dict[type[Any], Spec] = {
         (coordinator_pb2.DESCRIPTOR, commands.Command, COMMAND_BYTES + KIB),
         *((coordinator_pb2.DESCRIPTOR, command, COMMAND_BYTES) for command in COMMANDS),
         (coordinator_pb2.DESCRIPTOR, records.StateRecord, 256 * MIB),
-        (coordinator_pb2.DESCRIPTOR, records.Account, KIB),
+        (coordinator_pb2.DESCRIPTOR, records.Account, 2 * KIB),
         (discovery_pb2.DESCRIPTOR, messages.PeerRecord, 4 * KIB),
         (discovery_pb2.DESCRIPTOR, messages.RunListing, KIB),
         (discovery_pb2.DESCRIPTOR, messages.InviteCode, KIB),
@@ -102,6 +102,7 @@ SPECS: dict[type[Any], Spec] = {
         (consensus_pb2.DESCRIPTOR, messages.Vote, KIB),
         (consensus_pb2.DESCRIPTOR, messages.Certificate, 32 * KIB),
         (consensus_pb2.DESCRIPTOR, messages.DecidedBlock, 96 * KIB),
+        (consensus_pb2.DESCRIPTOR, messages.Anchor, 8 * MIB - KIB),  # fits a frame of the log
         (consensus_pb2.DESCRIPTOR, messages.StoredStatement, MIB),
         (blob_pb2.DESCRIPTOR, messages.BlobHeader, 8 * MIB),
         (blob_pb2.DESCRIPTOR, messages.ChunkManifest, MIB + 64 * KIB),

@@ -5,7 +5,7 @@ Varints are those of protobuf and multiformats: seven bits per byte, least signi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from psyche_p2p.errors import WireCode, WireError
 
@@ -84,6 +84,13 @@ class FrameDecoder:
             self._buffer.clear()
             raise
         return frames
+
+    def split(self, data: bytes) -> Iterator[bytes]:
+        """Yield the frames of a whole stream lazily, since it may hold millions of empty ones."""
+        self._buffer += data
+        while (frame := self._next_frame()) is not None:
+            yield frame
+        self.finish()
 
     def finish(self) -> None:
         """Signal the end of the stream. Raises WireError if it ends inside a frame."""

@@ -516,6 +516,18 @@ class DecidedBlock:
 
 
 @dataclass(frozen=True, slots=True)
+class Anchor:
+    """A certified snapshot of the replicated state at an epoch's end (`consensus.anchors`)."""
+
+    start_height: Height
+    start_hash: BlockHash
+    block: Block
+    state: bytes
+    confirmations: tuple[bytes, ...]
+    """Encoded DecidedBlocks. Like the state, each is decoded only when its turn comes."""
+
+
+@dataclass(frozen=True, slots=True)
 class StoredStatement:
     """A write-ahead log record of a statement about to be sent; never sent itself."""
 

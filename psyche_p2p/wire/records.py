@@ -128,6 +128,8 @@ class Account:
     """The round after its last accepted update."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
+    name: str = ""
+    """The display name in its newest join, which outlasts its membership."""
 
     @property
     def unvested_points(self) -> int:
@@ -351,3 +353,5 @@ class StateRecord:
     rollback_steps: tuple[RollbackStep, ...]
     """The step that is confirmed for the head round, if any."""
     sealed: SealedRound | None
+    unreverted_round: RoundIndex | None
+    """The first round that a rollback had to leave in the weights."""

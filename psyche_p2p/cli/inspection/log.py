@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import click
 
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.consensus import InvalidChain, SignatureChecker, find_genesis_fault, verify_chain
-from psyche_p2p.consensus.run_application import RunApplication
-from psyche_p2p.coordinator import AnyCommand, State, Statements, decode_command, state_root
+from psyche_p2p.consensus import InvalidChain, SignatureChecker, find_genesis_fault
+from psyche_p2p.consensus.anchors import verify_entries
+from psyche_p2p.coordinator import AnyCommand, State, decode_command, state_root
 from psyche_p2p.coordinator.log_format import (
     MAX_LOG_FRAME_BYTES,
     BrokenLog,
@@ -26,7 +26,7 @@ from psyche_p2p.coordinator.log_format import (
 )
 from psyche_p2p.errors import ExitCode, Rejected, StorageError
 from psyche_p2p.files import storage_error
-from psyche_p2p.ids import PeerId, Tier, short_id
+from psyche_p2p.ids import Tier, short_id
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
 from psyche_p2p.wire.commands import CloseRound, OwnerCommand
@@ -72,9 +72,15 @@ def show(path: Path, as_json: bool) -> int:
     try:
         with _read_frames(path) as frames:
             decode_log_head(frames)
-            for decided in decode_log_entries(frames):
-                values = _describe(decided)
-                click.echo(json.dumps(values) if as_json else _line(values))
+            height = 0
+            for entry in decode_log_entries(frames):
+                if isinstance(entry, DecidedBlock):
+                    values = _describe(entry)
+                    click.echo(json.dumps(values) if as_json else _line(values))
+                elif entry.block.height > height:
+                    pruned = f"blocks {height + 1} to {entry.block.height} are pruned"
+                    click.echo(f"{pruned}: an anchor replaces them", err=as_json)
+                height = max(height, entry.block.height)
     except BrokenLog as broken:
         return _report(path, broken)
     return ExitCode.OK
@@ -85,6 +91,9 @@ def show(path: Path, as_json: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def verify(path: Path, as_json: bool) -> int:
     """Replay a log from genesis, verifying every certificate, signature and state root.
+
+    Where an epoch's blocks are pruned, its anchor is verified: the state at its end, confirmed by
+    the voters of its start.
 
     Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is invalid; the error
     names it and the reason.
@@ -110,19 +119,13 @@ def verify_log(
         unfounded = find_genesis_fault(head, SignatureChecker(state.run_id))
         if unfounded is not None:
             raise BrokenLog(0, unfounded)
-        follower = RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
-        checker = SignatureChecker(state.genesis)
         try:
-            for decided in decode_log_entries(frames):
-                verify_chain(follower, [decided], checker)
-                on_state(follower.state)
+            states = verify_entries(state, decode_log_entries(frames))
+            for state in states:
+                on_state(state)
         except InvalidChain as invalid:
             raise BrokenLog(invalid.height, invalid.reason) from invalid
-    return head, follower.state
-
-
-def _never_sign(_context: str, _message: bytes) -> NoReturn:
-    raise AssertionError("log verification never signs")
+    return head, state
 
 
 @contextmanager

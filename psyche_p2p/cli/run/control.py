@@ -51,8 +51,6 @@ from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.sync.light_client import (
     Bookmarks,
     DecidedOrder,
-    Names,
-    find_names,
     give_order,
     require_owner,
     revoke_invitation,
@@ -376,16 +374,15 @@ async def _fetch_report(
 ) -> dict[str, Any]:
     async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
         await visitor.look()
-        report = report_run(visitor.config, visitor.state, visitor.heights, visitor.names)
+        report = report_run(visitor.config, visitor.state, visitor.heights)
         return report | {"losses": [asdict(loss) for loss in visitor.losses]}
 
 
 def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
     """Build the status report from a stopped peer's own block log and events."""
-    names: Names = {}
     with copied_log(run_folder.log) as log:
-        state = replay_own(log, lambda state: names.update(find_names(state)))
-        report = report_run(log.head.config, state, {}, names)
+        state = replay_own(log, lambda _: None)
+        report = report_run(log.head.config, state, {})
     history = PeerHistory()
     for recorded in follow_events(events):
         history.on_event(recorded)

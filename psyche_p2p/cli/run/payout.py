@@ -23,7 +23,8 @@ from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, Wire
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.sync.light_client import Names, find_names, require_begun
+from psyche_p2p.node.sync.catch_up import OnState
+from psyche_p2p.node.sync.light_client import require_begun
 from psyche_p2p.node.sync.orders import apply_queued
 from psyche_p2p.wire import open_envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -62,7 +63,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
         raise click.UsageError("give one of --amount (with or without --out), --verify and --paid")
     target, history = RunTarget(args), VestingHistory()
     try:
-        state, names = _replay(target, args["log"], history)
+        state = _replay(target, args["log"], history.on_state)
     except BrokenLog as broken:
         raise InvalidStatement(broken.cause, broken.cure) from broken
     if path is None:
@@ -82,6 +83,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     if args["as_json"]:
         click.echo(json.dumps({"statement": asdict(statement), "status": status}))
         return
+    names = {account.peer: account.name for account in state.accounts}
     rows = ((s.peer, names.get(s.peer, ""), f"{s.points:,}", s.amount) for s in statement.shares)
     columns = ("peer", "name", ">points", ">amount")
     print_sheets([Sheet(f"shares of {statement.amount}", columns, tuple(rows))], sys.stdout)
@@ -91,24 +93,19 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     )
 
 
-def _replay(target: RunTarget, log: Path | None, history: VestingHistory) -> tuple[State, Names]:
+def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
     """Verify the run's log from genesis. In a home, its queued orders count too."""
-    names: Names = {}
-
-    def on_state(state: State) -> None:
-        history.on_state(state)
-        names.update(find_names(state))
 
     async def fetch() -> State:
         async with target.visit(None) as client:
             return await client.look(on_state) or await require_begun(client)
 
     if log is not None:
-        return verify_log(log, on_state)[1], names
+        return verify_log(log, on_state)[1]
     if (folder := target.find_folder()) is None:
-        return asyncio.run(fetch()), names
+        return asyncio.run(fetch())
     with copied_log(folder.log) as copy:
-        return apply_queued(folder, verify_log(copy.path, on_state)[1]), names
+        return apply_queued(folder, verify_log(copy.path, on_state)[1])
 
 
 def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statement, str]:

@@ -22,12 +22,8 @@ def report_run(
     config: RunConfig,
     state: State | None,
     heights: Mapping[PeerId, Height],
-    names: Mapping[PeerId, str],
 ) -> dict[str, Any]:
-    """Build a run's status report. `state` is None before genesis.
-
-    `names` supplies the display names of departed peers, which the state no longer holds.
-    """
+    """Build a run's status report. `state` is None before genesis."""
     report: dict[str, Any] = {
         "run_id": run_id(config).hex(),
         "name": config.run.name,
@@ -40,11 +36,11 @@ def report_run(
         "members": [],
     }
     if state is not None:
-        report |= _report_state(state, names)
+        report |= _report_state(state)
     return report
 
 
-def _report_state(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
+def _report_state(state: State) -> dict[str, Any]:
     return {
         "phase": state.phase.name,
         "standstill": explain_stall(state, ()),
@@ -71,11 +67,11 @@ def _report_state(state: State, names: Mapping[PeerId, str]) -> dict[str, Any]:
             }
             for audit in state.audits
         ],
-        "members": _members(state, names),
+        "members": _members(state),
     }
 
 
-def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
+def _members(state: State) -> list[dict[str, Any]]:
     """List current, waiting and former members, sorted by descending points."""
     joins: dict[PeerId, tuple[Join, str]] = {}
     for label, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
@@ -93,7 +89,7 @@ def _members(state: State, names: Mapping[PeerId, str]) -> list[dict[str, Any]]:
         rows.append(
             {
                 "peer": peer,
-                "name": names.get(peer, "") if join is None else join.name,
+                "name": join.name if join else account.name if account else "",
                 "status": "ejected" if is_banned else status,
                 "has_voting_rights": peer in voters,
                 "delegate_of": None if account is None else account.principal,

@@ -91,7 +91,7 @@ class VestingHistory:
         self._starts: dict[EpochIndex, tuple[Height, BlockHash, Ledger]] = {}
 
     def on_state(self, state: State) -> None:
-        """Record a state; call after every block since genesis."""
+        """Record a state; call after every block or anchor since genesis."""
         self._starts.setdefault(state.epoch, (state.height, state.block_hash, state.accounts))
 
     def count_vested(self, state: State, epoch: EpochIndex) -> Counter[PeerId]:

@@ -301,6 +301,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
             replace(
                 roster.accounts.find(peer) or new_account(peer),
                 nonce=join.nonce,
+                name=join.name,
                 has_passed_probation=True,
                 is_founder=True,
             )
@@ -328,6 +329,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         rollbacks=(),
         rollback_steps=(),
         sealed=None,
+        unreverted_round=None,
         rules=rules,
     )
     return note_enough(state)
@@ -379,13 +381,19 @@ def decode_state(data: bytes, config: RunConfig) -> State:
         WireError: The bytes are not a canonical StateRecord.
         Rejected: The state belongs to another run.
     """
-    rules = rules_of(config)
+    return restore_state(data, rules_of(config))
+
+
+def restore_state(data: bytes, rules: Rules) -> State:
+    """Like `decode_state`, from the run's rules in any earlier epoch."""
     record = decode(StateRecord, data)
     if record.run_id != rules.run_id:
         raise Rejected("this is the state of another run", "use the configuration of that run")
     require_whole_vector(rules, record.param_roots)
     values = _values(record)
     values["accounts"] = Ledger.of(record.accounts)
+    if tuple(values["accounts"]) != record.accounts:
+        raise Rejected("the state's accounts are not unique and sorted by public key")
     return State(**values, rules=amend_rules(rules, record.amendments, record.epoch))
 
 

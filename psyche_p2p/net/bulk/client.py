@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequen
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any, TypeVar
 
 import grpc
@@ -30,6 +30,7 @@ from psyche_p2p.net.tasks import Watchdog, spawn
 from psyche_p2p.net.transport.auth import PinnedCertificate, open_channel
 from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
+    MAX_ANCHOR_PIECES,
     MAX_BLOCKS_PER_CALL,
     MAX_DATA_PIECES,
     MAX_DESCRIPTION_PIECES,
@@ -44,8 +45,9 @@ from psyche_p2p.net.transport.protocol import (
     Unreachable,
     from_rpc_error,
 )
-from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, decode, encode
-from psyche_p2p.wire.codec import peek_described_config
+from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, FrameDecoder, decode, encode
+from psyche_p2p.wire.codec import max_encoded_bytes, peek_described_config
+from psyche_p2p.wire.messages import Anchor
 from psyche_p2p.wire.requests import (
     AdmissionReply,
     AdmissionRequest,
@@ -147,6 +149,16 @@ class BulkClient:
         received = self._stream(contact, "Log", encode(LogRequest(first, limit)), limit)
         return [_decode(contact, DecidedBlock, raw) async for raw in received]
 
+    async def anchors(self, contact: Contact, first: Height, count: int) -> list[Anchor]:
+        """Fetch up to `count` anchors from height `first` on, which the caller must verify."""
+        request = LogRequest(first, count)
+        data = await self._call_in_pieces(contact, "Anchors", request, MAX_ANCHOR_PIECES)
+        decoder = FrameDecoder(max_encoded_bytes(Anchor))
+        try:
+            return [decode(Anchor, frame) for frame in islice(decoder.split(data), count)]
+        except WireError as error:
+            raise _misbehaviour(contact, f"an invalid anchor: {error.cause}") from error
+
     async def describe(
         self, contact: Contact, run_id: RunId, tier: Tier | None = None
     ) -> RunDescription:
@@ -227,7 +239,7 @@ class BulkClient:
         await asyncio.gather(*channels, *self._closing)
 
     async def _call_in_pieces(
-        self, contact: Contact, method: str, request: DescribeRequest | ExcerptRequest, limit: int
+        self, contact: Contact, method: str, request: object, limit: int
     ) -> bytes:
         pieces = self._stream(contact, method, encode(request), limit)
         return b"".join([piece async for piece in pieces])

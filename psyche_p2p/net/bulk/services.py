@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Protocol
 
 import grpc
@@ -15,6 +16,7 @@ from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import BlobRateLimiter
 from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
+    MAX_ANCHORS_PER_CALL,
     MAX_BLOCKS_PER_CALL,
     MAX_CHUNKS_PER_CALL,
     MAX_HASHES_PER_CALL,
@@ -26,6 +28,7 @@ from psyche_p2p.net.transport.protocol import (
     UnknownRun,
 )
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
+from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (
     AdmissionReply,
     AdmissionRequest,
@@ -61,7 +64,10 @@ class Statements(Protocol):
 
 
 class Log(Protocol):
-    """The decided blocks."""
+    """The decided blocks, and the anchors that replace old ones."""
+
+    def anchors(self, first: Height) -> Iterator[bytes]:
+        """Yield the encoded anchors from height `first` on."""
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         """Return up to `count` blocks from height `first` on."""
@@ -162,7 +168,7 @@ class BlobMethods:
 
 
 class LogMethods:
-    """Log: streams the run's decided blocks."""
+    """Log and Anchors: stream the run's decided blocks and anchors."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -175,6 +181,15 @@ class LogMethods:
             if not blocks:
                 return
             await call.send(encode(blocks[0]))
+
+    async def anchors(self, call: Call, request: bytes) -> None:
+        query, frames = decode(LogRequest, request), b""
+        count = min(query.count, MAX_ANCHORS_PER_CALL)
+        for anchor in islice(self._log.anchors(query.first_height), count):
+            frames += encode_frame(anchor)
+            if len(frames) >= MIB:
+                break
+        await _send_in_pieces(call, frames)
 
 
 class DescribeMethods:
@@ -298,6 +313,7 @@ def joiner_service(
             "DataFiles": wrapper.stream(run.data_files),
             "Schema": wrapper.stream(run.schema),
             "Log": wrapper.stream(LogMethods(log).blocks),
+            "Anchors": wrapper.stream(LogMethods(log).anchors),
         },
     )
 

@@ -24,6 +24,9 @@ MAX_REPLY_BYTES = max_encoded_bytes(ChunkManifest)
 """Larger than a chunk. Longer messages are rejected before they are read."""
 MAX_CHUNKS_PER_CALL = 64
 MAX_BLOCKS_PER_CALL = 256
+MAX_ANCHORS_PER_CALL = 64
+MAX_ANCHOR_PIECES = 9
+"""Pieces of 1 MiB: a response ends with the anchor that fills its first piece."""
 MAX_HASHES_PER_CALL = 1024
 MAX_DESCRIPTION_PIECES = 3
 """Pieces of 1 MiB; a config and a genesis of 256 founders may take one each."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -125,6 +126,10 @@ class ServedRun:
     def blocks(self, first: Height, count: int) -> list[DecidedBlock]:
         """Read decided blocks; none before the log is opened."""
         return [] if self.log is None else list(self.log.blocks(first, count))
+
+    def anchors(self, first: Height) -> Iterator[bytes]:
+        """Read encoded anchors; none before the log is opened."""
+        return iter(()) if self.log is None else self.log.anchors(first)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """The run's block log on disk, in the format of `coordinator.log_format`.
 
 A crash may truncate the last entry, and a power cut may leave zeros in its place. Such an entry is
-dropped, because it can be fetched again from other peers.
+dropped: a block can be fetched again from other peers, and an anchor is rebuilt from the blocks.
+Pruning writes a new file and renames it, so a crash leaves the old log or the new one.
 """
 
 from __future__ import annotations
@@ -10,42 +11,80 @@ import io
 import os
 import shutil
 from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
 from functools import partial
+from heapq import merge
+from itertools import chain, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from typing_extensions import Self
 
+from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
+from psyche_p2p.coordinator import State, compute_block_hash, decode_state, genesis_hash
 from psyche_p2p.coordinator.log_format import (
+    ANCHOR_HEADER,
     MAX_LOG_FRAME_BYTES,
     LogHead,
+    begin_log,
+    decode_log_entries,
     decode_log_head,
     encode_log_entry,
     encode_log_head,
+    peek_anchor,
+    unwrap_anchor,
 )
 from psyche_p2p.errors import StorageError, WireError
 from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.ids import Height
+from psyche_p2p.ids import BlockHash, Height
 from psyche_p2p.log import get_logger
-from psyche_p2p.wire import DecidedBlock, FrameDecoder, decode
+from psyche_p2p.wire import DecidedBlock, FrameDecoder, decode, encode_frame
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
+from psyche_p2p.wire.messages import Anchor
 
 _log = get_logger(__name__)
 _HEAD_FRAMES = 4
 _CURE = "move the file away: the peer fetches the log again"
 
 
-class BlockLog:
-    """One run's decided blocks, in order from height 1."""
+@dataclass(slots=True)
+class _Index:
+    """The heights and file offsets of a log's entries: 16 bytes per block stay in memory."""
 
-    def __init__(self, path: Path, head: LogHead, descriptor: int, ends: array[int]) -> None:
+    end: int
+    height: int = 0
+    heights: array[int] = field(default_factory=partial(array, "Q"))
+    offsets: array[int] = field(default_factory=partial(array, "Q"))
+    anchors: list[tuple[int, int, int]] = field(default_factory=list)
+    """The first and the last height, and the offset."""
+    gap_anchors: int = 0
+    """The number of anchors up to the last gap."""
+
+    def add(self, size: int, span: tuple[int, int] | None) -> None:
+        """Record a frame of this size: a block, or the anchor that spans these heights."""
+        if span is None:
+            self.height += 1
+            self.heights.append(self.height)
+            self.offsets.append(self.end)
+        else:
+            self.anchors.append((*span, self.end))
+            if span[1] > self.height:
+                self.height, self.gap_anchors = span[1], len(self.anchors)
+        self.end += size
+
+
+class BlockLog:
+    """One run's decided blocks and anchors, in order of height. Only an anchor spans a gap."""
+
+    def __init__(self, path: Path, head: LogHead, descriptor: int, index: _Index) -> None:
         self.head = head
         self.path = path
         self._descriptor = descriptor
-        self._ends = ends
-        """End offsets of the head and of each block: only 8 bytes per block stay in memory."""
+        self._index = index
+        self._builder: AnchorBuilder | None = None
 
     @classmethod
     def create(cls, path: Path, head: LogHead) -> Self:
@@ -55,59 +94,145 @@ class BlockLog:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open a log and truncate it to its last whole block; BrokenLog if its head is corrupt."""
-        try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        except OSError as error:
-            raise storage_error("cannot open", path, error) from error
-        with ExitStack() as undo:
-            undo.callback(os.close, descriptor)
-            try:
-                ends = _scan(descriptor, path)
-                begins = (0, *ends[: _HEAD_FRAMES - 1])
-                contents = map(partial(_read_frame, descriptor), begins, ends[:_HEAD_FRAMES])
-                head = decode_log_head(contents)
-                os.ftruncate(descriptor, ends[-1])
-            except OSError as error:
-                raise storage_error("cannot read", path, error) from error
-            undo.pop_all()
-        return cls(path, head, descriptor, ends[_HEAD_FRAMES - 1 :])
+        """Open a log and truncate it to its last whole entry; BrokenLog if its head is corrupt."""
+        return cls(path, *_open(path))
 
     @property
     def height(self) -> Height:
         """The height of the last block."""
-        return Height(len(self._ends) - 1)
+        return Height(self._index.height)
 
-    def append(self, decided: DecidedBlock) -> None:
-        """Append the next block and sync it to disk."""
-        if decided.block.height != self.height + 1:
-            raise StorageError(f"block {decided.block.height} does not follow {self.height}")
-        entry, end = encode_log_entry(decided), self._ends[-1]
+    @property
+    def epoch_start(self) -> State:
+        """The state at the start of the epoch that `on_state` has reached."""
+        return begin_log(self.head) if self._builder is None else self._builder.start
+
+    def append(self, entry: DecidedBlock | Anchor) -> None:
+        """Append the next block, or an anchor, and sync it to disk."""
+        span = (entry.start_height, entry.block.height) if isinstance(entry, Anchor) else None
+        if entry.block.height != self.height + 1 if span is None else span[0] > self.height:
+            raise StorageError(f"block {entry.block.height} does not follow {self.height}")
+        frame = encode_log_entry(entry)
         try:
-            if os.pwrite(self._descriptor, entry, end) != len(entry):
+            if os.pwrite(self._descriptor, frame, self._index.end) != len(frame):
                 raise StorageError(f"cannot write {str(self.path)!r}", "free some space")
             os.fdatasync(self._descriptor)
         except OSError as error:
             raise storage_error("cannot write", self.path, error) from error
-        self._ends.append(end + len(entry))
+        self._index.add(len(frame), span)
+
+    def begin_replay(self) -> State:
+        """Return the newest state from which the blocks give a member all that it needs."""
+        count = max(self._index.gap_anchors, self._count_old_anchors())
+        start = self.read_state(self.anchor_heights[count - 1]) if count else begin_log(self.head)
+        self._builder = AnchorBuilder(start)
+        return start
+
+    def on_state(self, state: State) -> None:
+        """Follow the state after each stored block, and append the anchors that are missing."""
+        self._builder = self._builder or AnchorBuilder(self.epoch_start)
+        anchor = self._builder.on_state(state, lambda: self.blocks(state.height, 1)[0])
+        if anchor is not None and anchor.block.height > max(self.anchor_heights, default=0):
+            try:
+                self.append(anchor)
+            except ValueError as error:
+                _log.warning("an epoch gets no anchor, so its blocks are kept", cause=str(error))
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
-        """Read up to `count` blocks, starting at height `first`."""
-        last = min(first + count, self.height + 1)
-        return [self._read(height) for height in range(max(first, 1), last)]
+        """Read up to `count` consecutive blocks, starting at height `first`."""
+        index, wanted = self._index, range(max(first, 1), first + count)
+        places = range(bisect_left(index.heights, wanted.start), len(index.heights))
+        return [
+            self._read_block(height, index.offsets[place])
+            for place, height in zip(places, wanted, strict=False)
+            if index.heights[place] == height
+        ]
+
+    def anchors(self, first: Height) -> Iterator[bytes]:
+        """Yield the encoded anchors from height `first` on."""
+        for _, height, offset in self._index.anchors[self._count_anchors(first) :]:
+            with self._reading(f"the anchor at height {height}"):
+                data = unwrap_anchor(_read_frame(self._descriptor, offset))
+            yield data
+
+    @property
+    def anchor_heights(self) -> list[Height]:
+        """The heights of the anchors' blocks."""
+        return [Height(height) for _, height, _ in self._index.anchors]
+
+    def find_hash(self, height: Height) -> BlockHash | None:
+        """Return the hash of the block at a height; None if it is pruned or not decided yet."""
+        if not height:
+            return genesis_hash(self.head.genesis)
+        if self._count_anchors(height) < self._count_anchors(height + 1):
+            return compute_block_hash(decode(Anchor, next(self.anchors(height))).block)
+        return next((compute_block_hash(ours.block) for ours in self.blocks(height, 1)), None)
+
+    def read_state(self, height: Height) -> State:
+        """Return the state of the anchor at a height."""
+        return decode_state(decode(Anchor, next(self.anchors(height))).state, self.head.config)
+
+    def entries(self) -> Iterator[DecidedBlock | Anchor]:
+        """Yield all entries in the order of the file. Raises BrokenLog at a damaged one."""
+        frames = islice(_list_frames(self._descriptor, self._index.end), _HEAD_FRAMES, None)
+        return decode_log_entries(_read_frame(self._descriptor, at) for at, _, _ in frames)
+
+    def prune(self, kept_blocks: int) -> None:
+        """Drop the blocks that anchors replace, except the newest and those that a replay needs.
+
+        Nothing happens before `kept_blocks` can go at once, because the file is rewritten.
+        """
+        index = self._index
+        old = index.anchors[: self._count_old_anchors()]
+        dropped = {
+            place
+            for start, end, _ in old
+            if end <= self.height - kept_blocks
+            for place in range(*(bisect_right(index.heights, height) for height in (start, end)))
+        }
+        if len(dropped) < kept_blocks:
+            return
+        blocks = zip(index.heights, index.offsets, strict=True)
+        kept = merge(  # on a tie, the block comes first
+            (block for place, block in enumerate(blocks) if place not in dropped),
+            (anchor[1:] for anchor in index.anchors),
+            key=lambda entry: entry[0],
+        )
+        frames = (encode_frame(_read_frame(self._descriptor, offset)) for _, offset in kept)
+        try:
+            for leftover in self.path.parent.glob(f".{self.path.name}.*"):  # of a crash
+                leftover.unlink()
+            write_atomically(self.path, chain([encode_log_head(self.head)], frames), mode=0o600)
+        except (OSError, StorageError) as error:
+            _log.warning("the block log was not pruned", cause=str(error))
+        former, (_, self._descriptor, self._index) = self._descriptor, _open(self.path)
+        os.close(former)
 
     def close(self) -> None:
         os.close(self._descriptor)
 
-    def _read(self, height: int) -> DecidedBlock:
-        begin, end = self._ends[height - 1 : height + 1]
+    def _count_anchors(self, height: int) -> int:
+        """Return the number of anchors below a height."""
+        return bisect_left(self._index.anchors, height, key=lambda anchor: anchor[1])
+
+    def _read_block(self, height: int, offset: int) -> DecidedBlock:
+        with self._reading(f"block {height}"):
+            return decode(DecidedBlock, _read_frame(self._descriptor, offset))
+
+    def _count_old_anchors(self) -> int:
+        """Return the number of anchors that precede every round that a member still needs."""
+        heights = self.anchor_heights
+        needed = find_first_needed_round(self.read_state(heights[-1])) if heights else 0
+        return bisect_right(heights, needed, key=lambda at: self.read_state(at).closed_count)
+
+    @contextmanager
+    def _reading(self, what: str) -> Iterator[None]:
         try:
-            return decode(DecidedBlock, _read_frame(self._descriptor, begin, end))
+            yield
         except OSError as error:
             raise storage_error("cannot read", self.path, error) from error
         except WireError as error:
-            cause = f"block {height} in {str(self.path)!r} is damaged"
-            raise StorageError(cause, _CURE) from error
+            raise StorageError(f"{what} in {str(self.path)!r} is damaged", _CURE) from error
 
 
 @contextmanager
@@ -131,30 +256,63 @@ def read_log_head(path: Path) -> LogHead:
         raise storage_error("cannot read", path, error) from error
 
 
-def _scan(descriptor: int, path: Path) -> array[int]:
-    """Return the end offset of every whole frame."""
-    end, at = os.fstat(descriptor).st_size, 0
-    ends = array("Q")
+def _open(path: Path) -> tuple[LogHead, int, _Index]:
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    except OSError as error:
+        raise storage_error("cannot open", path, error) from error
+    with ExitStack() as undo:
+        undo.callback(os.close, descriptor)
+        try:
+            head, index = _scan(descriptor, path)
+            os.ftruncate(descriptor, index.end)
+        except OSError as error:
+            raise storage_error("cannot read", path, error) from error
+        undo.pop_all()
+    return head, descriptor, index
+
+
+def _scan(descriptor: int, path: Path) -> tuple[LogHead, _Index]:
+    """Decode the head, and index every whole entry."""
+    end = os.fstat(descriptor).st_size
+    frames = _list_frames(descriptor, end)
+    first = list(islice(frames, _HEAD_FRAMES))
+    if len(first) < _HEAD_FRAMES:
+        raise StorageError(f"{str(path)!r} is not the log of a run", _CURE)
+    head = decode_log_head(_read_frame(descriptor, offset) for offset, _, _ in first)
+    index = _Index(end=sum(size for _, size, _ in first))
+    for offset, size, beginning in frames:
+        span = peek_anchor(beginning)
+        if not any(beginning):
+            break
+        if span is not None and offset + size == end:
+            try:
+                unwrap_anchor(_read_frame(descriptor, offset))
+            except WireError:
+                break
+        index.add(size, span)
+    if index.end < end:
+        _log.warning(
+            "incomplete tail of the block log dropped", bytes=end - index.end, height=index.height
+        )
+    return head, index
+
+
+def _list_frames(descriptor: int, end: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the offset, the size and the first bytes of content of each whole frame."""
+    at = 0
     while (prefix := _read_prefix(descriptor, at)) is not None:
         size, used = prefix
-        is_in_head = len(ends) < _HEAD_FRAMES  # nothing else can be empty
-        if size > MAX_LOG_FRAME_BYTES or at + used + size > end or not (size or is_in_head):
-            break
+        if size > MAX_LOG_FRAME_BYTES or at + used + size > end:
+            return
+        yield at, used + size, os.pread(descriptor, min(size, ANCHOR_HEADER.size), at + used)
         at += used + size
-        ends.append(at)
-    if at < end and len(ends) >= _HEAD_FRAMES:
-        blocks = len(ends) - _HEAD_FRAMES
-        _log.warning("incomplete tail of the block log dropped", bytes=end - at, blocks_left=blocks)
-    if len(ends) < _HEAD_FRAMES:
-        raise StorageError(f"{str(path)!r} is not the log of a run", _CURE)
-    return ends
 
 
-def _read_frame(descriptor: int, begin: int, end: int) -> bytes:
+def _read_frame(descriptor: int, at: int) -> bytes:
     """Read the content of a frame that was whole at the scan; empty if it no longer is."""
-    frame = os.pread(descriptor, end - begin, begin)
-    prefix = _read_prefix(descriptor, begin)
-    return b"" if prefix is None else frame[prefix[1] :]
+    size, used = _read_prefix(descriptor, at) or (0, 0)
+    return os.pread(descriptor, min(size, MAX_LOG_FRAME_BYTES), at + used)
 
 
 def _read_prefix(descriptor: int, at: int) -> tuple[int, int] | None:

@@ -7,12 +7,10 @@ owner's commands are sent through it.
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeAlias
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig
@@ -38,6 +36,7 @@ from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, Validation, ignore
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.sync.anchor_fetch import fetch_epochs
 from psyche_p2p.net.sync.run_description import median_losses, most_common_head
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
@@ -45,14 +44,21 @@ from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
 from psyche_p2p.node.sync.orders import sign_order
-from psyche_p2p.wire import DecidedBlock, Envelope, Vote, open_envelope, seal
+from psyche_p2p.wire import Envelope, FrameDecoder, Vote, encode_frame, open_envelope, seal
 from psyche_p2p.wire.commands import OwnerCommand, Revoke
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
 
-Names: TypeAlias = dict[PeerId, str]
 _COMPARED = 4
 _LISTEN = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)  # only outbound connections
+
+
+@dataclass(frozen=True, slots=True)
+class Bookmark:
+    """The last verified state, and that at its epoch's start, which verifies the next anchor."""
+
+    start: State
+    state: State
 
 
 @dataclass
@@ -67,14 +73,16 @@ class LightClient:
     _directory: PeerDirectory
     _bookmarks: Bookmarks
     _head: LogHead | None = None
-    state: State | None = None
-    """The state after the last verified block; None before genesis."""
+    _mark: Bookmark | None = None
     heights: dict[PeerId, Height] = field(default_factory=dict)
     """The log height that each responding peer reports."""
     losses: tuple[LossReport, ...] = ()
     """The median of the losses that peers report."""
-    names: Names = field(default_factory=dict)
-    """The display names of all accounts, including peers that have left."""
+
+    @property
+    def state(self) -> State | None:
+        """The state after the last verified block; None before genesis."""
+        return None if self._mark is None else self._mark.state
 
     async def look(self, on_state: Callable[[State], None] = lambda _: None) -> State | None:
         """Query all peers, then fetch and verify the log up to its head."""
@@ -86,26 +94,27 @@ class LightClient:
         if self._head is None:
             self._head = most_common_head(described)
         if self._head is not None:
-            known = self.state or self._load_bookmark(self._head)
+            known = self._mark = self._mark or self._load_bookmark(self._head)
 
             def note(state: State) -> None:
-                self.names |= find_names(state)
+                start = (self._mark or known).start
+                self._mark = Bookmark(state if state.epoch > start.epoch else start, state)
                 on_state(state)
 
             contacts = [description.contact for description in described]
-            self.state = await catch_up(known, _DiscardBlocks(), self._client, contacts, note)
-            if self.state is not known:
-                self._bookmarks.keep(self._head, self.state, self.names)
-            await asyncio.gather(
-                *(self._compare(contact, self.state) for contact in contacts[:_COMPARED])
-            )
+            ahead = [other for other in contacts if self.heights[other.peer] > known.state.height]
+            async for epoch in fetch_epochs(self._client, ahead, known.start):
+                if epoch.end.height > self._mark.state.height:
+                    note(epoch.end)
+            state = await catch_up(self._mark.state, self._client, contacts, lambda _, s: note(s))
+            if self._mark is not known:
+                self._bookmarks.keep(self._head, self._mark)
+            await asyncio.gather(*(self._compare(other, state) for other in contacts[:_COMPARED]))
         return self.state
 
-    def _load_bookmark(self, head: LogHead) -> State:
-        """Return the bookmarked state, or the genesis state."""
-        state, self.names = self._bookmarks.find(head) or (begin_log(head), {})
-        self.names |= find_names(state)
-        return state
+    def _load_bookmark(self, head: LogHead) -> Bookmark:
+        """Return the bookmark, or one at genesis."""
+        return self._bookmarks.find(head) or Bookmark(genesis := begin_log(head), genesis)
 
     async def _compare(self, contact: Contact, state: State) -> None:
         """Warn if a peer has a different block at our height: we may be on a fork."""
@@ -124,19 +133,6 @@ class LightClient:
                     ours=state.block_hash.hex()[:16],
                     theirs=their_hash.hex()[:16],
                 )
-
-
-def find_names(state: State) -> Names:
-    """Return the display names of current participants; the state drops those who leave."""
-    names = {member.peer: member.join.name for member in state.members}
-    return names | {entry.peer: entry.join.name for entry in (*state.applicants, *state.entrants)}
-
-
-class _DiscardBlocks:
-    """A block sink that stores nothing: a light client needs only the resulting state."""
-
-    def append(self, _decided: DecidedBlock) -> None:
-        """Discard the block."""
 
 
 @asynccontextmanager
@@ -352,8 +348,8 @@ class Bookmarks:
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
 
-    def find(self, head: LogHead) -> tuple[State, Names] | None:
-        """Load the bookmarked state and names; None if they are missing or corrupt."""
+    def find(self, head: LogHead) -> Bookmark | None:
+        """Load the bookmark; None if it is missing or corrupt."""
         if self._folder is None:
             return None
         try:
@@ -361,20 +357,17 @@ class Bookmarks:
             check, kept = data[:DIGEST_BYTES], data[DIGEST_BYTES:]
             if check != _check(kept):
                 return None
-            names, _, encoded = kept.partition(b"\n")
-            return decode_state(encoded, head.config), json.loads(names)
+            frames = FrameDecoder(len(kept)).split(kept)
+            return Bookmark(*(decode_state(frame, head.config) for frame in frames))
         except (OSError, PsycheError) as error:
             _log.debug("no bookmark", cause=str(error))
             return None
 
-    def keep(self, head: LogHead, state: State, names: Names) -> None:
+    def keep(self, head: LogHead, mark: Bookmark) -> None:
         """Store a bookmark. A write error is ignored, since it only costs time later."""
         if self._folder is None:
             return
-        known = {
-            account.peer: names[account.peer] for account in state.accounts if account.peer in names
-        }
-        kept = json.dumps(known).encode() + b"\n" + encode_state(state)
+        kept = b"".join(encode_frame(encode_state(state)) for state in (mark.start, mark.state))
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             write_atomically(self._path(self._folder, head), _check(kept) + kept, mode=0o600)
@@ -386,4 +379,4 @@ class Bookmarks:
 
 
 def _check(kept: bytes) -> bytes:
-    return hash_parts("bookmark with names", kept)
+    return hash_parts("bookmark of two states", kept)

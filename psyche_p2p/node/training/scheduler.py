@@ -559,6 +559,8 @@ class TrainerScheduler:
         self._roots = {self._applied: decode_roots(loaded.roots)}
 
     async def _apply_settled(self) -> None:
+        if self._applied < self._history.usable_round:
+            raise Unavailable(f"the log no longer has round {self._applied}: newer weights are due")
         while (closed := self._history.round(self._applied)) is not None:
             await self._apply(closed)
             await self._snapshot_if_due()

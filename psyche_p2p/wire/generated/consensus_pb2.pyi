@@ -90,6 +90,20 @@ class DecidedBlock(_message.Message):
     certificate: Certificate
     def __init__(self, block: _Optional[_Union[Block, _Mapping]] = ..., certificate: _Optional[_Union[Certificate, _Mapping]] = ...) -> None: ...
 
+class Anchor(_message.Message):
+    __slots__ = ("start_height", "start_hash", "block", "state", "confirmations")
+    START_HEIGHT_FIELD_NUMBER: _ClassVar[int]
+    START_HASH_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMATIONS_FIELD_NUMBER: _ClassVar[int]
+    start_height: int
+    start_hash: bytes
+    block: Block
+    state: bytes
+    confirmations: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, start_height: _Optional[int] = ..., start_hash: _Optional[bytes] = ..., block: _Optional[_Union[Block, _Mapping]] = ..., state: _Optional[bytes] = ..., confirmations: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class StoredStatement(_message.Message):
     __slots__ = ("height", "own", "reasons")
     HEIGHT_FIELD_NUMBER: _ClassVar[int]

@@ -207,7 +207,7 @@ async def _pause(client: LightClient, first: LivingPeer, second: LivingPeer) -> 
         await peer.until(PhaseEntered, lambda event: event.phase == "PAUSED")
     state = await client.look()
     assert state is not None
-    report = report_run(client.config, state, client.heights, client.names)
+    report = report_run(client.config, state, client.heights)
     assert (report["phase"], report["param_round"]) == ("PAUSED", report["round"])
     readmes = set()
     for peer in (first, second):

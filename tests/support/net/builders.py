@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -95,6 +95,9 @@ class NoLog:
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         return ()
+
+    def anchors(self, first: Height) -> Iterator[bytes]:
+        return iter(())
 
 
 @dataclass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 
 import grpc
@@ -28,6 +28,9 @@ class BlockList:
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         return self._decided[first - 1 : first - 1 + count]
+
+    def anchors(self, _first: Height) -> Iterator[bytes]:
+        return iter(())
 
 
 def serving_log(decided: Sequence[DecidedBlock], trick: LogTrick) -> MakeService:

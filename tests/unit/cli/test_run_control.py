@@ -137,7 +137,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     world = World.start(config, 3)
     world.run_until(Phase.TRAIN, rounds=3)
     heights = {identity(2).peer_id: Height(7), identity(1).peer_id: Height(9)}
-    report = report_run(config, world.state, heights, {})
+    report = report_run(config, world.state, heights)
     assert (report["phase"], report["round"], report["height"]) == ("TRAIN", 3, world.state.height)
     assert report["param_root"] == world.state.param_root.hex()
     assert report["answered"] == {identity(2).peer_id: 7, identity(1).peer_id: 9}
@@ -166,7 +166,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
 
 
 def test_report_before_genesis_has_no_members() -> None:
-    report = report_run(make_config(), None, {}, {})
+    report = report_run(make_config(), None, {})
     assert report["phase"] == "NOT_BEGUN"
     facts, members = run_sheets(report)
     assert ("answered (height)", "none") in facts.rows

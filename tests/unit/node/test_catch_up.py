@@ -17,13 +17,11 @@ from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.node.options import TrustedBlock, parse_trusted_block
 from psyche_p2p.node.storage.block_log import BlockLog
-from psyche_p2p.node.sync import catch_up
-from psyche_p2p.node.sync.catch_up import (
-    BlockPuller,
+from psyche_p2p.node.sync import forks
+from psyche_p2p.node.sync.catch_up import BlockPuller, follow_one_log, replay_own
+from psyche_p2p.node.sync.forks import (
     ForkedLog,
     compare_later,
-    follow_one_log,
-    replay_own,
     require_one_log,
     require_trusted_block,
 )
@@ -147,6 +145,9 @@ class LogPeer:
     async def log(self, contact: LogPeer, first: Height, count: int) -> Sequence[DecidedBlock]:
         return contact.blocks[first - 1 : first - 1 + count]
 
+    async def anchors(self, _contact: LogPeer, _first: Height, _count: int) -> Sequence[object]:
+        return ()
+
 
 def compare(folder: Path, *others: Sequence[DecidedBlock]) -> None:
     """Run the fork check with the true log against peers that have these logs."""
@@ -175,7 +176,7 @@ def test_two_certified_logs_are_a_fork(height: int, length: int, tmp_path: Path)
 def test_first_restarted_peer_checks_for_forks_once_others_appear(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catch_up, "_FORK_CHECK_DELAY_S", 0.0)
+    monkeypatch.setattr(forks, "_FORK_CHECK_DELAY_S", 0.0)
     log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
     for decided in TRUE:
         log.append(decided)
@@ -259,7 +260,7 @@ def test_local_log_without_the_trusted_block_is_refused(tmp_path: Path) -> None:
         require_trusted_block(log, block_of(TRUE, 7))
 
 
-@pytest.mark.parametrize("text", ["", "7", "x:00", "0:" + "00" * 32, "7:00", "7:" + "0g" * 32])
+@pytest.mark.parametrize("text", ["", "7", "x:00", "-1:" + "00" * 32, "7:00", "7:" + "0g" * 32])
 def test_malformed_trusted_block_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a block"):
         parse_trusted_block(text)

@@ -15,10 +15,12 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height
+from psyche_p2p.net.bulk.services import Log
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
-from psyche_p2p.node.sync.light_client import Bookmarks, LightClient
+from psyche_p2p.node.sync.light_client import Bookmark, Bookmarks, LightClient
 from psyche_p2p.wire import DecidedBlock
+from tests.support.coordinator.epochs import Epochs, make_short_epochs
 from tests.support.coordinator.recorded import JOINS, Recorded
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import joiner_client, make_person, serve_joiners, serve_members
@@ -53,11 +55,16 @@ def look(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[Sta
 
 def visit(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[LightClient, int]:
     """Sync a light client, and return it with the first height fetched."""
-    config, log = run.head.config, NotedBlocks(run.decided[:blocks])
+    log = NotedBlocks(run.decided[:blocks])
+    return sync(folder, bookmarks, run.head, log, blocks), log.first
+
+
+def sync(folder: Path, bookmarks: Path, head: LogHead, log: Log, blocks: int) -> LightClient:
+    config = head.config
 
     async def play() -> LightClient:
         served = served_run(config)
-        served.head, served.log, served.height = run.head, log, Height(blocks)
+        served.head, served.log, served.height = head, log, Height(blocks)
         daemon = Daemon(DaemonConfig(Identity.generate()))
         async with (
             serve_members(HOST, folder, []) as host,
@@ -76,7 +83,7 @@ def visit(folder: Path, bookmarks: Path, run: Recorded, blocks: int) -> tuple[Li
             assert await light_client.look() is light_client.state
             return light_client
 
-    return asyncio.run(play()), log.first
+    return asyncio.run(play())
 
 
 def test_verified_blocks_are_not_fetched_again(tmp_path: Path) -> None:
@@ -90,16 +97,12 @@ def test_verified_blocks_are_not_fetched_again(tmp_path: Path) -> None:
 
 
 def test_departed_member_keeps_its_name(tmp_path: Path) -> None:
-    """The state itself drops the name."""
     joins = {index: replace(join, name=f"peer {index}") for index, join in JOINS.items()}
     run = Recorded(CONFIG, joins)
     light_client, _ = visit(tmp_path / "store", tmp_path / "bookmarks", run, half())
     assert light_client.state is not None
     gone, *others = light_client.state.members
-    state, bookmarks = replace(light_client.state, members=tuple(others)), Bookmarks(tmp_path)
-    bookmarks.keep(run.head, state, light_client.names)
-    assert bookmarks.find(run.head) == (state, light_client.names)
-    rows = report_run(CONFIG, state, {}, light_client.names)["members"]
+    rows = report_run(CONFIG, replace(light_client.state, members=tuple(others)), {})["members"]
     assert {(row["status"], row["name"]) for row in rows if row["peer"] == gone.peer} == {
         ("gone", gone.join.name)
     }
@@ -133,7 +136,7 @@ def test_forged_bookmark_is_not_extended(tmp_path: Path) -> None:
     forged = Recorded(make_config(run={"total_rounds": 20}, members={"max_members": 9}))
     state = forged.world.state
     head = LogHead(forged.head.config, RECORDED.head.genesis, RECORDED.head.founding)
-    Bookmarks(tmp_path / "bookmarks").keep(head, state, {})
+    Bookmarks(tmp_path / "bookmarks").keep(head, Bookmark(state, state))
     synced, first = look(tmp_path / "store", tmp_path / "bookmarks", RECORDED, half())
     assert synced is not None
     assert (synced.height, synced.run_id, first) == (half(), run_id(CONFIG), 1)
@@ -160,3 +163,13 @@ def test_peer_with_another_log_causes_a_warning(
     state, _ = look(tmp_path / "store", tmp_path / "bookmarks", fork, half())
     assert state is not None
     assert "another log" in caplog.text
+
+
+def test_pruned_epochs_are_verified_by_their_anchors(tmp_path: Path) -> None:
+    """The bookmark lies within an epoch whose later blocks are gone."""
+    run = Epochs(make_short_epochs()).play(4)
+    for height in (run.start_of(1).height + 2, len(run.decided)):
+        log = run.write(tmp_path / str(height), kept_blocks=1, height=height)
+        state = sync(tmp_path / "store", tmp_path / "bookmarks", run.head, log, height).state
+        assert state == run.states[height]
+    assert not log.blocks(run.start_of(2).height, 1)

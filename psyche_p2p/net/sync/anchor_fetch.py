@@ -1,0 +1,130 @@
+"""Download of whole epochs of the block log: by their anchors, or by blocks where there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from psyche_p2p.consensus import SignatureChecker, verify_chain
+from psyche_p2p.consensus.anchors import find_first_needed_round, verify_anchor
+from psyche_p2p.consensus.run_application import make_follower
+from psyche_p2p.coordinator import State
+from psyche_p2p.errors import RemoteError, Unavailable
+from psyche_p2p.ids import Height, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.sync.log_fetch import fetch_log
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.protocol import MAX_ANCHORS_PER_CALL
+from psyche_p2p.wire import DecidedBlock
+from psyche_p2p.wire.messages import Anchor
+
+_ASKED_PEERS = 16
+_CALL_S = 30.0
+_STRAGGLER_S = 2.0
+_FAILURES = (RemoteError, Unavailable, asyncio.TimeoutError)
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Epoch:
+    """An epoch's verified log entries, and the state at its end."""
+
+    entries: Sequence[DecidedBlock | Anchor]
+    end: State
+
+
+async def fetch_epochs(
+    client: BulkClient, contacts: Sequence[Contact], start: State, kept_height: int = 0
+) -> AsyncGenerator[Epoch, None]:
+    """Yield the epochs from the one that begins in `start`, up to the sources' newest anchor.
+
+    The block at `kept_height` is not skipped. Sources take turns, so a slow one costs only its own;
+    one that sends an invalid anchor is dropped.
+    """
+    sources, checker = await _find_sources(client, contacts, start), SignatureChecker(start.genesis)
+    while sources:
+        contact, before = sources.popleft(), start
+        try:
+            request = client.anchors(contact, Height(start.height + 1), MAX_ANCHORS_PER_CALL)
+            for anchor in await asyncio.wait_for(request, _CALL_S):
+                is_kept = start.height < kept_height < anchor.block.height
+                if is_kept or anchor.start_height > start.height:
+                    epoch = await _fetch_blocks(client, contacts, start, checker)
+                    yield epoch
+                    start = epoch.end
+                    break
+                start = await asyncio.to_thread(verify_anchor, start, anchor, checker)
+                yield Epoch([anchor], start)
+        except _FAILURES as error:
+            cause = str(error) or f"no answer within {_CALL_S:g} s"
+            _log.warning("source of anchors dropped", peer=short_id(contact.peer), cause=cause)
+        else:
+            sources.extend([contact] if start is not before else [])
+
+
+async def fetch_old_epochs(
+    client: BulkClient, contacts: Sequence[Contact], start: State, kept_height: int = 0
+) -> AsyncGenerator[Epoch, None]:
+    """Yield the epochs that a member may skip: a later anchor proves that it needs none of them.
+
+    So no source can leave this peer without the rounds for a rollback or an audit.
+    """
+    recent: deque[Epoch] = deque()
+    async with aclosing(fetch_epochs(client, contacts, start, kept_height)) as epochs:
+        async for epoch in epochs:
+            recent.append(epoch)
+            while recent[0].end.closed_count <= find_first_needed_round(epoch.end):
+                yield recent.popleft()
+
+
+async def _find_sources(
+    client: BulkClient, contacts: Sequence[Contact], start: State
+) -> deque[Contact]:
+    """Return those of a sample of peers that claim a later anchor, without waiting for the dead."""
+    sources: deque[Contact] = deque()
+
+    async def ask(contact: Contact) -> bool:
+        try:
+            if await client.anchors(contact, Height(start.height + 1), 1):
+                sources.append(contact)
+        except _FAILURES as error:
+            log = _log.warning if isinstance(error, RemoteError) else _log.debug
+            log("no anchors", peer=short_id(contact.peer), cause=str(error))
+            return False
+        return True
+
+    sample = random.SystemRandom().sample(contacts, min(len(contacts), _ASKED_PEERS))
+    pending = {asyncio.create_task(ask(contact)) for contact in sample}
+    try:
+        while pending:
+            done, pending = await asyncio.wait(
+                pending, timeout=_CALL_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            if not done or any(task.result() for task in done):
+                break
+        if pending:
+            await asyncio.wait(pending, timeout=_STRAGGLER_S)
+    finally:
+        await cancel_all(pending)
+    return sources
+
+
+async def _fetch_blocks(
+    client: BulkClient, contacts: Sequence[Contact], start: State, checker: SignatureChecker
+) -> Epoch:
+    follower, entries = make_follower(start), []
+
+    def check(decided: DecidedBlock) -> None:
+        verify_chain(follower, [decided], checker)
+
+    async with aclosing(fetch_log(client, contacts, follower.height, check)) as blocks:
+        async for decided in blocks:
+            entries.append(decided)
+            if follower.state.epoch != start.epoch:
+                return Epoch(entries, follower.state)
+    raise Unavailable(f"no peer has block {follower.height}, or an anchor that may replace it")
