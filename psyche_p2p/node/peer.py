@@ -31,8 +31,17 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
-from psyche_p2p.observe.event_log import follow_events
+from psyche_p2p.observe.event_log import skim_events
 
+_LASTING_EVENTS = (
+    events.RunFound,
+    events.Continued,
+    events.Amended,
+    events.Evaluated,
+    events.Sampled,
+    events.CheckpointWritten,
+)
+"""The events that a peer's reports still need when they are old."""
 _log = get_logger(__name__)
 
 
@@ -81,7 +90,7 @@ class Peer:
             self._dispatcher.inputs = asyncio.Queue()
 
     def _load_event_history(self) -> None:
-        for recorded in follow_events(self._options.events):
+        for recorded in skim_events(self._options.events, _LASTING_EVENTS):
             self._dispatcher.history.on_event(recorded)
 
     async def _start(self, stack: AsyncExitStack) -> RunServices:

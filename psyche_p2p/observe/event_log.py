@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,6 +26,8 @@ from psyche_p2p.log import get_logger
 
 MAX_FILE_BYTES = 64 << 20
 _READ_BYTES = 1 << 16
+_RECENT_BYTES = 2 << 20
+_NAME_BYTES = 80  # a line begins with the time and the event's name
 _log = get_logger(__name__)
 
 
@@ -163,6 +166,20 @@ def follow_events(path: Path) -> Iterator[Recorded]:
         yield from tail.follow()
     finally:
         tail.close()
+
+
+def skim_events(path: Path, kinds: Iterable[type[Event]]) -> Iterator[Recorded]:
+    """Yield the newest events, and of older ones only these kinds: decoding all takes too long."""
+    wanted = re.compile(b'"event":"(%s)"' % "|".join(kind.NAME for kind in kinds).encode())
+    files = [file for file in (_older(path), path) if file.is_file()]
+    left = sum(file.stat().st_size for file in files)
+    for file in files:
+        with file.open("rb") as lines:
+            for line in lines:
+                left -= len(line)
+                if left < _RECENT_BYTES or wanted.search(line, 0, _NAME_BYTES):
+                    with suppress(ValueError, RecursionError):  # as in `EventTail`
+                        yield decode_event(line)
 
 
 def read_rotated(path: Path) -> Iterator[Recorded]:

@@ -28,7 +28,7 @@ from psyche_p2p.events import (
     encode_event,
 )
 from psyche_p2p.observe import event_log
-from psyche_p2p.observe.event_log import EventLog, EventTail, read_events
+from psyche_p2p.observe.event_log import EventLog, EventTail, read_events, skim_events
 from tests.support.manual_clock import ManualClock
 
 
@@ -216,3 +216,15 @@ def test_writing_after_closing_is_counted(tmp_path: Path) -> None:
     log.close()
     log.write(Restarted("node", "killed"))
     assert log.lost == 1
+
+
+def test_skimming_decodes_only_rare_and_recent_events(tmp_path: Path) -> None:
+    rare, path = events.Finished(1), tmp_path / "events"
+    frequent = [events.Applied(index, ("0" * 4000,), 0.0) for index in range(1500)]
+    with EventLog.open(path, max_bytes=5 << 20) as log:
+        for event in (rare, *frequent):
+            log.write(event)
+    first, *rest = (recorded.event for recorded in skim_events(path, [events.Finished]))
+    assert first == rare
+    assert 400 < len(rest) < 600
+    assert rest == frequent[-len(rest) :]
