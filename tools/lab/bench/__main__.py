@@ -30,6 +30,7 @@ BENCHMARKS = {
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "reduce": "CPU time to reduce, validate and apply one stripe of a sharded round.",
+    "restart": "Time to restart and to join with 100,000 blocks behind the run.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
@@ -45,6 +46,7 @@ _MODULES = {
     "speed": "training.speed",
     "synergy": "training.synergy",
     "join": "transfer.join",
+    "restart": "transfer.restart",
     "outer-step": "training.outer_step",
 }
 
