@@ -563,7 +563,7 @@ class CodecParameters:
     top_k: int
 
 
-MAX_DISTRUSTED = 32
+MAX_DISTRUSTED = 85  # f of the 256 members that a run can have
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,8 @@ from psyche_p2p.wire.requests import (
 )
 
 ItemT = TypeVar("ItemT")
-MAX_CHANNELS = 128
+MAX_CHANNELS = 320
+"""Channels open on demand. With fewer than a run has members, every round would replace them."""
 _log = get_logger(__name__)
 
 

@@ -216,7 +216,7 @@ def test_a_kind_without_what_it_needs_is_refused(kind: str) -> None:
 @pytest.mark.parametrize("kind", MAKERS)
 def test_only_updates_carry_reports_and_their_number_is_limited(kind: str) -> None:
     sealed, peer = MAKERS[kind](), Identity.from_seed(bytes(32)).peer_id
-    for count, is_refused in ((32, "update" not in kind), (33, True)):
+    for count, is_refused in ((85, "update" not in kind), (86, True)):
         problems = details(with_header(sealed, distrusted=(peer,) * count), ANYTHING)
         assert ("distrusted peers" in problems) == is_refused
 
