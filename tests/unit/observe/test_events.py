@@ -19,6 +19,7 @@ from psyche_p2p.events import (
     EVENTS,
     Applied,
     Event,
+    Finished,
     Invited,
     Recorded,
     Restarted,
@@ -219,12 +220,12 @@ def test_writing_after_closing_is_counted(tmp_path: Path) -> None:
 
 
 def test_skimming_decodes_only_rare_and_recent_events(tmp_path: Path) -> None:
-    rare, path = events.Finished(1), tmp_path / "events"
-    frequent = [events.Applied(index, ("0" * 4000,), 0.0) for index in range(1500)]
+    rare, path = Finished(1), tmp_path / "events"
+    frequent = [Applied(index, ("0" * 4000,), 0.0) for index in range(1500)]
     with EventLog.open(path, max_bytes=5 << 20) as log:
         for event in (rare, *frequent):
             log.write(event)
-    first, *rest = (recorded.event for recorded in skim_events(path, [events.Finished]))
+    first, *rest = (recorded.event for recorded in skim_events(path, [Finished]))
     assert first == rare
     assert 400 < len(rest) < 600
     assert rest == frequent[-len(rest) :]
