@@ -127,8 +127,8 @@ _SHARED = (
         "--store-gb",
         type=click.FloatRange(min=0.01),
         help="The disk budget for updates and weight snapshots, in GB. With a small one, older "
-        "rounds cannot be audited.  [default: 17, or 66 per billion parameters, but at most three "
-        "quarters of the free disk]",
+        "rounds cannot be audited or rolled back.  [default: 235 to 405 per billion parameters, "
+        "and at least 17, but at most three quarters of the free disk]",
     ),
     click.option(
         "--uplink-mbit",

@@ -48,10 +48,13 @@ def estimate_round_bytes(config: RunConfig, members: int) -> int:
 def choose_store_bytes(config: RunConfig) -> int:
     """Size the store for the kept snapshots, two in transfer, and the updates for a rollback.
 
-    With more peers, or snapshots further apart, the store evicts the earliest rounds.
+    With groups of r, a round takes at most 2r + 1 updates' worth, however many peers train: below
+    two groups all updates, and else the peer's own, fewer than 1.5r in pieces, and the sums. With
+    larger groups, or snapshots further apart, the store evicts the earliest rounds.
     """
     rounds = max(KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1, config.committee.rollback_rounds)
-    updates = rounds * min(_PEERS, config.members.max_members) * _MANY_STEPS_BITS / 8
+    per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
+    updates = rounds * per_round * _MANY_STEPS_BITS / 8
     each = (KEPT_SNAPSHOTS + 2) * _FLOAT_BYTES + updates
     return max(_USUAL_BYTES, int(count_parameters(config.model) * each))
 

@@ -218,14 +218,18 @@ def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
 
 
 @pytest.mark.parametrize(("rollback_rounds", "kept"), [(0, 2 * SNAPSHOT_ROUNDS), (256, 256)])
-def test_store_has_room_for_sixteen_peers_updates(rollback_rounds: int, kept: int) -> None:
-    """For Llama 3.2 3B, at the 0.71 bits per parameter of 8 local steps."""
+@pytest.mark.parametrize("size", [4, 8])
+def test_store_has_room_for_a_run_of_any_size(size: int, rollback_rounds: int, kept: int) -> None:
+    """For Llama 3.2 3B, at the 0.71 bits per parameter of 8 local steps, and sums of 1.2 bits."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
     update, snapshot = 0.285e9, 12.9e9
-    needed = 3 * snapshot + kept * 16 * update
-    committee = CONFIG.committee.model_copy(update={"rollback_rounds": rollback_rounds})
+    updates = max(n if n < 2 * size else 1 + n / (n // size) + 1.2 / 0.71 for n in range(1, 257))
+    needed = 3 * snapshot + kept * updates * update
+    committee = CONFIG.committee.model_copy(
+        update={"rollback_rounds": rollback_rounds, "group_size": size}
+    )
     config = CONFIG.model_copy(update={"model": large, "committee": committee})
     assert needed < choose_store_bytes(config) < 1.25 * needed
 
