@@ -113,7 +113,13 @@ class LongRun:
             for trainer, mine in made.items()
         )
         held = Attestation(
-            state.epoch, opened.round, blobs, state.closed_count, roots, pace_ms=ROUND_MS
+            state.epoch,
+            opened.round,
+            blobs,
+            state.closed_count,
+            roots,
+            ROUND_MS,
+            transfer_percent=1,
         )
         return Statements(
             commitments=tuple(sign(trainer, mine) for trainer, mine in made.items()),
