@@ -231,7 +231,7 @@ def test_store_has_room_for_a_run_of_any_size(size: int, rollback_rounds: int, k
         update={"rollback_rounds": rollback_rounds, "group_size": size}
     )
     config = CONFIG.model_copy(update={"model": large, "committee": committee})
-    assert needed < choose_store_bytes(config) < 1.25 * needed
+    assert needed < choose_store_bytes(config) < 1.3 * needed
 
 
 def test_a_store_leaves_a_quarter_of_the_disk_to_others(

@@ -1,11 +1,11 @@
-"""Anchors of simulated runs with faults, convictions and rollbacks."""
+"""Anchors of simulated runs in which a trainer's work is rolled back."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
 
-from lab.sim.schedule import OrderKind, conviction_schedule
+from lab.sim.schedule import OrderKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import SignatureChecker
@@ -15,7 +15,7 @@ from psyche_p2p.coordinator.rollbacks import find_oldest_needed
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory, list_reverted
 
-ENDS = [(time_ms, OrderKind.AMEND) for time_ms in range(1500, 12_000, 2500)]
+ENDS = ((1500, OrderKind.AMEND), (4000, OrderKind.AMEND))
 """An amendment ends the epoch."""
 
 
@@ -29,10 +29,12 @@ def follow(states: list[State]) -> RoundHistory:
 def test_history_from_an_anchor_equals_that_from_genesis() -> None:
     """A round that takes back what precedes the anchor is withheld, and never applied in part."""
     reverting = withheld = 0
-    for seed in range(3):
-        drawn = conviction_schedule(seed, rounds=14)
-        orders = tuple(sorted((*drawn.orders, *ENDS), key=lambda order: order[0]))
-        world = World(replace(drawn, orders=orders, rollback_rounds=4, checks_determinism=False))
+    for ban_ms in range(6000, 12_000, 1000):  # until a rollback spans one anchor and not the other
+        if reverting and withheld:
+            break
+        orders = (*ENDS, (ban_ms, OrderKind.BAN))
+        plain = Schedule(0, 4, 20, byzantine=((3, ()),), audit_fraction=0.0, orders=orders)
+        world = World(replace(plain, rollback_rounds=4, checks_determinism=False))
         assert not world.run(120_000).violations
         disk = max((p.disk for p in world.peers if p.is_honest), key=lambda disk: len(disk.states))
         checker = SignatureChecker(world.genesis.genesis, world.notary.verify)
