@@ -127,7 +127,7 @@ def test_updates_that_no_peer_holds_stay_and_the_log_says_so() -> None:
     state = run.world.state
     for member in state.members:
         state = mark_audited(state, member.peer, state.closed_count)
-    assert find_audited_round(state) == state.closed_count
+    assert find_audited_round(state) == state.unreverted_round == 0
     run.history.on_state(state)
     run.history.on_state(replace(state, param_round=state.closed_count))
     agreed = run.history.agreement(state.closed_count)

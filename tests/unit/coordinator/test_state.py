@@ -87,6 +87,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         ),
         rollbacks=(Rollback(identity(1).peer_id, RoundIndex(0), RoundIndex(1), RoundIndex(1)),),
         rollback_steps=(RollbackStep(identity(1).peer_id, RoundIndex(0), RoundIndex(1), ()),),
+        unreverted_round=RoundIndex(0),
         sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, ()), 0, 0, 0, 0),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),

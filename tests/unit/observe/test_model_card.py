@@ -10,6 +10,7 @@ from huggingface_hub import ModelCard
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.rollbacks import mark_audited
+from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.events import Benchmarked, Evaluated, Event
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
@@ -79,9 +80,7 @@ def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
     states = [
         replace(
             state,
-            members=tuple(
-                replace(member, join=replace(member.join, name="<b>")) for member in state.members
-            ),
+            accounts=Ledger.of(replace(account, name="<b>") for account in state.accounts),
         )
         for state in list_states(3)
     ]
