@@ -191,10 +191,10 @@ def test_source_of_invalid_anchors_is_dropped(
 ) -> None:
     run = play()
     stored, log = run.write(tmp_path / "a", 1), run.write(tmp_path / "b", height=0)
-    liar, stale = Source(stored, 1, TAMPERINGS[reason]), run.write(tmp_path / "c", 1, height=30)
-    sync(log, liar)
+    attacker, stale = Source(stored, 1, TAMPERINGS[reason]), run.write(tmp_path / "c", 1, height=30)
+    sync(log, attacker)
     assert (log.height, reason in str([vars(record) for record in caplog.records])) == (0, True)
-    sync(log, liar, Source(stale, 2), Source(stored))
+    sync(log, attacker, Source(stale, 2), Source(stored))
     assert verify_log(log.path)[1] == run.states[-1]
 
 
