@@ -53,6 +53,7 @@ nav:
       - concepts/rollback.md
       - concepts/threat-model.md
       - concepts/related-work.md
+      - concepts/source-designs.md
       - concepts/glossary.md
   - Reference:
       - reference/cli.md

@@ -101,6 +101,18 @@ def test_commands_that_the_documents_write_exist() -> None:
     assert [line for line in lines if not _is_command(line)] == []
 
 
+def test_source_designs_page_names_commands_tools_and_tests_that_exist() -> None:
+    text = (DOCS / "concepts" / "source-designs.md").read_text()
+    commands = re.findall(r"`(psyche-peer [^`]+)`", text)
+    tools = re.findall(r"`(tools/[\w-]+)", text)
+    tests = re.findall(r"`([\w/]+\.py)(?:::(\w+))?`", text)
+    assert min(len(commands), len(tests)) > 25
+    assert [command for command in commands if not _is_command(command)] == []
+    assert [tool for tool in tools if not (ROOT / tool).is_file()] == []
+    for file, name in tests:
+        assert f"def {name or 'test_'}" in (ROOT / "tests" / file).read_text(), (file, name)
+
+
 def _is_command(line: str) -> bool:
     """Check that the line's command exists and has the options that the line uses."""
     words = shlex.split(line, comments=True)[1:]
