@@ -81,7 +81,7 @@ async def shut_down_with_endless_work(*, is_stopped: bool) -> None:
         raise StorageError("the disk is full")
 
     async with TaskTree() as tree:
-        with patch.object(driver, "ModelWorker", return_value=worker):
+        with patch.multiple(driver, ModelWorker=Mock(return_value=worker), ShardWorker=Mock()):
             finished = driver.Driver(Mock(), Mock(), Mock(is_finished=True), tree)
         if is_stopped:
             stop.set()
