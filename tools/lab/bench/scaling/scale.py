@@ -11,7 +11,7 @@ import gc
 import random
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import click
@@ -131,8 +131,16 @@ def find_misses(equal: dict[int, Figures], slow: dict[int, Figures]) -> Iterator
 def _measure_and_report(scenario: Scenario) -> Figures:
     figures = measure(scenario)
     details: dict[str, Any] = {"peers": scenario.peers, "slow_uplink": scenario.slow_uplink}
-    for name, value in asdict(figures).items():
-        report(f"scale.{name}", round(value, 3), **details)
+    for name, value, unit in (
+        ("round", figures.round_s, "s"),
+        ("busy", figures.busy, ""),
+        ("sent", figures.sent_bits, "bits/parameter"),
+        ("received", figures.received_bits, "bits/parameter"),
+        ("gossip", figures.gossip_bits, "bits/parameter"),
+        ("blocks", figures.blocks, "blocks/round"),
+        ("cpu", figures.cpu_ms, "ms/round"),
+    ):
+        report(f"scale.{name}", round(value, 3), unit, **details)
     gc.collect()
     return figures
 
