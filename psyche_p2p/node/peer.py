@@ -38,6 +38,7 @@ _LASTING_EVENTS = (
     events.Continued,
     events.Amended,
     events.Evaluated,
+    events.Benchmarked,
     events.Sampled,
     events.CheckpointWritten,
 )
