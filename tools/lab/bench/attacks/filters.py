@@ -15,7 +15,7 @@ switched off is not missed.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -241,8 +241,8 @@ def _share_spectral_norms() -> Iterator[None]:
     """Compute each score once for all peers of the process; it is most of their work."""
     measure, known = Strip.measure_spectral_norm, dict[int, Fraction]()
 
-    def look_up(strip: Strip, shape: tuple[int, int] | None = None) -> Fraction:
-        key = hash((shape, strip._signs.shape, strip._signs.tobytes()))
+    def look_up(strip: Strip, shape: Sequence[int] = ()) -> Fraction:
+        key = hash((tuple(shape), strip._signs.shape, strip._signs.tobytes()))
         if key not in known:
             known[key] = measure(strip, shape)
         return known[key]
