@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
@@ -22,6 +22,7 @@ from lab.sim.world import make_config
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
+from psyche_p2p.localnet.plan import write_run_file
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.observe.event_log import MAX_FILE_BYTES
@@ -54,13 +55,15 @@ def bench(blocks: int, peers: int, keep: Path | None, check: bool) -> int:
         report("log", round(source.stat().st_size / 1e6, 1), "MB", height=height, anchors=anchors)
         shutil.copy(source, Home(folder / "restart").run_folder(run_id(config)).log)
         _fill_event_logs(folder / "restart" / EVENTS)
-        arguments = ["--run", run_id(config).hex()]
+        write_run_file(config, folder / "run.toml")
+        arguments = ["--run-file", str(folder / "run.toml")]
         for name, limit_s in _LIMITS_S.items():
             home, began_s = folder / name, time.monotonic()
             home.mkdir(exist_ok=True)
             news = stack.enter_context((home / EVENTS).open("a+b"))
             witness = stack.enter_context(_start_witness(home, arguments))
-            arguments += ["--bootstrap", _wait_for(height, witness, news, home)]
+            address = _wait_for(height, witness, news, home)
+            arguments = ["--run", run_id(config).hex(), "--bootstrap", address]
             seconds, cpu_s = time.monotonic() - began_s, sum(witness.cpu_times()[:2])
             report(name, round(seconds, 1), "s", cpu_s=round(cpu_s, 1), peers=peers)
             is_slow |= seconds > limit_s
@@ -91,7 +94,8 @@ def _start_witness(home: Path, arguments: list[str]) -> Iterator[psutil.Popen]:
     try:
         yield witness
     finally:
-        witness.terminate()
+        with suppress(psutil.NoSuchProcess):
+            witness.terminate()
         witness.wait()
 
 
