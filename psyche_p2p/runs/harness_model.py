@@ -19,6 +19,7 @@ from psyche_p2p.data.prepare.encoders import load_tokenizer
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.tokenizer_files import read_eos_tokens, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import TOKENIZER_SETTINGS
 
 _BATCH_TOKENS, _MAX_SETTINGS_BYTES = 1024, 16 << 20
@@ -32,6 +33,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         self._model, self._tokenizer = model, load_tokenizer(tokenizer)
         path = tokenizer.with_name(TOKENIZER_SETTINGS)
         self._settings = read_json_object(path, _MAX_SETTINGS_BYTES) if path.exists() else {}
+        self._eos_ids = {self.eot_token_id, *read_eos_tokens(read_tokenizer_files(path.parent))}
 
     @property
     def eot_token_id(self) -> int:
@@ -84,7 +86,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
             limit, stops = settings.get("max_gen_toks", 256), settings.get("until", [])
             context = self.tok_encode(prompt)[-max(1, self._model.config.max_seq_len - limit) :]
             greedy = Sampling(temperature=0.0)
-            tokens = generate_tokens(self._model, context, greedy, limit, [self.eot_token_id])
+            tokens = generate_tokens(self._model, context, greedy, limit, self._eos_ids)
             text = self._tokenizer.decode(tokens)
             for stop in filter(None, [stops] if isinstance(stops, str) else stops):
                 text = text.partition(stop)[0]

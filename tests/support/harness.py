@@ -54,6 +54,8 @@ def provide_harness(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         folder = Path(str(spec.origin)).parents[1]
     elif not (folder := cache / "harness").exists():
         install_apart(folder, "--constraint", str(ROOT / "constraints.txt"), "lm-eval==0.4.13")
+        # Our pin of python-dateutil allows only an old table printer, which fails in `lm_eval`.
+        install_apart(folder, "--upgrade", "pytablewriter>=1.2")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([os.environ["PYTHONPATH"], str(folder)]))
     monkeypatch.setenv("HF_HOME", str(cache / "huggingface"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
+from tokenizers import Tokenizer
 
 from psyche_p2p.config.schema import BENCHMARKS
 from psyche_p2p.errors import ExitCode
@@ -71,8 +72,10 @@ def ask_harness(model: str, tasks: Path, out: Path) -> Any:
 def test_scores_equal_the_harness_command_for_full_sliced_and_lora(tmp_path: Path) -> None:
     full, sliced, adapter = (tmp_path / name for name in ("full", "sliced", "adapter"))
     model = store_pretrained_model(full, "llama", vocab_size=300)
-    tokenizer = write_tokenizer(full / "tokenizer.json").read_bytes()
-    for name, data in make_tokenizer_files(tokenizer, "<|endoftext|>").items():
+    tokenizer = Tokenizer.from_file(str(write_tokenizer(full / "tokenizer.json")))
+    # as in chat models, generation ends with another special token than the tokenizer's EOS
+    tokenizer.add_special_tokens([tokenizer.id_to_token(model.config.eos_token_id)])
+    for name, data in make_tokenizer_files(tokenizer.to_str().encode(), "<|endoftext|>").items():
         (full / name).write_bytes(data)
     (tmp_path / "text.txt").write_text(TEXT * 2000)
     create = ["run", "create", "--from", full, "--data", tmp_path / "text.txt"]
