@@ -58,8 +58,7 @@ HeldBlob: TypeAlias = tuple[int, int, PeerId, BlobHash, BlobHash]
 """An AttestedBlob as a tuple that compares quickly: batch bounds, trainer and hashes."""
 
 
-@cached_by_identity(maxsize=64)
-def list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
+def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
     """Return an attestation's blobs, or None if they are not in canonical order."""
     blobs = [
         (blob.batch.start, blob.batch.end, blob.trainer, blob.blob_hash, blob.payload_hash)
@@ -67,6 +66,10 @@ def list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
     ]
     held = frozenset(blobs)
     return held if sorted(held) == blobs else None
+
+
+list_held_blobs = cached_by_identity(maxsize=512)(_list_held_blobs)
+"""Cached for block building, which repeats. A cache of received ones would keep a flood alive."""
 
 
 @cached_by_identity(maxsize=1)
@@ -496,7 +499,7 @@ class Mempool:
     def _forget_attestation(self, sender: PeerId, index: RoundIndex) -> None:
         gone = self._attestations.pop((sender, index))
         self.witness_counts[index] -= 1
-        _discount(self._holder_counts[index], list_held_blobs(gone.message) or frozenset())
+        _discount(self._holder_counts[index], _list_held_blobs(gone.message) or frozenset())
 
     def _take_attestation(self, envelope: Envelope, attestation: Attestation) -> bool:
         if not self._is_near(attestation.round) or attestation.epoch < self._state.epoch:
@@ -511,8 +514,8 @@ class Mempool:
             or self._rank_attestation(known) >= self._rank_attestation(envelope)
         ):
             return False
-        held = list_held_blobs(attestation) or frozenset()
-        before = (list_held_blobs(known.message) if known is not None else None) or frozenset()
+        held = _list_held_blobs(attestation) or frozenset()
+        before = (_list_held_blobs(known.message) if known is not None else None) or frozenset()
         holder_counts = self._holder_counts.setdefault(attestation.round, Counter())
         holder_counts.update(held - before)
         _discount(holder_counts, before - held)
