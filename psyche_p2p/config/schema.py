@@ -251,7 +251,7 @@ class CommitteeConfig(Section):
     That takes as long as training them, and twice as long for work in bf16.
     """
     rollback_rounds: Annotated[int, Field(ge=0, le=4096)] = 256
-    """How far a rollback can reach back. Every peer keeps all updates of so many rounds."""
+    """How many rounds a rollback can reach back. Peers keep the updates, or their shard of them."""
     group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
     With fewer voters than two groups need, so always with 256, every peer sums all updates.
