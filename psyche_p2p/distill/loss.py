@@ -112,7 +112,6 @@ class StudentLoss:
     def samples(self, part: slice) -> StudentLoss:
         """Return the loss of a slice of the batch; its statistics are included in this one's."""
         loss = StudentLoss(self.plan, self.targets.samples(part))
-        loss._covered_share = self._covered_share
         self._parts.append(loss)
         return loss
 

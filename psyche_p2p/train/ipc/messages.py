@@ -1,4 +1,4 @@
-"""The messages between the node, its trainer process and the workers. Imports no torch.
+"""The messages between the node, its trainer process and that trainer's ranks. Imports no torch.
 
 Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
 share, and messages carry their hashes.

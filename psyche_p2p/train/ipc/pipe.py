@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import ctypes
 import json
-import os
 import signal
-import subprocess
 import sys
 import threading
-from collections.abc import Sequence
 from dataclasses import asdict, fields
 from functools import lru_cache
 from typing import Any, BinaryIO, get_args
@@ -87,37 +84,10 @@ class MessagePipe:
         return decode_message(line) if line else None
 
 
-def start_child(
-    command: Sequence[str], inherited: Sequence[int] = ()
-) -> tuple[subprocess.Popen[bytes], BinaryIO, BinaryIO]:
-    """Start a process with two pipe descriptors as its last arguments, and also pass `inherited`.
-
-    Returns:
-        The process, the pipe to read its events from, and the pipe to write its commands to.
-    """
-    command_read, command_write = os.pipe()
-    event_read, event_write = os.pipe()
-    try:
-        process = subprocess.Popen(
-            (*command, str(command_read), str(event_write)),
-            pass_fds=(command_read, event_write, *inherited),
-            stdin=subprocess.DEVNULL,
-        )
-    finally:
-        os.close(command_read)
-        os.close(event_write)
-    return process, os.fdopen(event_read, "rb"), os.fdopen(command_write, "wb")
-
-
 def die_with_parent() -> None:
     """Have Linux kill this process when its parent dies; elsewhere the closed pipe ends it."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-
-
-def is_child_of(parent: int) -> bool:
-    """Return whether the parent is still alive; call once, after `die_with_parent`."""
-    return os.getppid() == parent
 
 
 @lru_cache(maxsize=64)

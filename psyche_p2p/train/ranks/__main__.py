@@ -21,7 +21,7 @@ from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train.devices.memory import share_one_heap
 from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Failed, RankSetup
-from psyche_p2p.train.ipc.pipe import decode_message, die_with_parent, encode_message, is_child_of
+from psyche_p2p.train.ipc.pipe import decode_message, die_with_parent, encode_message
 from psyche_p2p.train.ranks.group import HEARTBEAT_S, SILENCE, init_group
 from psyche_p2p.train.ranks.leader import describe_failure
 from psyche_p2p.train.ranks.rank import Rank, prepare_rank
@@ -82,7 +82,7 @@ def main() -> int:
         sys.stderr.write(str(__doc__))
         return ExitCode.USAGE
     try:
-        if all(is_child_of(int(parent)) for parent in sys.argv[2:]):  # if rank 0 started us
+        if sys.argv[2:] in ([], [str(os.getppid())]):  # rank 0 passes its pid, and may be gone
             serve(host, int(port))
     except (RuntimeError, PsycheError) as error:
         sys.stderr.write(f"error: {describe_failure(error)}\n")

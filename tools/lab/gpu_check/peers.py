@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,7 +22,7 @@ from lab.gpu_check.runs import (
 )
 from psyche_p2p.errors import ExitCode, ResourceError, local_error
 from psyche_p2p.train.ipc.messages import Apply, Failed, Progress, Setup, Train, Warned
-from psyche_p2p.train.ipc.pipe import MessagePipe, start_child
+from psyche_p2p.train.ipc.pipe import MessagePipe
 
 TRAINER = (sys.executable, "-m", "psyche_p2p.train")
 _SAMPLES = 4
@@ -58,9 +60,13 @@ def check_peers(setting: Setting, emit: Emit) -> None:
 @contextmanager
 def _start(command: Sequence[str], setup: Setup) -> Iterator[MessagePipe]:
     """Start a trainer process as a peer does, yield its pipe, and kill it on exit."""
-    process, events, commands = start_child(command)
+    (command_read, command_write), (event_read, event_write) = os.pipe(), os.pipe()
+    ends = (command_read, event_write)
+    process = subprocess.Popen((*command, *map(str, ends)), pass_fds=ends, stdin=subprocess.DEVNULL)
+    for end in ends:
+        os.close(end)
     try:
-        with events, commands:
+        with os.fdopen(event_read, "rb") as events, os.fdopen(command_write, "wb") as commands:
             pipe = MessagePipe(events, commands)
             pipe.send(setup)
             yield pipe
