@@ -30,7 +30,7 @@ from psyche_p2p.distill.stats import DistillationStats, mean_statistics
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.distill.token_losses import reverse_divergence
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
+from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.loss import IGNORED, linear_loss, mean_shares, split_tokens, sum_type
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.tiers import tier_width
@@ -115,16 +115,14 @@ class StudentLoss:
         self._parts.append(loss)
         return loss
 
-    def __call__(
-        self, model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
-    ) -> Tensor:
+    def __call__(self, model: Transformer, tokens_bt: Tensor, samples: slice) -> Tensor:
         if samples.start == 0:
             self._seen.clear()  # the batch restarts after an out-of-memory error
         inputs_bt, labels_bt = split_tokens(tokens_bt)
         targets = self.targets.samples(samples)
         kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
         loss = kind(labels_bt, targets, self.plan.weights, self._covered_share)
-        hidden_btd = model.hidden(inputs_bt, view)
+        hidden_btd = model.hidden(inputs_bt)
         if self.token_weights_bt is not None:
             loss.shares_n = loss.shares_n * self.token_weights_bt[samples].flatten()
         value = linear_loss(hidden_btd.flatten(0, 1), model.output_weight, loss, model.softcap)

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer
@@ -97,7 +96,6 @@ def make_targets(
     model: Transformer,
     tokens_bt: Tensor,
     config: DistillationConfig,
-    view: FfnView | None = None,
     *,
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
@@ -106,7 +104,7 @@ def make_targets(
     parts = []
     for part_bt in torch.split(tokens_bt, micro_batch or len(tokens_bt)):
         with precision.autocast(tokens_bt.device):
-            hidden_btd = model.hidden(split_tokens(part_bt)[0], view)
+            hidden_btd = model.hidden(split_tokens(part_bt)[0])
             kept = config.kept_positions(hidden_btd.shape[1])
             # project only the kept positions: with a large vocabulary the LM head dominates
             parts.append(_top(hidden_btd[:, -kept:], model, config))

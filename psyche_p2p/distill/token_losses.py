@@ -15,7 +15,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.loss import count_predicted, linear_loss, split_tokens
 from psyche_p2p.model.nn.transformer import Transformer
 
@@ -36,18 +35,14 @@ class DistillBatch:
     formula: Formula
     columns: tuple[Tensor, ...]
 
-    def __call__(
-        self, model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
-    ) -> Tensor:
+    def __call__(self, model: Transformer, tokens_bt: Tensor, samples: slice) -> Tensor:
         # `accumulate_gradients` multiplies by these samples' share of the predicted tokens
         scale = count_predicted(self.tokens_bt) / count_predicted(tokens_bt)
-        return self.compute_share(model, samples, view) * scale
+        return self.compute_share(model, samples) * scale
 
-    def compute_share(
-        self, model: Transformer, samples: slice, view: FfnView | None = None
-    ) -> Tensor:
+    def compute_share(self, model: Transformer, samples: slice) -> Tensor:
         """Return these samples' part of the loss; only weighted tokens pass the LM head."""
-        hidden_btd = model.hidden(split_tokens(self.tokens_bt[samples])[0], view)
+        hidden_btd = model.hidden(split_tokens(self.tokens_bt[samples])[0])
         shares_bt = self.shares_bt[samples, 1:]
         counts_bt = shares_bt > 0
         columns = [column[samples, 1:][counts_bt] for column in self.columns]

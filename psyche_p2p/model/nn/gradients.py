@@ -113,9 +113,7 @@ def _time_product(dtype: torch.dtype) -> float:
 class BatchLoss(Protocol):
     """A loss function: the mean loss of `tokens_bt`, which are the rows `samples` of the batch."""
 
-    def __call__(
-        self, model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
-    ) -> Tensor: ...
+    def __call__(self, model: Transformer, tokens_bt: Tensor, samples: slice) -> Tensor: ...
 
 
 def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
@@ -132,7 +130,6 @@ def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = N
 def accumulate_gradients(
     model: Transformer,
     tokens_bt: Tensor,
-    view: FfnView | None = None,
     *,
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
@@ -147,15 +144,15 @@ def accumulate_gradients(
     micro-batch is computed, so that the ranks' results sum to the mean. `pause` is called after
     each micro-batch, when no activations are held.
     """
-    count, compute = len(tokens_bt), batch_loss or _cross_entropy
-    predicted_b = (tokens_bt[:, 1:] >= 0).sum(dim=1).tolist()
+    count, predicted_b = len(tokens_bt), (tokens_bt[:, 1:] >= 0).sum(dim=1).tolist()
     predicted = max(1, sum(predicted_b))
 
     def compute_share(samples: slice) -> Tensor:
         if samples.start == samples.stop:  # a rank without samples still joins the collectives
-            return compute_loss(model, tokens_bt.new_zeros(1, 2), view) * 0
+            return compute_loss(model, tokens_bt.new_zeros(1, 2)) * 0
         part_bt, share = tokens_bt[samples], max(1, sum(predicted_b[samples])) / predicted
-        loss, balance = compute(model, part_bt, view, samples) * share, balance_loads(model)
+        mean = batch_loss(model, part_bt, samples) if batch_loss else compute_loss(model, part_bt)
+        loss, balance = mean * share, balance_loads(model)
         if balance is None:
             return loss
         # experts see all tokens, predicted or not
@@ -189,10 +186,3 @@ def backpropagate(
             loss = compute_share(slice(samples.start, samples.stop))
         loss.backward()  # type: ignore[no-untyped-call]
     return loss.detach()
-
-
-def _cross_entropy(
-    model: Transformer, tokens_bt: Tensor, view: FfnView | None, samples: slice
-) -> Tensor:
-    del samples
-    return compute_loss(model, tokens_bt, view)

@@ -80,7 +80,7 @@ def test_only_the_last_positions_are_kept_and_computed() -> None:
 
 def test_closed_gate_gives_the_targets_of_the_smaller_tier() -> None:
     model, settings = initial_model(CONFIG, seed=3), DistillationConfig(top_k=6)
-    small = make_targets(model, tokens(), settings, model.view_at(Tier(1)))
+    small = make_targets(initial_model(CONFIG, 3, Tier(1)), tokens(), settings)
     model.suffix_gate = SuffixGate(CONFIG.intermediate_size >> 1, 0.0)
     gated = make_targets(model, tokens(), settings)
     assert torch.equal(gated.logits_btk, small.logits_btk)

@@ -8,7 +8,7 @@ import torch
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import PrefixView
-from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim, slice_state, tier_width
@@ -28,7 +28,8 @@ def sliced_from(model: Transformer, tier: Tier) -> Transformer:
 @pytest.mark.parametrize("tier", [1, 2])
 def test_matformer_mlp_has_zero_tail_grads(tier: int) -> None:
     model = initial_model(tiny_config(), 5)
-    accumulate_gradients(model, random_tokens(model.config, 3, 16), model.view_at(Tier(tier)))
+    loss = compute_loss(model, random_tokens(model.config, 3, 16), model.view_at(Tier(tier)))
+    loss.backward()  # type: ignore[no-untyped-call]
     width = 64 >> tier
     tiered = 0
     for name, grad in gradients(model).items():
@@ -79,7 +80,7 @@ def test_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -> 
     with torch.no_grad():
         expected = full(tokens_bt, view)
         torch.testing.assert_close(sliced(tokens_bt), expected, rtol=1e-6, atol=1e-6)
-    accumulate_gradients(full, tokens_bt, view)
+    compute_loss(full, tokens_bt, view).backward()  # type: ignore[no-untyped-call]
     accumulate_gradients(sliced, tokens_bt)
     of_sliced = gradients(sliced)
     for name, grad in gradients(full).items():
