@@ -283,13 +283,7 @@ def _open_trainers(state: TrainingState, pause: Callable[[], None]) -> dict[Prec
 
     def open_trainer(precision: Precision) -> Trainer:
         accumulator = GradientAccumulator(
-            state.config,
-            state.model,
-            state.tier,
-            state.micro_batch,
-            lambda _: None,
-            precision,
-            pause=pause,
+            state.config, state.model, state.micro_batch, lambda _: None, precision, pause=pause
         )
         return Trainer(state, lambda _: pause(), accumulator)
 

@@ -11,7 +11,6 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.token_losses import DistillBatch, cross_entropy, find_spans, span_shares
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.custom import CustomModel
 from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
 from psyche_p2p.model.nn.loss import count_predicted
@@ -36,7 +35,6 @@ class GradientAccumulator:
         self,
         config: RunConfig,
         model: Transformer,
-        tier: Tier,
         micro_batch: int,
         emit: Emit,
         precision: Precision | None = None,
@@ -50,7 +48,6 @@ class GradientAccumulator:
         self._backoff_rounds, self._grows_from = _FIRST_BACKOFF_ROUNDS, 0
         self._config = config
         self._model = model
-        self._tier = tier
         self._precision = precision or best_precision(model)
         self._emit = emit
         self._sums = sums
@@ -78,11 +75,8 @@ class GradientAccumulator:
                 loss.token_weights_bt = shares_bt[:, 1:] * count_predicted(tokens_bt)
             loss = loss or DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
         self._model.suffix_gate = compute_gate(config.distillation, config.model, round_index)
-        if self._full_micro_batch and round_index >= self._grows_from:
-            self.micro_batch, self._full_micro_batch = (
-                self._full_micro_batch,
-                0,
-            )  # the memory may be free again
+        if self._full_micro_batch and round_index >= self._grows_from:  # memory may be free again
+            self.micro_batch, self._full_micro_batch = self._full_micro_batch, 0
         while (value := self._try(round_index, tokens_bt, loss)) is None:
             # libraries that allocate on the GPU themselves cannot use torch's cache
             return_freed_memory(self._model.output_weight.device)
@@ -113,10 +107,10 @@ class GradientAccumulator:
         if not is_out_of_memory(error):
             raise error
         if self.micro_batch == 1:
-            device = self._model.output_weight.device
+            device, tier = self._model.output_weight.device, self._model.held_tier
             raise ResourceError(
                 f"not even one sample fits into the memory of {device}",
-                f"use --tier {self._tier + 1}" if self._tier < self._model.config.max_tier else "",
+                f"use --tier {tier + 1}" if tier < self._model.config.max_tier else "",
             ) from error
         self._full_micro_batch = self._full_micro_batch or self.micro_batch
         self.micro_batch = (self.micro_batch + 1) // 2

@@ -99,7 +99,6 @@ class Trainer:
         self._gradients = gradients or kind(
             state.config,
             state.model,
-            state.tier,
             state.micro_batch,
             emit,
             state.precision,

@@ -145,6 +145,6 @@ class AuditedRun:
 def _open_trainer(state: TrainingState, precision: Precision) -> Trainer:
     state.optimizer.dtype = precision.dtype
     accumulator = GradientAccumulator(
-        state.config, state.model, state.tier, state.micro_batch, lambda _: None, precision
+        state.config, state.model, state.micro_batch, lambda _: None, precision
     )
     return Trainer(state, lambda _: None, accumulator)

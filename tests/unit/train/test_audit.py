@@ -88,9 +88,7 @@ def open_trainer(
     setup = setup_of(folder, config, tier_of(config, peer), peer, base=base)
     state = open_training_state(replace(setup, offload=offload))
     state.optimizer.dtype = precision.dtype
-    accumulator = GradientAccumulator(
-        config, state.model, state.tier, 8, lambda _: None, precision, state.sums
-    )
+    accumulator = GradientAccumulator(config, state.model, 8, lambda _: None, precision, state.sums)
     return Trainer(state, lambda _: None, accumulator)
 
 

@@ -45,13 +45,7 @@ def check_stages(setting: Setting, emit: Emit) -> None:
     clock = _Clock(state.device, emit)
     command = Train(0, _EARLIER_ROUNDS, 0, len(tokens_bt), RATE_BITS)
     accumulator = GradientAccumulator(
-        state.config,
-        state.model,
-        state.tier,
-        state.micro_batch,
-        lambda _: None,
-        state.precision,
-        state.sums,
+        state.config, state.model, state.micro_batch, lambda _: None, state.precision, state.sums
     )
     with clock.stage("parameters to the device"):
         optimizer.begin_round(0, command.round, rate)

@@ -96,7 +96,7 @@ class _TimedGradients(GradientAccumulator):
 
 def _open_trainer(state: TrainingState) -> Turn:
     config, rate = state.config, learning_rate_to_bits(state.config.schedule.learning_rate)
-    gradients = _TimedGradients(config, state.model, state.tier, 1, print, Precision.FLOAT32)
+    gradients = _TimedGradients(config, state.model, 1, print, Precision.FLOAT32)
     trainer, state.optimizer.dtype = Trainer(state, lambda _: None, gradients), torch.float32
 
     def take_turn(index: int, batch: BatchInterval) -> tuple[float, float]:
