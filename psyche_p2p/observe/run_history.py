@@ -226,8 +226,8 @@ class RunHistory:
         self.distill_stats: DistillStatsMeasured | None = None
         self.rollout_stats: RolloutStatsMeasured | None = None
         self.free_bytes: int | None = None
-        self.utilization = 0.0
         """Free memory on the trainer's device."""
+        self.utilization = 0.0
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}

@@ -92,8 +92,8 @@ class PeerView:
     direct_paths: int
     relayed_paths: int
     free_bytes: int | None
-    utilization: float
     """Free memory on its trainer's device."""
+    utilization: float
     distill_stats: DistillStatsMeasured | None
     """Its latest statistics as a student."""
     rollout_stats: RolloutStatsMeasured | None
