@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -146,6 +147,24 @@ class TrainingState:
         return schema_hash(model_schema(self.config.model))
 
 
+class _MemoryPlan(NamedTuple):
+    """How the model fits its device, which is decided before it is loaded."""
+
+    base: FrozenBase | None = None
+    is_offloaded: bool = False
+    recomputes: bool = False
+
+
+class _Engine(NamedTuple):
+    """The fields of `TrainingState` that depend on whether it is sharded."""
+
+    model: Transformer
+    optimizer: SignMuon
+    devices: tuple[torch.device, ...]
+    micro_batch: int
+    recomputes: bool
+
+
 def open_training_state(
     setup: Setup,
     trainable: Trainable | None = None,
@@ -162,74 +181,95 @@ def open_training_state(
     """
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     require_possible_size(config.model)
-    tier = Tier(setup.tier)
-    devices = choose_devices(setup.device)
+    tier, devices = Tier(setup.tier), choose_devices(setup.device)
     device = devices[0]
     set_threads(setup.threads, count_on_cpu(devices))
     trained = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
-    base, is_offloaded, recomputes = None, False, False
-    if config.model.lora.rank and not setup.only_applies:
-        base = open_frozen_base(config, setup, device)
-    elif not setup.only_applies and launch is None:
-        is_offloaded = choose_offload(*trained, device, setup.offload)
-        recomputes = not is_offloaded and choose_recomputation(*trained, device)
+    plan = _plan_memory(config, setup, device, is_sharded=launch is not None)
     require_host_memory(config, tier, only_applies=setup.only_applies)
     checkpoint = _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
-        model = load_adapted(config, checkpoint, base, device)
-    elif config.model.architecture == "custom":
-        if trainable is None and setup.only_applies:
-            trainable = ParametersOnly(config.model)
-        model = _load_custom(config, trainable, checkpoint).to(device)
+        model = load_adapted(config, checkpoint, plan.base, device)
     else:
-        model = _load_model(config, tier, checkpoint, LoadStrategy(setup.load_strategy))
-        model = model if is_offloaded or launch or setup.helper else model.to(device)
-    parameters = dict(model.named_parameters())
-    optimizer: SignMuon
+        model = _load_model(config, setup, checkpoint, trainable)
+        model = model if plan.is_offloaded or launch or setup.helper else model.to(device)
     if launch is None:
-        micro_batch = setup.micro_batch or largest_micro_batch(
-            *trained, device, config.rounds.global_batch_size_end, is_offloaded=is_offloaded
-        )
-        if setup.helper is None:
-            gpu = device if is_offloaded else None
-            optimizer = SignMuon(config.optimizer, config.model, parameters, tier, offload_from=gpu)
-        else:
-            seed = helper_seed(run_id(config), setup.peer)
-            model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
-        if recomputes:
-            recompute_activations(model)
-        if setup.compile:
-            compile_blocks(model)
+        engine = _open_alone(config, setup, model, devices, plan)
     else:
-        gains = is_large(count_parameters(config.model, tier)) and is_bfloat16_fast(device)
-        team = launch.join(Precision.BFLOAT16 if gains else Precision.FLOAT32)
-        model, optimizer = ShardedModel(team), ShardedSignMuon(config, parameters, team)
-        model.load_weights(optimizer.masters)
-        devices = tuple(torch.device(member.device) for member in team.members)
-        micro_batch = min(member.micro_batch for member in team.members)
-        recomputes = team.members[0].recomputes
+        engine = _open_sharded(config, model, device, launch)
     return TrainingState(
         config=config,
         peer=PeerId(setup.peer),
         tier=tier,
-        devices=devices,
-        micro_batch=micro_batch,
-        model=model,
-        optimizer=optimizer,
+        **engine._asdict(),
         samples=samples or _load_samples(config, setup, trainable),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
         tokenizer_files=dict(read_tokenizer_files(checkpoint.folder))
         if checkpoint is not None and bundled_files(config.model)
         else {},
-        base=base,
-        teacher=None if setup.only_applies else open_run_teacher(config, setup, device, base),
-        sums=enable_offload(model) if is_offloaded else None,
-        recomputes=recomputes or is_offloaded or (base is not None and base.form.recomputes),
+        base=plan.base,
+        teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
+        sums=enable_offload(engine.model) if plan.is_offloaded else None,
         is_compiled=setup.compile,
         helper=setup.helper,
     )
+
+
+def _plan_memory(
+    config: RunConfig, setup: Setup, device: torch.device, *, is_sharded: bool
+) -> _MemoryPlan:
+    """Choose the LoRA base's form, or offload and checkpointing; ranks plan their own devices."""
+    if config.model.lora.rank and not setup.only_applies:
+        return _MemoryPlan(open_frozen_base(config, setup, device))
+    if setup.only_applies or is_sharded:
+        return _MemoryPlan()
+    trained = as_tier(config, Tier(setup.tier), setup.helper)
+    if choose_offload(*trained, device, setup.offload):
+        return _MemoryPlan(is_offloaded=True)
+    return _MemoryPlan(recomputes=choose_recomputation(*trained, device))
+
+
+def _open_alone(
+    config: RunConfig,
+    setup: Setup,
+    model: Transformer,
+    devices: tuple[torch.device, ...],
+    plan: _MemoryPlan,
+) -> _Engine:
+    """Size the micro-batch and build the optimizer of a single process."""
+    tier, device, batch = Tier(setup.tier), devices[0], config.rounds.global_batch_size_end
+    micro_batch = setup.micro_batch or largest_micro_batch(
+        *as_tier(config, tier, setup.helper), device, batch, is_offloaded=plan.is_offloaded
+    )
+    if setup.helper is None:
+        parameters, gpu = dict(model.named_parameters()), device if plan.is_offloaded else None
+        optimizer = SignMuon(config.optimizer, config.model, parameters, tier, offload_from=gpu)
+    else:
+        seed = helper_seed(run_id(config), setup.peer)
+        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
+    if plan.recomputes:
+        recompute_activations(model)
+    if setup.compile:
+        compile_blocks(model)
+    base_recomputes = plan.base is not None and plan.base.form.recomputes
+    recomputes = plan.recomputes or plan.is_offloaded or base_recomputes
+    return _Engine(model, optimizer, devices, micro_batch, recomputes)
+
+
+def _open_sharded(
+    config: RunConfig, whole: Transformer, device: torch.device, launch: Launch
+) -> _Engine:
+    """Join the ranks, and send them the weights of a model in host memory."""
+    gains = is_large(count_parameters(config.model, whole.held_tier)) and is_bfloat16_fast(device)
+    team = launch.join(Precision.BFLOAT16 if gains else Precision.FLOAT32)
+    model = ShardedModel(team)
+    optimizer = ShardedSignMuon(config, dict(whole.named_parameters()), team)
+    model.load_weights(optimizer.masters)
+    devices = tuple(torch.device(member.device) for member in team.members)
+    micro_batch = min(member.micro_batch for member in team.members)
+    return _Engine(model, optimizer, devices, micro_batch, team.members[0].recomputes)
 
 
 def settle_offload(setup: Setup) -> Setup:
@@ -322,11 +362,16 @@ def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) 
 
 
 def _load_model(
-    config: RunConfig, tier: Tier, checkpoint: Checkpoint | None, strategy: LoadStrategy
+    config: RunConfig, setup: Setup, checkpoint: Checkpoint | None, trainable: Trainable | None
 ) -> Transformer:
+    """Load a model without adapters into host memory."""
+    if config.model.architecture == "custom":
+        if trainable is None and setup.only_applies:
+            trainable = ParametersOnly(config.model)
+        return _load_custom(config, trainable, checkpoint)
     if checkpoint is None:
-        return initial_model(config.model, config.run.seed, tier)
-    return load_model(plan_load(checkpoint, tier, strategy))
+        return initial_model(config.model, config.run.seed, Tier(setup.tier))
+    return load_model(plan_load(checkpoint, Tier(setup.tier), LoadStrategy(setup.load_strategy)))
 
 
 def _load_custom(
