@@ -36,7 +36,7 @@ class Student(nn.Module):
 
         self.output_weight, self.softcap = self.head.weight, None
 
-    def hidden(self, tokens_bt: Tensor, _view: object) -> Any:
+    def hidden(self, tokens_bt: Tensor) -> Any:
         return self.embedding(tokens_bt)
 
     @torch.no_grad()
