@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
+from functools import lru_cache
 
 from blake3 import blake3
 
@@ -159,6 +160,7 @@ class BlobView:
         return views
 
 
+_CACHED_HEADER_BYTES = 16 << 10
 _BASE_PRECISIONS = ("", "float32", "bfloat16", "int8", "nf4")
 
 
@@ -239,7 +241,8 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
     view = memoryview(data).cast("B")
     begin, end = _find_header(view, most_header_bytes)
     try:
-        header = decode(BlobHeader, bytes(view[begin:end]))
+        is_small = end - begin <= _CACHED_HEADER_BYTES
+        header = (_decode_cached if is_small else _decode_header)(bytes(view[begin:end]))
     except WireError as error:
         raise BlobError(f"the header: {error}") from error
     if header.version != PROTOCOL_VERSION:
@@ -248,6 +251,14 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
     if declared != len(view) - end:
         raise BlobError(f"sections of {declared} bytes declared, {len(view) - end} are there")
     return BlobView(header, view, end)
+
+
+def _decode_header(data: bytes) -> BlobHeader:
+    return decode(BlobHeader, data)
+
+
+# A reducer reads the header of every update about eight times a round.
+_decode_cached = lru_cache(maxsize=256)(_decode_header)
 
 
 def check_kind(header: BlobHeader) -> Iterator[str]:

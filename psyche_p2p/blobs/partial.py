@@ -23,7 +23,7 @@ from psyche_p2p.blobs.manifest import (
     is_chunk,
 )
 from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.files import storage_error
 from psyche_p2p.ids import BlobHash, short_id
 from psyche_p2p.wire import ChunkManifest, encode
 
@@ -132,9 +132,14 @@ class PartialBlob:
         self.close()
 
     def _write_manifest(self) -> None:
-        path, encoded = self.folder / "manifest", encode(self.manifest)
-        if not path.is_file() or path.read_bytes() != encoded:
-            write_atomically(path, encoded)
+        """Write it without fsync: readers verify it, and a complete blob's can be rebuilt."""
+        encoded = encode(self.manifest)
+        descriptor = os.open(self.folder / "manifest", _OPEN_FLAGS, _WRITABLE)
+        try:
+            _write_at(descriptor, memoryview(encoded), 0)
+            os.ftruncate(descriptor, len(encoded))
+        finally:
+            os.close(descriptor)
 
     def has(self, index: int) -> bool:
         """Return whether a chunk is present."""
