@@ -21,7 +21,7 @@ from psyche_p2p.consensus.genesis import (
     find_needed_owner,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts
+from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown
 from psyche_p2p.consensus.wal import WalState, decode_record, encode_record
 
 __all__ = [
@@ -30,6 +30,7 @@ __all__ = [
     "Committee",
     "Timeouts",
     "DUPLICATE_MS",
+    "compute_slowdown",
     "WalState",
     "Signer",
     "SignatureChecker",

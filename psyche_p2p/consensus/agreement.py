@@ -265,7 +265,7 @@ class ConsensusCore:
         if not state.has_quorum(state.view, VoteStep.PRECOMMIT, None):
             return False
         if state.valid_view == state.view:
-            self._rebroadcast(state.list_proof())
+            self._relay(state.list_proof(), state.view)
         self._enter_view(View(state.view + 1), now_ms)
         return True
 
@@ -288,11 +288,12 @@ class ConsensusCore:
         elif kind is TimerKind.PREVOTE and state.step is Step.PREVOTE:
             self._cast(VoteStep.PRECOMMIT, None)
         elif kind is TimerKind.PROOF and state.valid_view == state.view:
-            self._rebroadcast(state.list_proof())
+            self._relay(state.list_proof(), state.view)
         elif kind is TimerKind.PRECOMMIT:
             self._enter_view(View(state.view + 1), now_ms)
         elif kind is TimerKind.RESEND:
             self._resend()
+            state.resends += 1
             self._start_timer(TimerKind.RESEND, now_ms)
 
     def _activate(self, now_ms: int) -> None:
@@ -322,7 +323,8 @@ class ConsensusCore:
     def _start_timer(self, kind: TimerKind, now_ms: int) -> None:
         state = self._state
         if kind not in state.deadlines and self.is_voting:
-            state.deadlines[kind] = now_ms + self._timeouts.duration_ms(kind, state.view)
+            wait_ms = self._timeouts.duration_ms(kind, state.view, len(state.committee.members))
+            state.deadlines[kind] = now_ms + wait_ms
 
     # Outgoing messages
 
@@ -365,7 +367,13 @@ class ConsensusCore:
         """Retransmit the messages that other peers may need to finish this view."""
         state, me = self._state, self._signer.peer
         own = (state.votes.find(me, state.view, step) for step in VoteStep)
-        self._rebroadcast(list_repeats(state, [vote for vote in own if vote is not None]))
+        self._relay(list_repeats(state, [vote for vote in own if vote is not None]), state.resends)
+
+    def _relay(self, envelopes: Iterable[Envelope], turn: int) -> None:
+        """Retransmit our own messages among these, and the others' if it is our turn."""
+        me = self._signer.peer
+        is_our_turn = self._state.committee.is_relay(me, turn)
+        self._rebroadcast(each for each in envelopes if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:
         if peer not in self._hinted:

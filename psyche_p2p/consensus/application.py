@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Protocol
 
+from psyche_p2p.consensus.timeouts import compute_slowdown
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Block
 
@@ -39,6 +40,16 @@ class Committee:
         so it includes an honest voter of every decided block.
         """
         return len(self.members) - self.quorum + self.fault_bound + 1
+
+    def is_relay(self, peer: PeerId, turn: int) -> bool:
+        """Return True if this peer retransmits the others' votes in this turn.
+
+        Up to 8 members all do. Of 32, two do: otherwise each turn would be a thousand broadcasts.
+        """
+        period = int(compute_slowdown(len(self.members)) ** 2)
+        return period == 1 or (
+            peer in self.voters and self.members.index(peer) % period == turn % period
+        )
 
 
 class Application(Protocol):

@@ -209,6 +209,8 @@ class HeightState:
     unplaced: dict[PeerId, list[Envelope]] = field(default_factory=dict)
     """Equivocating voters' extra votes for unknown blocks: others may be locked by them."""
     deadlines: dict[TimerKind, int] = field(default_factory=dict)
+    resends: int = 0
+    """The number of retransmissions at this height."""
     accused: set[PeerId] = field(default_factory=set)
     """Peers caught equivocating at this height; one proof each is enough."""
     decidable: tuple[View, BlockHash] | None = None

@@ -1,4 +1,4 @@
-"""Consensus timeouts, which grow with the view number."""
+"""Consensus timeouts, which grow with the view number and the size of the committee."""
 
 from __future__ import annotations
 
@@ -11,6 +11,14 @@ DUPLICATE_MS = 500
 """Gossip's deduplication window. It is below `resend_ms`, so that a retransmission reaches a
 peer that could not use the message before.
 """
+
+
+def compute_slowdown(peers: int) -> float:
+    """Return the factor on timeouts and periodic traffic: 1 up to 8 peers, and 4 from 32 on.
+
+    Every peer receives every broadcast, so at fixed periods its load would grow with the peers.
+    """
+    return min(max(1.0, peers / 8), 4.0)
 
 
 class TimerKind(Enum):
@@ -33,7 +41,8 @@ class Timeouts:
     """Timeouts in milliseconds: a step of view v waits `min(base + v * growth, maximum)`.
 
     For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
-    the growth reaches that length if the base is too low.
+    the growth reaches that length if the base is too low. Large committees wait longer, by
+    `compute_slowdown`.
     """
 
     propose_ms: int = 1000
@@ -42,10 +51,11 @@ class Timeouts:
     maximum_ms: int = 60_000
     resend_ms: int = 1000
 
-    def duration_ms(self, kind: TimerKind, view: View) -> int:
-        """Return the timeout of this timer in this view."""
+    def duration_ms(self, kind: TimerKind, view: View, voters: int) -> int:
+        """Return the timeout of this timer in this view, for a committee of this size."""
+        slowdown = compute_slowdown(voters)
         if kind is TimerKind.RESEND:
-            return self.resend_ms
+            return int(self.resend_ms * slowdown**2)  # anti-entropy is cheaper, and comes first
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
-        wait_ms = min(base_ms + view * self.growth_ms, self.maximum_ms)
+        wait_ms = min(int((base_ms + view * self.growth_ms) * slowdown), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

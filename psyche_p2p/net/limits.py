@@ -151,8 +151,3 @@ def source_key(host: str) -> str:
 def _burst_bytes(rate_per_s: float, limits: CallLimits) -> float:
     """Return a tenth of the burst, but at least a chunk: less would only make delays uneven."""
     return MIB if rate_per_s == float("inf") else max(MIB, rate_per_s * limits.burst_s / 10)
-
-
-def compute_slowdown(peers: int) -> float:
-    """Return the factor on the period of upkeep whose cost grows with the peers: 1 up to eight."""
-    return min(max(1.0, peers / 8), 4.0)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing_extensions import Self
 
 from psyche_p2p.clock import Clock, SystemClock
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, ResourceError, Unavailable
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
@@ -43,7 +44,6 @@ from psyche_p2p.net.libp2p.control import daemon_gone
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
-from psyche_p2p.net.limits import compute_slowdown
 from psyche_p2p.net.streams.paths import MAX_ADDRESSES, Paths
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire import PeerRecord, RunListing, encode
@@ -278,7 +278,7 @@ class Discovery:
         now = self._clock.monotonic_s()
         slowdown = compute_slowdown(len(self.paths.host.connections))
         due_in = [due_at - now for due_at in self._due_at.values()]
-        return max(0.1, min([self._redial_interval_s * slowdown, *due_in]))
+        return max(0.1, min([self._redial_interval_s * slowdown**2, *due_in]))
 
     async def _redial(self) -> None:
         """Redial disconnected bootstrap peers; on success, merge with their swarm."""

@@ -19,13 +19,14 @@ from weakref import WeakSet
 
 from typing_extensions import Self
 
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import CONNECT_TIMEOUT_S
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.net.limits import CallLimiter, CallLimits, compute_slowdown, source_key
+from psyche_p2p.net.limits import CallLimiter, CallLimits, source_key
 from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.host import Host, PeerStream
 from psyche_p2p.net.streams.own_address import OwnAddress

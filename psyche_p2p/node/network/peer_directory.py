@@ -10,6 +10,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import PsycheError, RemoteError
 from psyche_p2p.ids import PeerId, RunId, short_id
@@ -17,7 +18,6 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
-from psyche_p2p.net.limits import compute_slowdown
 from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.records import MemberStatus
@@ -118,8 +118,8 @@ class PeerDirectory:
         while True:
             await self._try_refresh()
             is_urgent = self.has_missing_peers() or not self._records
-            pause_s = _FAST_REFRESH_S if is_urgent else _REFRESH_S
-            pause_s *= compute_slowdown(len(self._listed))
+            slowdown = compute_slowdown(len(self._listed))  # n nodes each answer with n records
+            pause_s = _FAST_REFRESH_S * slowdown if is_urgent else _REFRESH_S * slowdown**2
             self._is_stale.clear()
             try:
                 await asyncio.wait_for(self._is_stale.wait(), pause_s)

@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 
-from psyche_p2p.consensus import SignatureChecker, verify_chain
+from psyche_p2p.consensus import SignatureChecker, compute_slowdown, verify_chain
 from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State, apply
 from psyche_p2p.coordinator.state.signed import trust
@@ -126,7 +126,7 @@ async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirect
     """Raise LeftBehind once the local log is stalled, and anchors prove that the run is not."""
     while True:
         height = log.height
-        await asyncio.sleep(_ANCHOR_WATCH_S)
+        await asyncio.sleep(_ANCHOR_WATCH_S * compute_slowdown(len(directory.members())))
         contacts = list(directory.join_endpoints().values()) if log.height == height else []
         async with aclosing(fetch_old_epochs(client, contacts, log.epoch_start)) as epochs:
             async for epoch in epochs:
@@ -170,7 +170,7 @@ class BlockPuller:
         logged = suspected = None
         while True:
             height = self._member.state.height
-            await asyncio.sleep(_WATCH_S)
+            await asyncio.sleep(_WATCH_S * compute_slowdown(len(self._directory.members())))
             state = self._member.state
             missing = None
             if state.height == height:

@@ -17,7 +17,14 @@ from typing import Protocol
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig
-from psyche_p2p.consensus import Broadcast, GenesisCeremony, Persist, Signer, find_needed_owner
+from psyche_p2p.consensus import (
+    Broadcast,
+    GenesisCeremony,
+    Persist,
+    Signer,
+    compute_slowdown,
+    find_needed_owner,
+)
 from psyche_p2p.coordinator import Roster, Signed, genesis_hash, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.coordinator.mempool import RefusedJoins
@@ -27,7 +34,6 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
 from psyche_p2p.ids import BlockHash, PeerId, SchemaHash, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.limits import compute_slowdown
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.storage.wal import FileWal
 from psyche_p2p.node.sync.genesis_inputs import NO_MANIFEST, GenesisInputs

@@ -46,6 +46,45 @@ def test_an_idle_network_is_silent() -> None:
     assert network.message_count == count
 
 
+def test_a_large_committee_waits_longer_for_a_proposal() -> None:
+    network = ToyNetwork(32)
+    network.cut.add(network.peers[0].app.proposer(View(0)))
+    network.run_due()
+    network.pass_time(4 * TIMEOUTS.propose_ms - 1)
+    assert network.message_count == 0
+    network.pass_time(4 * TIMEOUTS.propose_ms)
+    assert sorted(network.heights()) == [0] + [1] * 31
+
+
+@pytest.mark.parametrize(("count", "turns", "at_once"), [(4, 1, 4), (8, 1, 8), (32, 16, 2)])
+def test_voters_take_turns_to_relay_the_votes_of_others(
+    count: int, turns: int, at_once: int
+) -> None:
+    """Precommits are lost, so each voter holds a proof of prevotes and decides nothing."""
+    peers = ToyNetwork(count).peers
+    for peer in peers:
+        peer.core.on_due(0)
+    for _ in ("proposal", "prevotes"):
+        for envelope in [envelope for peer in peers for envelope in peer.take_sent()]:
+            if isinstance(envelope.message, Proposal) or envelope.message.step is PREVOTE:
+                for peer in peers:
+                    peer.core.on_message(envelope, 0)
+    relays = set()
+    for turn in range(1, turns + 1):
+        senders = {}
+        for peer in peers:
+            peer.take_sent()
+            peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms - 1)
+            assert not peer.take_sent()
+            peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms)
+            senders[peer.signer.peer] = {envelope.sender for envelope in peer.take_sent()}
+        assert all(peer in sent for peer, sent in senders.items()), "each repeats its own votes"
+        relaying = {peer for peer, sent in senders.items() if len(sent) > 1}
+        assert len(relaying) == at_once
+        relays |= relaying
+    assert len(relays) == count
+
+
 def test_a_dead_proposer_costs_one_wait_for_its_proposal() -> None:
     network = ToyNetwork(4)
     proposer = network.peers[0].app.proposer(View(0))
