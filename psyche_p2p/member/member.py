@@ -21,6 +21,7 @@ from psyche_p2p.consensus import (
     Timeouts,
     WalRecord,
     WalState,
+    compute_slowdown,
 )
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.coordinator import State
@@ -374,6 +375,7 @@ class Member:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
         is_active = any(member.peer == self._me for member in self.state.active_members)
         delay_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
+        delay_ms = int(delay_ms * compute_slowdown(len(self.state.active_members)))
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:

@@ -130,6 +130,8 @@ class Membership:
         me, speed = state.find_member(self._me), self._speed
         if me is None or speed is None or state.phase is not Phase.TRAIN:
             return False
+        if state.rules.has_equal_batches:  # no plan depends on speeds
+            return False
         stated = me.join.capabilities
         has_slot = any(slot.trainer == me.peer for slot in state.open_rounds[-1].slots)
         logged = speed.tokens_per_s if has_slot else me.tokens_per_s or stated.tokens_per_s

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from itertools import compress
 
 from psyche_p2p import events
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import list_expected
@@ -90,6 +91,8 @@ class Pieces:
         """Slots of weak trainers, whose pieces another seat of our group fetches first."""
         self._complete: list[BlobHeld] = []
         self._is_witness = me in opened.committee
+        self._poll_count = 0
+        self._polls_a_receipt = int(compute_slowdown(len(opened.slots)))
         self.shard = self._statements.shards.get(me)
         """The shard in whose group this peer has a seat."""
         self.receipt: Envelope | None = None
@@ -151,7 +154,13 @@ class Pieces:
             missing = (key for key, fetch in self._fetches.items() if fetch is Fetch.MISSING)
             for shard, blob in [key for key in missing if key[0] == self.shard]:
                 self._fetch_committed(shard, self._places[blob.batch, blob.trainer])
-            self._give_receipt(self.shard)
+            self._poll_count += 1
+            # while pieces arrive, each receipt is soon obsolete, and a large run sends fewer
+            if (
+                self._poll_count % self._polls_a_receipt == 0
+                or Fetch.PENDING not in self._fetches.values()
+            ):
+                self._give_receipt(self.shard)
         for place, update in self._updates.items() if self._is_witness else ():
             if self._is_overdue(update, interval_ms):
                 for shard, vouched in enumerate(self._vouched):

@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import TypeAlias
 
 from psyche_p2p import events
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
@@ -86,11 +87,13 @@ def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
     An attestation lists every update, so at a fixed interval those of a large run with long rounds
     would outweigh the updates. Until a round has been measured, its age stands for its length.
     """
+    slowdown = compute_slowdown(len(state.active_members))
     if not state.open_rounds:
-        return least_ms
+        return int(least_ms * slowdown)
     usual_ms = state.usual_round_ms or wall_ms - state.head_since_ms
     round_ms = max(usual_ms, state.open_rounds[0].planned_ms)
-    return max(least_ms, min(round_ms, state.rules.max_round_ms) // _RETRIES_A_ROUND)
+    interval_ms = max(least_ms, min(round_ms, state.rules.max_round_ms) // _RETRIES_A_ROUND)
+    return int(interval_ms * slowdown)
 
 
 class _RoundTimeEstimator:

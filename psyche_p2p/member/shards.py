@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Sign, State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
@@ -29,12 +30,15 @@ class Shards:
         self._actions = actions
         self._pieces: dict[RoundIndex, Pieces] = {}
         self._sums: dict[RoundIndex, Sums] = {}
+        self._min_poll_ms = _MIN_POLL_MS
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened or were sealed."""
         self._pieces = {k: v for k, v in self._pieces.items() if k >= state.closed_count}
         self._sums = {k: v for k, v in self._sums.items() if k >= state.closed_count}
         mempool, actions = self._mempool, self._actions
+        # each of n reducers broadcasts a receipt per poll, to n peers
+        self._min_poll_ms = int(_MIN_POLL_MS * compute_slowdown(len(state.active_members)) ** 2)
         for opened in state.open_rounds:
             index = opened.round
             if opened.groups and index not in self._pieces:
@@ -108,4 +112,4 @@ class Shards:
             self._actions.after(interval_ms, self._poll_sums, index, began_ms)
 
     def _compute_interval_ms(self, began_ms: int) -> int:
-        return max(_MIN_POLL_MS, (self._actions.now_ms - began_ms) // _POLL_DIVISOR)
+        return max(self._min_poll_ms, (self._actions.now_ms - began_ms) // _POLL_DIVISOR)

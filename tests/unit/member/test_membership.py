@@ -136,8 +136,19 @@ def test_mid_epoch_joiner_repeats_a_lost_ready_statement() -> None:
     assert counts == [1, *[0] * (len(counts) - 2), 1]
 
 
-def test_changed_step_cost_is_restated_once() -> None:
+def training_by_speed() -> Follower:
+    config = make_config(rounds={"equal_batches": False})
+    return Follower(in_training(config, TIERS), config, ME)
+
+
+def test_speed_is_not_restated_where_batches_are_equal() -> None:
     member = training()
+    member.start()
+    assert published(Join, member.handle(Speed(1000, 700))) == []
+
+
+def test_changed_step_cost_is_restated_once() -> None:
+    member = training_by_speed()
     member.start()
     (restated,) = published(Join, member.handle(Speed(1000, 700)))
     member.follow(admit(identity(1), restated, member.world.run_id))
@@ -148,7 +159,7 @@ def test_changed_step_cost_is_restated_once() -> None:
 
 
 def test_noise_and_what_commitments_carry_are_not_restated() -> None:
-    member = training()
+    member = training_by_speed()
     member.start()
     assert published(Join, member.handle(Speed(5000, 80))) == []
 
