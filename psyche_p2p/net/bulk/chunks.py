@@ -47,6 +47,10 @@ class OpenBlob:
         self._checked = bytearray(len(manifest.chunks))
         weakref.finalize(self, os.close, descriptor)
 
+    @property
+    def is_deleted(self) -> bool:
+        return os.fstat(self._descriptor).st_nlink == 0
+
     def require(self, index: int) -> None:
         """Raise NotHeld unless the chunk is available."""
         if index >= len(self.manifest.chunks):
@@ -119,7 +123,7 @@ class ChunkReader:
             raise NotHeld(f"blob {short_id(blob_hash)} has no stripe {place} here") from error
 
     def _open_file(self, blob_hash: BlobHash) -> OpenBlob:
-        for evicted in [opened for opened in self._open if not self._is_held(opened)]:
+        for evicted in [key for key, opened in self._open.items() if opened.is_deleted]:
             del self._open[evicted]  # an open file keeps its disk space allocated
         partial = self._partials.get(blob_hash)
         if not self._is_held(blob_hash):

@@ -7,13 +7,17 @@ hash and writes it. Written chunks survive a restart.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import random
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 
 from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
+from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
 from psyche_p2p.clock import Clock
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import PsycheError, RemoteError, StorageError, Unavailable
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, short_id
@@ -28,10 +32,13 @@ from psyche_p2p.wire.requests import Holding
 
 REFRESH_S = 1.0
 MAX_SOURCES = 16
+_ASKED_SOURCES = 8  # in one poll for a blob that most peers may lack
 _WRITERS = 2
 _RETRY_S = 0.25
 _LONGEST_RETRY_S = 2.0
-_MANIFEST_HEDGE_S = 1.0  # for a manifest of a few kilobytes; then the next source is asked as well
+_HEDGE_S = 1.0  # then the next source is asked as well, and the wait doubles
+_SMALL_BYTES = 128 << 10
+"""Blobs up to this size take one call. Hedging larger ones would waste a slow link."""
 _log = get_logger(__name__)
 
 
@@ -58,6 +65,8 @@ class SwarmLimits:
     max_blob_bytes: int
     """Size limit, unless the caller expects a larger size, which it must have validated."""
     deadline_s: float = 600.0
+    window: int = 8
+    """Downloads that start at once. Hundreds would share the link until all of them time out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +77,42 @@ class _Wanted:
     find_sources: FindSources
     on_progress: OnProgress | None
     deadline_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Found:
+    """A source's answer: a blob's verified manifest and, for a small blob, its only chunk."""
+
+    source: Contact
+    manifest: ChunkManifest
+    chunk: bytes | None = None
+
+
+class _Window:
+    """A FIFO limit on concurrent downloads. A slot is a lease, so a stalling source blocks none."""
+
+    def __init__(self, size: int, lease_s: float) -> None:
+        self._slots = asyncio.Semaphore(size)
+        self._lease_s = lease_s
+
+    @asynccontextmanager
+    async def enter(self) -> AsyncIterator[Callable[[], None]]:
+        """Wait for a slot, and yield a function that returns it early."""
+        await self._slots.acquire()
+        is_held = True
+
+        def release() -> None:
+            nonlocal is_held
+            if is_held:
+                is_held = False
+                self._slots.release()
+
+        expiry = asyncio.get_running_loop().call_later(self._lease_s, release)
+        try:
+            yield release
+        finally:
+            expiry.cancel()
+            release()
 
 
 class Swarm:
@@ -92,6 +137,7 @@ class Swarm:
         self._waiting: dict[BlobHash, list[int | None]] = {}
         """The size that each waiting caller expects, per blob."""
         self._abandoned: set[asyncio.Task[None]] = set()
+        self._window = _Window(limits.window, 2 * self._rules.stall_s)
         self.book = SourceBook()
 
     async def fetch(
@@ -102,7 +148,7 @@ class Swarm:
         deadline_s: float | None = None,
         size_bytes: int | None = None,
     ) -> None:
-        """Download a blob into the store, within `deadline_s` from now (None: the default).
+        """Download a blob into the store, within `deadline_s` from its start (None: the default).
 
         Exceptions of `find_sources` propagate. The download is cancelled with its last waiting
         caller; otherwise a peer that announces unobtainable blobs could keep us requesting them.
@@ -148,18 +194,28 @@ class Swarm:
         await cancel_all([*self._running.values(), *self._abandoned])
 
     async def _fetch(self, wanted: _Wanted) -> None:
-        if self._abandoned:  # one of them may still hold the file
-            await asyncio.wait(set(self._abandoned))
-        blob_hash, begun_at = wanted.blob_hash, self._clock.monotonic_s()
-        deadline = begun_at + wanted.deadline_s
-        manifest, source = await self._find_manifest(wanted, deadline)
-        self._require_promised(manifest, blob_hash)
-        if len(manifest.chunks) == 1 and await self._fetch_single_chunk(
-            manifest, blob_hash, source
-        ):
-            if wanted.on_progress is not None:
-                wanted.on_progress(FetchProgress(blob_hash, 1, 1, 1, source.peer))
-            return
+        async with self._window.enter() as release:
+            blob_hash, begun_at = wanted.blob_hash, self._clock.monotonic_s()
+            deadline = begun_at + wanted.deadline_s
+            if self._abandoned:  # one of them may still hold the file
+                await asyncio.wait(set(self._abandoned))
+            found = await self._find(wanted, deadline, release)
+            self._require_promised(found.manifest, blob_hash)
+            chunk = found.chunk
+            if chunk is None and len(found.manifest.chunks) == 1:
+                chunk = await self._fetch_only_chunk(found, blob_hash)
+            if chunk is None:
+                await self._download(wanted, found.manifest, deadline)
+            else:
+                await asyncio.to_thread(self._keep, found.manifest, chunk)
+                if wanted.on_progress is not None:
+                    wanted.on_progress(FetchProgress(blob_hash, 1, 1, 1, found.source.peer))
+        took_s = self._clock.monotonic_s() - begun_at
+        _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
+
+    async def _download(self, wanted: _Wanted, manifest: ChunkManifest, deadline: float) -> None:
+        """Fetch a blob's chunks from all of its sources."""
+        blob_hash = wanted.blob_hash
         writers = ThreadPoolExecutor(_WRITERS, "blob-writer")
         opening = writers.submit(self.store.receive, manifest)
         try:
@@ -178,8 +234,6 @@ class Swarm:
             writers.shutdown(cancel_futures=True)
             self._reader.unshare(blob_hash)
             _close(opening)
-        took_s = self._clock.monotonic_s() - begun_at
-        _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
 
     def _require_promised(self, manifest: ChunkManifest, blob_hash: BlobHash) -> None:
         """Raise BlobError if every waiting caller expects a different size."""
@@ -188,26 +242,34 @@ class Swarm:
             sizes = ", ".join(map(str, promised))
             raise BlobError(f"size: a blob of {manifest.size_bytes} bytes, promised were {sizes}")
 
-    async def _fetch_single_chunk(
-        self, manifest: ChunkManifest, blob_hash: BlobHash, source: Contact
-    ) -> bool:
-        """Fetch a single-chunk blob from the manifest's source; return whether that worked.
+    async def _fetch_only_chunk(self, found: _Found, blob_hash: BlobHash) -> bytes | None:
+        """Fetch a single-chunk blob from the manifest's source; return None if that fails.
 
-        Querying holdings and planning would double the round trips for most updates.
+        Querying holdings and planning would double the round trips.
         """
-        began_s = self._clock.monotonic_s()
+        source = found.source
         try:
-            with Watchdog(self._rules.stall_s):
-                (data,) = [piece async for piece in self._client.fetch(source, blob_hash, [0])]
-            await asyncio.to_thread(self._keep, manifest, data)
-        except (BlobError, Misbehaviour) as error:
+            with Watchdog(2 * self._rules.stall_s):
+                chunk = await self._fetch_first_chunk(source, blob_hash)
+        except (PsycheError, asyncio.TimeoutError) as error:
+            self._note_error(source, error)
+            return None
+        if compute_manifest([chunk]) != found.manifest:
+            self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
+            return None
+        return chunk
+
+    async def _fetch_first_chunk(self, source: Contact, blob_hash: BlobHash) -> bytes:
+        began_s = self._clock.monotonic_s()
+        (chunk,) = [data async for data in self._client.fetch(source, blob_hash, [0])]
+        self.book.note_speed(source.peer, len(chunk) or 1, self._clock.monotonic_s() - began_s)
+        return chunk
+
+    def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:
+        if isinstance(error, Misbehaviour):
             self.book.ban(source.peer, str(error))
-            return False
-        except (RemoteError, Unavailable, asyncio.TimeoutError) as error:
+        elif not isinstance(error, NotHeld):  # the source stays usable for other blobs
             self.book.note_failure(source.peer, str(error), self._clock.monotonic_s())
-            return False
-        self.book.note_speed(source.peer, len(data), self._clock.monotonic_s() - began_s)
-        return True
 
     def _keep(self, manifest: ChunkManifest, data: bytes) -> None:
         partial = self.store.receive(manifest)
@@ -216,67 +278,79 @@ class Swarm:
                 partial.write_chunk(0, data)
                 self.store.publish(partial)
 
-    async def _find_manifest(
-        self, wanted: _Wanted, deadline: float
-    ) -> tuple[ChunkManifest, Contact]:
-        """Poll the sources until one serves the blob's manifest."""
+    async def _find(self, wanted: _Wanted, deadline: float, release: Callable[[], None]) -> _Found:
+        """Poll the sources until one has the blob. `release` is called if none has it at first."""
         failures: dict[str, str] = {}
         pause_s = _RETRY_S
         while True:
-            contacts, now = await wanted.find_sources(), self._clock.monotonic_s()
-            usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
-            result = await self._request_manifest_hedged(usable, wanted.blob_hash)
-            if result is not None:
-                return result
+            contacts = await wanted.find_sources()
+            found = await self._ask_hedged(contacts, wanted.blob_hash)
+            if found is not None:
+                return found
+            release()
             for contact in contacts:
                 failures[short_id(contact.peer)] = self.book.explain(contact.peer)
             if self._clock.monotonic_s() >= deadline:
                 reasons = "; ".join(f"peer {peer}: {why}" for peer, why in failures.items())
                 reasons = reasons or "no peer is known to have it"
                 raise Unavailable(f"blob {short_id(wanted.blob_hash)}: {reasons}", "try again")
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(pause_s * compute_slowdown(len(contacts)))
             pause_s = min(2 * pause_s, _LONGEST_RETRY_S)
 
-    async def _request_manifest_hedged(
-        self, contacts: Sequence[Contact], blob_hash: BlobHash
-    ) -> tuple[ChunkManifest, Contact] | None:
-        """Request the manifest from one source after another, hedging when one is slow."""
-        waiting = list(reversed(contacts))
-        asking: dict[asyncio.Task[ChunkManifest | None], Contact] = {}
+    async def _ask_hedged(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> _Found | None:
+        """Ask one source after another for the blob, hedging with backoff when one is slow."""
+        now, hedge_s = self._clock.monotonic_s(), _HEDGE_S * compute_slowdown(len(contacts))
+        waiting = deque(_sample([each for each in contacts if self.book.is_usable(each.peer, now)]))
+        asking: set[asyncio.Task[_Found | None]] = set()
+        done: set[asyncio.Task[_Found | None]] = set()
         try:
             while waiting or asking:
-                if waiting:
-                    contact = waiting.pop()
-                    asking[asyncio.create_task(self._ask_manifest(contact, blob_hash))] = contact
-                timeout_s = _MANIFEST_HEDGE_S if waiting else None
-                done, _ = await asyncio.wait(
+                if waiting and not (asking and done):  # a refusal is no reason to hedge
+                    hedge_s *= 2 if asking else 1
+                    asking.add(asyncio.create_task(self._ask(waiting.popleft(), blob_hash)))
+                timeout_s = hedge_s if waiting else None
+                done, asking = await asyncio.wait(
                     asking, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                for task in done:
-                    contact, manifest = asking.pop(task), task.result()
-                    if manifest is not None:
-                        return manifest, contact
+                for found in filter(None, [task.result() for task in done]):
+                    return found
             return None
         finally:
-            await cancel_all(asking)
+            await cancel_all(asking | done)
 
-    async def _ask_manifest(self, contact: Contact, blob_hash: BlobHash) -> ChunkManifest | None:
+    async def _ask(self, source: Contact, blob_hash: BlobHash) -> _Found | None:
+        """Ask a source for a blob's manifest or, if it is said to be small, for the blob itself."""
+        promised = self._waiting.get(blob_hash, [])
+        is_small = bool(promised) and all(size and size <= _SMALL_BYTES for size in promised)
         try:
-            raw = await self._client.manifest(contact, blob_hash)
-        except Misbehaviour as error:
-            self.book.ban(contact.peer, str(error))
-            return None
-        except NotHeld:
-            return None  # not a failure: the source stays usable for other blobs
+            if is_small:
+                chunk = await self._fetch_first_chunk(source, blob_hash)
+                manifest = compute_manifest([chunk])
+                if chunk and compute_blob_hash(manifest) == blob_hash:
+                    return _Found(source, manifest, chunk)
+            # only the manifest tells a false chunk from a false promise
+            raw = await self._client.manifest(source, blob_hash)
         except PsycheError as error:
-            self.book.note_failure(contact.peer, str(error), self._clock.monotonic_s())
+            self._note_error(source, error)
             return None
         if hash_bytes(raw) != blob_hash:
-            self.book.ban(contact.peer, "it gave a manifest that is not the blob's")
+            self.book.ban(source.peer, "it gave a manifest that is not the blob's")
             return None
         # Any further error is the blob's own: every source would serve the same manifest.
-        promised = (size or 0 for size in self._waiting.get(blob_hash, []))
-        return decode_manifest(raw, blob_hash, max([self._limits.max_blob_bytes, *promised]))
+        most_bytes = max([self._limits.max_blob_bytes, *(size or 0 for size in promised)])
+        manifest = decode_manifest(raw, blob_hash, most_bytes)
+        if is_small and len(manifest.chunks) == 1:  # it has sent something else for this chunk
+            self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
+            return None
+        return _Found(source, manifest)
+
+
+def _sample(contacts: list[Contact]) -> list[Contact]:
+    """Return the first sources, which are the likely ones, and a few random others."""
+    likely, others = contacts[: _ASKED_SOURCES // 2], contacts[_ASKED_SOURCES // 2 :]
+    if len(contacts) > _ASKED_SOURCES:
+        others = random.sample(others, _ASKED_SOURCES // 2)
+    return likely + others
 
 
 def _close(opening: Future[PartialBlob | None]) -> None:
@@ -360,9 +434,9 @@ class _Download:
         try:
             while True:
                 now = self._clock.monotonic_s()
-                for contact in await self._wanted.find_sources():
+                for contact in (contacts := await self._wanted.find_sources()):
                     self._introduce(contact, now)
-                await asyncio.sleep(REFRESH_S)
+                await asyncio.sleep(REFRESH_S * compute_slowdown(len(contacts)))
         finally:
             self._wake.set()
 

@@ -268,6 +268,7 @@ async def test_blob_of_unexpected_size_is_not_stored(tmp_path: Path) -> None:
         with pytest.raises(BlobError, match=f"of {true_bytes} bytes, promised were 9"):
             await fetcher.fetch(contacts_of(hosts), size_bytes=9)
         assert fetcher.store.incomplete() == []
+        assert not fetcher.swarm.book.banned, "its first chunk is no small blob, but it is true"
         sizes = (9, true_bytes)  # one wrong size does not fail the caller with the right one
         await asyncio.gather(*(fetcher.fetch(contacts_of(hosts), size_bytes=n) for n in sizes))
         fetcher.require_whole()

@@ -32,11 +32,12 @@ class Fetcher:
         max_bytes: int = 1 << 30,
         max_blob_bytes: int = 1 << 30,
         on_progress: OnProgress | None = None,
+        rules: PlanRules = SHORT_STALL,
     ) -> None:
         self.store = open_store(folder / "alice", max_bytes)
         self.reader = ChunkReader(self.store)
         limits = SwarmLimits(max_blob_bytes, deadline_s)
-        self.swarm = Swarm(self.store, self.reader, client, SystemClock(), limits, SHORT_STALL)
+        self.swarm = Swarm(self.store, self.reader, client, SystemClock(), limits, rules)
         self.progress: list[FetchProgress] = []
         self._on_progress = on_progress
 
