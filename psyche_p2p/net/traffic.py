@@ -6,13 +6,13 @@ carried between the last sample and its close. On other systems they stay zero.
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 _NETLINK_SOCK_DIAG, _BY_FAMILY, _DUMP_REQUEST, _TCP_INFO = 4, 20, 0x301, 2
 _CONNECTED = 0xFFF & ~(1 << 6 | 1 << 7 | 1 << 10)  # all states but TIME_WAIT, CLOSE and LISTEN
@@ -60,9 +60,10 @@ class TrafficMeter:
 
 
 def _list_open_files(pid: int) -> Iterator[str]:
-    for link in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed meanwhile
-            yield str(link.readlink())
+    with os.scandir(f"/proc/{pid}/fd") as links:
+        for link in links:
+            with suppress(FileNotFoundError):  # closed meanwhile
+                yield os.readlink(link)  # noqa: PTH115  (pathlib takes five times as long)
 
 
 def _list_connections(files: set[str]) -> Iterator[_Connection]:

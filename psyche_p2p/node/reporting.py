@@ -7,12 +7,12 @@ import os
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
-from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
 from psyche_p2p.coordinator.credit.payouts import count_points
@@ -43,7 +43,7 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
-_TRAFFIC_S, _SAMPLES_PER_REPORT = 1.0, 5
+_TRAFFIC_S, _TRAFFIC_REPORT_S = 1.0, 4.5
 _MAX_NAMES = 5
 _log = get_logger(__name__)
 _progress_log = get_logger(PROGRESS_LOGGER)
@@ -189,6 +189,8 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
 async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> None:
     """Emit changed paths, and the byte counts periodically and on cancellation."""
     meter, host, reported = TrafficMeter(), paths.host, events.PathsChanged((), ())
+    loop = asyncio.get_running_loop()
+    report_at_s = loop.time() + _TRAFFIC_REPORT_S
 
     def emit_counts() -> None:
         sent = meter.sent_bytes + host.quic_sent_bytes
@@ -196,15 +198,16 @@ async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> 
         emit(events.Traffic(sent, received, paths.hub.forwarded_bytes))
 
     try:
-        for samples in count(1):
-            await asyncio.sleep(_TRAFFIC_S)
+        while True:
+            await asyncio.sleep(_TRAFFIC_S * compute_slowdown(len(host.connections)))
             meter.sample(pid for pid in (os.getpid(), host.daemon.pid) if pid is not None)
             known = sorted(paths.describe().items())
             direct = tuple(peer for peer, path in known if path.hub is None)
             relayed = tuple(peer for peer, path in known if path.hub is not None)
             if (direct, relayed) != (reported.direct, reported.relayed):
                 emit(reported := events.PathsChanged(direct, relayed))
-            if samples % _SAMPLES_PER_REPORT == 0:
+            if loop.time() >= report_at_s:
+                report_at_s = loop.time() + _TRAFFIC_REPORT_S
                 emit_counts()
     finally:
         emit_counts()

@@ -68,7 +68,9 @@ def can_listen(addresses: Sequence[Multiaddr]) -> bool:
 
 def expand_wildcards(listen: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     """Replace 0.0.0.0 and :: with this machine's current addresses, loopback last."""
-    named = (ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips)
+    has_wildcard = any(address.ip and address.ip.is_unspecified for address in listen)
+    adapters = ifaddr.get_adapters() if has_wildcard else ()
+    named = (ip.ip for adapter in adapters for ip in adapter.ips)
     own = [ip_address(name if isinstance(name, str) else name[0]) for name in named]
     expanded = []
     for address in listen:
