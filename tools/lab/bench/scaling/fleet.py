@@ -52,6 +52,8 @@ _CHANGES = (
     "members.min_members=1",
     "committee.group_size=4",
 )
+_CROWDED = ("network.anti_entropy_s=4",)
+"""Saves CPU time where 32 peers share one machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +67,9 @@ class Scene:
 
 
 SCENES = {
-    "nano": Scene("nano", 32, 100),
+    "nano": Scene("nano", 32, 100, _CROWDED),
     "100m": Scene("llama-100m", 3, 30, ("data.sequence_length=64", "data.heldout_fraction=0.0005")),
-    "paced": Scene("nanogpt-20m", 32, 20),
+    "paced": Scene("nanogpt-20m", 32, 20, _CROWDED),
 }
 
 
