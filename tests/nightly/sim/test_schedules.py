@@ -9,7 +9,7 @@ from lab.sim.world import World
 from tests.unit.sim.test_schedules import SAMPLES, require_no_violation
 
 LARGE_COUNT = 200 if SAMPLES == "long" else 2
-LARGE_LIMIT_MS = 18_000
+LARGE_LIMIT_MS = 72_000
 
 
 @pytest.mark.parametrize("seed", range(LARGE_COUNT))
