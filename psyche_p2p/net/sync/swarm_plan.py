@@ -67,13 +67,19 @@ class SourceBook:
         record.failures = 0
 
     def note_failure(self, peer: PeerId, problem: str, now: float) -> None:
-        """Record a disconnect, stall or refusal, and back off exponentially."""
+        """Record a disconnect, stall or refusal, and back off exponentially.
+
+        Calls that fail during the backoff were concurrent with the one that began it. They do not
+        extend it, or one brief outage under seven downloads would cost half a minute.
+        """
         record = self.of(peer)
+        record.last_problem = problem
+        if now < record.retry_at:
+            return
         doublings = min(record.failures, 10)  # a departed peer accumulates thousands
         wait_s = min(_FIRST_RETRY_S * 2.0**doublings, _LONGEST_RETRY_S)
         record.failures += 1
         record.retry_at = now + wait_s
-        record.last_problem = problem
 
     def ban(self, peer: PeerId, problem: str) -> None:
         """Permanently ban a peer that sent data that does not match its hash."""

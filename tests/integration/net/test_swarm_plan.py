@@ -141,6 +141,15 @@ def test_backoff_of_departed_source_is_capped_at_one_minute() -> None:
     assert tries > 14 * 1440
 
 
+def test_concurrent_failures_back_off_once() -> None:
+    """A member refuses all downloads of a joiner until it has found the joiner's certificate."""
+    member, book = make_person("member").peer, SourceBook()
+    for now, retry_at in ((0.0, 0.5), (0.5, 1.5)):
+        for download in range(8):
+            book.note_failure(member, "refused", now + download / 100)
+        assert book.of(member).retry_at == retry_at
+
+
 def test_source_book_evicts_the_oldest() -> None:
     book = SourceBook()
     peers = [make_person(str(number)).peer for number in range(3)]
