@@ -12,6 +12,7 @@ from pathlib import Path
 
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.localnet.plan import identity_of
+from tests.support.node.faults.genesis_attacker import SERVING
 from tests.support.node.faults.network import Network
 
 TWO_FOUNDERS = (
@@ -26,9 +27,27 @@ def genesis_attacker(keys: int) -> tuple[str, ...]:
     return (sys.executable, "-m", "tests.support.node.faults.genesis_attacker", str(keys))
 
 
+class AttackedNetwork(Network):
+    """A network whose honest peers start once the first peer serves its genesis.
+
+    Its description of the run is invalid from then on, so one of them needs the run file.
+    """
+
+    def start_all(self) -> None:
+        attacker, *honest = self.peers
+        self.start_again(attacker)
+        self.until("the attacker is ready", lambda: SERVING in attacker.log_path.read_text())
+        self.until("it listens", lambda: bool(attacker.tally.addresses))
+        for peer in honest:
+            self.start_again(peer)
+
+
 def test_attacker_neither_captures_nor_stalls_genesis(tmp_path: Path) -> None:
     programs = {0: genesis_attacker(keys=1)}
-    with Network(tmp_path, (0, 0, 0), TWO_FOUNDERS, programs, is_honest=(1, 2)) as network:
+    words = {1: ("--run-file", str(tmp_path / "run.toml"))}
+    with AttackedNetwork(
+        tmp_path, (0, 0, 0), TWO_FOUNDERS, programs, (1, 2), words=words
+    ) as network:
         network.rounds_pass()
         intruder, *honest = network.peers
         for peer in honest:
@@ -49,7 +68,7 @@ def test_sybil_genesis_is_refused_in_a_run_with_an_owner(tmp_path: Path) -> None
     invited = json.dumps([identity_of(0, number).peer_id for number in (1, 2)])
     changes = (*TWO_FOUNDERS, f"run.owner={owner.peer_id}", f"members.allowlist={invited}")
     programs = {0: genesis_attacker(keys=2)}
-    with Network(tmp_path, (0, 0, 0), changes, programs, (1, 2), words=words) as network:
+    with AttackedNetwork(tmp_path, (0, 0, 0), changes, programs, (1, 2), words=words) as network:
         network.rounds_pass()
         for peer in network.peers[1:]:
             assert "has not signed the genesis" in peer.log_path.read_text()

@@ -30,6 +30,7 @@ from psyche_p2p.train.ipc.messages import Ready
 from psyche_p2p.wire import Envelope, Join, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, Genesis
 
+SERVING = "serving a Sybil genesis"
 _RESEND_S = 1.0
 _RENEW_EVERY = 10
 
@@ -49,6 +50,7 @@ class GenesisAttack:
         head = await self._found_alone()
         self._services.inbox.on_early = partial(self._outbid, genesis_hash(head.genesis))
         self._services.served.head = head
+        sys.stderr.write(f"{SERVING}\n")
         while True:
             join = self._make_join(self._clock.time_ms())
             for _ in range(_RENEW_EVERY):
