@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -452,6 +453,7 @@ async def test_failed_node_start_leaks_no_connection(
         return len(list(Path("/proc/self/fd").iterdir()))
 
     async with daemon_of("alice") as daemon:
+        gc.collect()  # or an earlier test's files might close meanwhile
         before = count_files()
         validator = RecordValidator(identity_of("alice"), SystemClock())
         monkeypatch.setattr(DHTNode, "create", fail)

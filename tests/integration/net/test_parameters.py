@@ -47,7 +47,6 @@ from psyche_p2p.net.sync.parameters import (
 )
 from psyche_p2p.net.sync.run_description import Description, fetch_description
 from psyche_p2p.net.sync.swarm import FetchProgress, Swarm, SwarmLimits
-from psyche_p2p.net.sync.swarm_plan import PlanRules
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import BlobKind, ChunkManifest, encode
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
@@ -70,7 +69,6 @@ TIER = Tier(1)
 CHUNKS = 12
 MAX_BYTES = CHUNKS << 20
 ROUNDS = Wanted(TIER, range(100), MAX_BYTES)
-SHORT_STALL = PlanRules(stall_s=0.3)
 SLOW = CallLimits(bytes_per_s=8 << 20)
 
 
@@ -167,9 +165,7 @@ class Joiner:
         self.client = client
         self.store = open_store(folder / "newcomer")
         limits = SwarmLimits(1 << 30, deadline_s)
-        self.swarm = Swarm(
-            self.store, ChunkReader(self.store), client, SystemClock(), limits, SHORT_STALL
-        )
+        self.swarm = Swarm(self.store, ChunkReader(self.store), client, SystemClock(), limits)
         self.verifier = Verifier(self.store)
         self.fetcher = ParameterFetcher(self.swarm, self.verifier.find_fault, stall_s)
         self.progress: list[FetchProgress] = []

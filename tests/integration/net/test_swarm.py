@@ -19,16 +19,14 @@ from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts, Contact
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.sync.swarm_plan import SourceBook
+from psyche_p2p.net.sync.swarm_plan import PlanRules, SourceBook
 from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from tests.support.net import tricks
 from tests.support.net.builders import Host, make_blob, make_person, member_client, serve_members
-from tests.support.net.fetcher import ALICE, BLOB, CHUNKS, Fetcher
+from tests.support.net.fetcher import ALICE, BLOB, CHUNKS, PATIENT, SHORT_STALL, Fetcher
 from tests.support.net.tcp import TcpContact
 from tests.support.timeouts import NEVER_S
 
-SOON_S = 2.0
-"""A deadline long enough for obtainable chunks, even on a busy machine."""
 HOLDERS = [make_person(f"holder {number}") for number in range(3)]
 
 
@@ -54,11 +52,13 @@ def contacts_of(hosts: list[Host]) -> list[Contact]:
     return [host.contact() for host in hosts]
 
 
-async def fetch_from(folder: Path, *given: tricks.Trick | None) -> Fetcher:
+async def fetch_from(
+    folder: Path, *given: tricks.Trick | None, rules: PlanRules = PATIENT
+) -> Fetcher:
     """Fetch the blob from holders with these behaviours, and check that it is complete."""
 
     async with holders(folder, *given) as hosts, member_client(ALICE) as client:
-        fetcher = Fetcher(folder, client)
+        fetcher = Fetcher(folder, client, rules=rules)
         await fetcher.fetch(contacts_of(hosts))
         fetcher.require_whole()
         return fetcher
@@ -81,7 +81,7 @@ async def test_duplicate_chunk_is_reported_once(tmp_path: Path) -> None:
         yield data
         await asyncio.Event().wait()
 
-    fetcher = await fetch_from(tmp_path, lingers, tricks.counts_slowly([]))
+    fetcher = await fetch_from(tmp_path, lingers, tricks.counts_slowly([]), rules=SHORT_STALL)
     assert [event.chunks_here for event in fetcher.progress] == list(range(1, CHUNKS + 1))
 
 
@@ -100,7 +100,8 @@ async def test_single_chunk_blob_survives_faulty_first_holder(
         holders(tmp_path, first, None, blob=small) as hosts,
         member_client(ALICE) as client,
     ):
-        fetcher = Fetcher(tmp_path, client)
+        is_stalling = first.__qualname__.startswith("stalls")
+        fetcher = Fetcher(tmp_path, client, rules=SHORT_STALL if is_stalling else PATIENT)
         await fetcher.fetch(contacts_of(hosts), small.blob_hash)
         fetcher.require_whole(small)
         assert [event.chunks_here for event in fetcher.progress] == [1]
@@ -135,7 +136,8 @@ async def test_error_names_corrupted_chunk_of_only_holder(chunk: int, tmp_path: 
         holders(tmp_path, tricks.corrupts_chunk(chunk)) as hosts,
         member_client(ALICE) as client,
     ):
-        fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
+        fetcher = Fetcher(tmp_path, client)
+        fetcher.clock.is_over = lambda: bool(fetcher.swarm.book.banned)
         with pytest.raises(Unavailable, match=f"not chunk {chunk} of blob"):
             await fetcher.fetch(contacts_of(hosts))
         assert not fetcher.store.has(BLOB.blob_hash)
@@ -161,7 +163,7 @@ async def test_excess_or_missing_data_is_tolerated(trick: tricks.Trick, tmp_path
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
 async def test_stalling_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
-    await fetch_from(tmp_path, tricks.stalls_in(chunk), None)
+    await fetch_from(tmp_path, tricks.stalls_in(chunk), None, rules=SHORT_STALL)
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
@@ -185,7 +187,7 @@ async def test_download_resumes_after_restart(chunk: int, tmp_path: Path) -> Non
     sent: list[int] = []
     waiting = tricks.waits_in(chunk, reached)
     async with holders(tmp_path, waiting) as hosts, member_client(ALICE) as client:
-        first = Fetcher(tmp_path, client, deadline_s=60.0)
+        first = Fetcher(tmp_path, client)
         task = asyncio.create_task(first.fetch(contacts_of(hosts)))
         await reached.wait()
         await first.swarm.close()
@@ -277,17 +279,17 @@ async def test_blob_of_unexpected_size_is_not_stored(tmp_path: Path) -> None:
 async def test_unavailable_blob_error_lists_each_source(tmp_path: Path) -> None:
     absent = TcpContact(HOLDERS[2].pinned, "127.0.0.1:1")
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
-        fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
+        fetcher = Fetcher(tmp_path, client)
         other = make_blob(2, seed=9).blob_hash
         with pytest.raises(Unavailable, match=r"nothing we need.*cannot be reached"):
-            await fetcher.fetch([hosts[0].contact(), absent], other)
+            await fetcher.fetch([hosts[0].contact(), absent], other, deadline_s=0.0)
 
 
 async def test_holder_lacking_one_blob_stays_usable(tmp_path: Path) -> None:
     async with holders(tmp_path, None) as hosts, member_client(ALICE) as client:
-        fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
+        fetcher = Fetcher(tmp_path, client)
         with pytest.raises(Unavailable):
-            await fetcher.fetch(contacts_of(hosts), make_blob(2, seed=9).blob_hash)
+            await fetcher.fetch(contacts_of(hosts), make_blob(2, seed=9).blob_hash, deadline_s=0.0)
         assert fetcher.swarm.book.is_usable(HOLDERS[0].peer, now=0.0)
         await fetcher.fetch(contacts_of(hosts))
         fetcher.require_whole()
@@ -299,7 +301,7 @@ async def test_download_without_waiters_is_cancelled_and_resumable(tmp_path: Pat
         holders(tmp_path, tricks.stalls_in(1)) as stalling,
         member_client(ALICE) as client,
     ):
-        fetcher = Fetcher(tmp_path, client, on_progress=lambda _: arrived.set())
+        fetcher = Fetcher(tmp_path, client, rules=SHORT_STALL, on_progress=lambda _: arrived.set())
         first = asyncio.create_task(fetcher.fetch(contacts_of(stalling)))
         await arrived.wait()
         first.cancel()
@@ -371,7 +373,8 @@ async def test_partial_blob_is_served_to_others(tmp_path: Path) -> None:
             for index in (1, 3):
                 opened.write_chunk(index, pieces[index << 20 : (index + 1) << 20])
             half.reader.share(BLOB.blob_hash, opened)
-            fetcher = Fetcher(tmp_path, client, deadline_s=SOON_S)
+            fetcher = Fetcher(tmp_path, client)
+            fetcher.clock.is_over = lambda: len(fetcher.progress) == 2
             with pytest.raises(Unavailable, match="4 of 6 chunks are missing"):
                 await fetcher.fetch([half.contact()])
         half.reader.unshare(BLOB.blob_hash)

@@ -93,7 +93,7 @@ def test_download_survives_two_killed_sources(tmp_path: Path) -> None:
                     killed.append(progress.source)
                     by_peer[progress.source].process.kill()
 
-            fetcher = Fetcher(tmp_path, client, deadline_s=60.0, on_progress=kill_its_source)
+            fetcher = Fetcher(tmp_path, client, on_progress=kill_its_source)
             await fetcher.fetch([source.contact for source in sources], LARGE.blob_hash)
             fetcher.require_whole(LARGE)
             assert killed
@@ -113,12 +113,14 @@ def test_download_resumes_after_all_holders_were_killed(tmp_path: Path) -> None:
                     for source in sources:
                         source.process.kill()
 
-            first = Fetcher(tmp_path, client, deadline_s=6.0, on_progress=kill_all)
+            first = Fetcher(tmp_path, client, on_progress=kill_all)
+            records = [first.swarm.book.of(source.person.peer) for source in sources]
+            first.clock.is_over = lambda: all(record.last_problem for record in records)
             with pytest.raises(Unavailable, match=r"chunks are missing: .*cannot be reached"):
                 await first.fetch([source.contact for source in sources], LARGE.blob_hash)
             assert 5 <= len(first.progress) < MANY
         async with holder(tmp_path, 0) as again, member_client(CLIENT) as client:
-            second = Fetcher(tmp_path, client, deadline_s=60.0)
+            second = Fetcher(tmp_path, client)
             await second.fetch([again.contact], LARGE.blob_hash)
             second.require_whole(LARGE)
             # at the deadline a chunk may be written but not yet reported; none was lost
