@@ -35,6 +35,8 @@ from psyche_p2p.localnet.plan import Plan, make_run_config, require_tiers
 _TICK_S = 0.1
 _INTERRUPTED = 130
 _ENDLESS = 10**12
+_LEAST_START_S = 60.0
+"""The least time for the peers to start and close their first rounds."""
 _SITES = (Nat.PUBLIC, Nat.PRESERVING, Nat.PUBLIC, Nat.SYMMETRIC, Nat.PUBLIC, Nat.CGNAT)
 # Epochs of seconds: a dropped peer rejoins soon, and faults also hit epoch boundaries.
 _CHANGES = (
@@ -166,11 +168,12 @@ class Soak:
 
     def _check_progress(self, now_s: float) -> None:
         newest = max((peer.tally.last_round or 0) for peer in self._network.peers)
+        limit_s = max(self._limits.stall_s, 0.0 if newest else _LEAST_START_S)
         if newest > self._last_round:
             self._last_round, self._round_s = newest, now_s
-        elif now_s - self._round_s >= self._limits.stall_s:
+        elif now_s - self._round_s >= limit_s:
             where = laggards(self._network.peers)
-            self._problems.append(f"no round closed for {self._limits.stall_s:g} s: {where}")
+            self._problems.append(f"no round closed for {limit_s:g} s: {where}")
 
     def _check_recovery(self) -> None:
         now_s, limit_s = time.monotonic(), 2 * self._limits.stall_s
