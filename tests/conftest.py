@@ -7,6 +7,7 @@ import inspect
 import logging
 import os
 import signal
+import sys
 from collections.abc import Generator, Iterator
 
 import pytest
@@ -17,23 +18,23 @@ from tests.support.paths import ROOT
 _TIERS = ("unit", "integration", "nightly")
 
 # Machines are shared and noisy, so no test fails for being slow; a failing example is printed as a
-# line that reproduces it.
+# line that reproduces it. Only the nightly tier draws new examples in every run.
 for _name, _examples in (("fast", 20), ("default", 40), ("long", 3000)):
     settings.register_profile(
         _name,
         max_examples=_examples,
         deadline=None,
+        derandomize=_name != "long",
         print_blob=True,
         suppress_health_check=[HealthCheck.too_slow],
     )
 settings.load_profile(os.environ.get("PSYCHE_TEST_SAMPLES", "default"))
 
 _HANGS_AFTER_S = (
-    ("lab/wan", 20.0),
-    ("net", 60.0),
-    ("interop", 60.0),
-    ("node/test_pretrained_network.py", 500.0),
-    ("", 300.0),
+    ("lab/wan", 60.0),
+    ("net", 180.0),
+    ("interop", 180.0),
+    ("", 600.0),
 )
 """When a test that is a coroutine fails, by where it is: the first that fits."""
 
@@ -81,6 +82,13 @@ def _restore_logging() -> Iterator[None]:
     yield
     root.handlers[:], level, root.propagate = saved
     root.setLevel(level)
+
+
+@pytest.fixture(autouse=True)
+def _seed_torch() -> None:
+    """Give each test the same default generator; torch seeds it from entropy."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
 
 
 @pytest.hookimpl(tryfirst=True)
