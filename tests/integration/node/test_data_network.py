@@ -11,7 +11,7 @@ from lab.trainer.options import TrainerOptions
 from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.events import RoundClosed, Trained
 from psyche_p2p.ids import Tier
-from tests.support.node.living import living, make_config, write_run_file
+from tests.support.node.living import SMALL_MODEL, living, make_config, write_run_file
 
 SAMPLES = 20_000
 LENGTH = 64
@@ -30,6 +30,7 @@ async def test_joining_peer_downloads_data_from_peers(tmp_path: Path) -> None:
         run={"total_rounds": 100_000},
         members={"init_min_members": 1},
         rounds={"epoch_s": 10.0, "warmup_s": 9.0, "max_round_train_s": 9.0},
+        model=SMALL_MODEL,
         data=data
         | {
             "sequence_length": LENGTH,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from psyche_p2p.events import Audited, UpdateExcluded
 from tests.support.node.faults.network import Network
+from tests.support.node.patient_peer import PATIENT_PEER
 
 _WINDOW = 4
 HELPERS = {1: ("--helper-fraction", "0.5"), 2: ("--helper-fraction", "0.25")}
@@ -13,6 +14,7 @@ SETTINGS = (
     "members.init_min_members=3",
     "rounds.max_round_train_s=60",
     "rounds.epoch_s=3000",
+    "rounds.equal_batches=true",  # speeds measured on a busy machine may leave a peer no samples
     "committee.audit_fraction=1",
     f"optimizer.reset_interval_rounds={_WINDOW}",
 )
@@ -37,5 +39,6 @@ def require_audited_helpers(network: Network) -> None:
 
 
 def test_helpers_pass_audits_in_later_windows_and_keep_equal_roots(tmp_path: Path) -> None:
-    with Network(tmp_path, (0, 1, 1), SETTINGS, words=HELPERS) as network:
+    programs = dict.fromkeys(range(3), PATIENT_PEER)
+    with Network(tmp_path, (0, 1, 1), SETTINGS, programs, words=HELPERS) as network:
         require_audited_helpers(network)

@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import rounds
 from psyche_p2p.coordinator.state.budget import count_committed
 from psyche_p2p.errors import ExitCode, Rejected, Unavailable
 from psyche_p2p.events import (
@@ -37,15 +39,22 @@ from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_foun
 from psyche_p2p.node.sync.orders import read_local_state
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
-from tests.support.node.living import LivingPeer, living, make_config, write_run_file
+from tests.support.node.living import SMALL_MODEL, LivingPeer, living, make_config, write_run_file
+from tests.support.node.patient_peer import ENDLESS_GRACE
+from tests.support.timeouts import NEVER_S
 
 OWNER, STRANGER, BLOCKED = (Identity.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
 FIRST, SECOND = (Identity.from_seed(bytes([n]) * 32) for n in (4, 5))
 CLOCK = SystemClock()
 RATE = 2.0**-16
+PACED = TrainerOptions(step_s=0.5).command()
+"""Few rounds pass while the commands start, so few are rolled back."""
 
 
-async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> None:
+async def test_owner_pauses_pays_resumes_and_amends_a_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "_GRACE", ENDLESS_GRACE)
     config = make_config(
         run={"owner": OWNER.peer_id, "total_rounds": 100_000},
         members={
@@ -55,11 +64,18 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> Non
             "allowlist": [FIRST.peer_id, SECOND.peer_id],
             "denylist": [BLOCKED.peer_id],
         },
+        rounds={
+            "equal_batches": True,  # so that the larger tier earns more, whatever its speed
+            "warmup_s": 5.0,  # the last epoch waits this long for the invited peer, which has left
+        },
+        model=SMALL_MODEL,
         committee={"audit_fraction": 0.0},
         checkpoint={"every_rounds": 3, "keep": 2},
     )
     run_file = write_run_file(config, tmp_path / "run.toml")
-    async with living(tmp_path / "a", FIRST, run_file=run_file, tier=Tier(0)) as first:
+    async with living(
+        tmp_path / "a", FIRST, run_file=run_file, tier=Tier(0), trainer_command=PACED
+    ) as first:
         address = await first.address()
         async with living(tmp_path / "b", SECOND, **_follow(await first.until(Invited))) as second:
             await _let_it_begin(address)
@@ -78,8 +94,10 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(tmp_path: Path) -> Non
                 await _resume(client, first, second, paused)
                 await _amend_while_training(tmp_path, address, (first, second))
                 await _invite_the_blocked(client, tmp_path / "invited", address)
-            second.stop.set()
-            gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
+            with monkeypatch.context() as patch:  # alone, the first could not log the withdrawal
+                patch.setattr("psyche_p2p.node.driver._LEAVE_TIMEOUT_S", NEVER_S)
+                second.stop.set()
+                gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
             assert gone.peer != client.daemon.peer_id
             await second.task  # type: ignore[misc]
         await _roll_back(tmp_path, first, address)

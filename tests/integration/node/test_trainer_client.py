@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
+from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.errors import ExitCode, Unavailable
@@ -132,7 +133,8 @@ def test_rounds_applied_during_training_do_not_change_the_update(
     async def scenario() -> None:
         found = []
         for at_once in (True, False):
-            async with TrainerProcess(setup_in(tmp_path)) as trainer:
+            pace = TrainerOptions(sample_s=0.4 if at_once else 0.0)  # outlasts the two rounds
+            async with TrainerProcess(setup_in(tmp_path), pace.command()) as trainer:
                 await trainer.ready()
                 found.append(await train(trainer, at_once=at_once))
         (beside, next_beside), (after, next_after) = found

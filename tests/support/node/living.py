@@ -22,6 +22,8 @@ from tests.support.config.budget import convert_rounds_to_tokens
 from tests.support.paths import ROOT
 
 NANO = ROOT / "configs" / "nano.toml"
+SMALL_MODEL = {"num_layers": 1, "hidden_size": 64, "intermediate_size": 256}
+"""A tenth of nano's parameters."""
 EventT = TypeVar("EventT", bound=events.Event)
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from tests.support.node.patient_peer import PATIENT_PEER
 
 LEAST_DROP = 1.0
 """In nats, of the training loss: 5.0 to 3.6 in 16 rounds, where the bytes alone are worth 5.5."""
@@ -21,6 +23,7 @@ def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
     result = folder / "result.json"
     command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
     command += ["--headless", "--set", "rounds.max_stretch=1", *arguments]
+    command += ["--program", shlex.join(PATIENT_PEER)]  # so that every round has every trainer
     command += ["--exit-after-steps", str(rounds), "--json", str(result)]
     here = {**os.environ, "TMPDIR": str(folder)}
     done = subprocess.run(

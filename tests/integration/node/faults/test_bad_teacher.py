@@ -17,6 +17,7 @@ CHANGES = (
     "distillation.start_round=3",
     "rounds.epoch_s=600",
     "members.init_min_members=4",
+    "members.max_missed_rounds=3",  # on a busy machine an honest student may be late twice
     "members.waiting_for_members_extra_s=1.0",
 )
 

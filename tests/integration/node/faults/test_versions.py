@@ -88,5 +88,5 @@ def test_run_waits_neither_for_a_newer_founder_nor_for_a_diverging_peer(tmp_path
         assert len(network.noted(faulty, Diverged)) >= 3
         network.until_back(first, second)
         network.require_equal_roots(besides=[faulty, newer])
-        assert "withdrew" in network.changes(first, faulty)
+        network.until_changed([first], faulty, "withdrew")
         assert not any("disconnected" in peer.log_path.read_text() for peer in network.peers)

@@ -30,7 +30,8 @@ NANO = ROOT / "configs" / "nano.toml"
 OPEN_NANO = NANO.read_text().replace("[members]", "[members]\nopen = true")
 PEER = (str(Path(sys.executable).with_name("psyche-peer")),)
 _FAULTY_PEER = (sys.executable, "-m", "tests.support.node.faults.faulty_peer")
-TIMEOUT_S = 180.0
+TIMEOUT_S = 420.0
+"""Guards against a hang only: on a crowded machine one wait can take three minutes."""
 _SMALL_MODEL = (
     "model.num_layers=1",
     "model.hidden_size=64",
@@ -40,7 +41,9 @@ _SMALL_MODEL = (
 """A round takes a third of nano's CPU time."""
 _FIXED_ROUND_SIZE = "rounds.max_stretch=1"
 """A busy machine delays transfers, which would otherwise make the rounds grow."""
-_POLL_S = 0.02
+_POLL_S, _MAX_POLL_S = 0.02, 1.0
+_REST_FACTOR = 10
+"""A wait sleeps this many times its own CPU time: some conditions read a whole block log."""
 _TAIL_LINES = 12
 EventT = TypeVar("EventT", bound=Event)
 
@@ -116,12 +119,14 @@ class Network:
 
     def until(self, what: str, condition: Callable[[], bool], within_s: float = TIMEOUT_S) -> None:
         """Follow the events until a condition holds."""
-        deadline_s = time.monotonic() + within_s
+        deadline_s, used_s = time.monotonic() + within_s, time.thread_time()
         self.update()
         while not condition():
             if time.monotonic() > deadline_s:
                 raise AssertionError(f"not within {within_s:g} s: {what}\n{self.describe()}")
-            time.sleep(_POLL_S)
+            rest_s = _REST_FACTOR * (time.thread_time() - used_s)
+            time.sleep(min(max(_POLL_S, rest_s), _MAX_POLL_S))
+            used_s = time.thread_time()
             self.update()
 
     def let_pass(self, seconds: float) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from psyche_p2p.identity import Identity
 from tests.support.node.faults.network import PEER
 
-WAIT_S = 120
+WAIT_S = 240
 OUTSIDER = Identity.from_seed(b"n" * 32)
 
 

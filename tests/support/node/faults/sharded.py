@@ -10,7 +10,13 @@ from tests.support.node.faults.faulty_peer import DIE_SCATTERING
 from tests.support.node.faults.network import Network, faulty_peer
 
 _TIERS = (0, 0, 1)
-_SETTINGS = ("members.init_min_members=3", "rounds.max_round_train_s=20", "rounds.cooldown_s=0.5")
+_SETTINGS = (
+    "members.init_min_members=3",
+    "members.waiting_for_members_extra_s=5",  # witnesses can join only after genesis
+    "rounds.epoch_s=150",  # one that is late even so votes from the next epoch on
+    "rounds.max_round_train_s=20",
+    "rounds.cooldown_s=0.5",
+)
 
 
 def open_sharded_network(folder: Path, peers: int, *settings: str, faults: str = "") -> Network:
