@@ -64,11 +64,13 @@ class Node:
         self.events: list[Event] = []
         self.tamper: Callable[[bytes], bytes] = lambda excerpt: excerpt
         self.me = identity(9).peer_id
+        self.first_sources: set[PeerId] = set()
         self._source = source
 
     async def fetch(
-        self, blob: BlobHash, _: Callable[[], Awaitable[Any]], *, size_bytes: int | None = None
+        self, blob: BlobHash, find: Callable[[], Awaitable[Any]], *, size_bytes: int | None = None
     ) -> None:
+        self.first_sources.add((await find())[0])
         if not self.store.has(blob):
             if not self._source.has(blob):
                 raise Unavailable("no peer has it")
@@ -94,7 +96,7 @@ class Node:
                 else:
                     answers.put_nowait(message)
 
-            members: Any = SimpleNamespace(members=lambda: dict.fromkeys(PEERS))
+            members: Any = SimpleNamespace(members=lambda: {peer: peer for peer in PEERS})
             contributions = Contributions(CONFIG, SCHEMA, self.store, self, members, dispatch)
             worker = ShardWorker(
                 CONFIG, self.me, self.store, contributions, self, members, dispatch
@@ -192,6 +194,13 @@ def test_pieces_join_to_the_update(published: Round) -> None:
         joined, signs = join_signs(list(update.signs.segments())), draw_signs(slot)
         assert np.array_equal(joined.positions, signs.positions)
         assert np.array_equal(joined.down, signs.down)
+
+
+def test_signers_share_the_uploads_of_a_sum(published: Round) -> None:
+    named, node = published.forge(lambda stripes: stripes), published.node()
+    for _ in range(32):  # all alike once in two billion runs
+        assert node.perform(FetchSum(EPOCH, published.closed, named, GROUPS[1].seats)).is_held
+    assert node.first_sources == set(GROUPS[1].seats)
 
 
 def test_copied_signs_have_the_same_payload_hash(published: Round) -> None:
