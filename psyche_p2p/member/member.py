@@ -375,7 +375,7 @@ class Member:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
         is_active = any(member.peer == self._me for member in self.state.active_members)
         delay_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
-        delay_ms = int(delay_ms * compute_slowdown(len(self.state.active_members)))
+        delay_ms = int(delay_ms * compute_slowdown(len(self.state.voters)))
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:

@@ -92,7 +92,7 @@ class Pieces:
         self._complete: list[BlobHeld] = []
         self._is_witness = me in opened.committee
         self._poll_count = 0
-        self._polls_a_receipt = int(compute_slowdown(len(opened.slots)))
+        self._polls_a_receipt = int(compute_slowdown(len(state.voters)))
         self.shard = self._statements.shards.get(me)
         """The shard in whose group this peer has a seat."""
         self.receipt: Envelope | None = None

@@ -87,7 +87,7 @@ def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
     An attestation lists every update, so at a fixed interval those of a large run with long rounds
     would outweigh the updates. Until a round has been measured, its age stands for its length.
     """
-    slowdown = compute_slowdown(len(state.active_members))
+    slowdown = compute_slowdown(len(state.voters))  # Sybil keys are no voters, so they slow nothing
     if not state.open_rounds:
         return int(least_ms * slowdown)
     usual_ms = state.usual_round_ms or wall_ms - state.head_since_ms

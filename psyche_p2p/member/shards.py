@@ -38,7 +38,7 @@ class Shards:
         self._sums = {k: v for k, v in self._sums.items() if k >= state.closed_count}
         mempool, actions = self._mempool, self._actions
         # each of n reducers broadcasts a receipt per poll, to n peers
-        self._min_poll_ms = int(_MIN_POLL_MS * compute_slowdown(len(state.active_members)) ** 2)
+        self._min_poll_ms = int(_MIN_POLL_MS * compute_slowdown(len(state.voters)) ** 2)
         for opened in state.open_rounds:
             index = opened.round
             if opened.groups and index not in self._pieces:
