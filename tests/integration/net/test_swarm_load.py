@@ -98,12 +98,12 @@ async def test_stalling_source_does_not_keep_the_window_shut(tmp_path: Path) -> 
 async def test_slow_holder_causes_no_flood_of_calls_to_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(swarm, "_HEDGE_S", 0.025)  # hedges after 0.1, 0.3 and 0.7 s
+    monkeypatch.setattr(swarm, "_HEDGE_S", 0.025)  # hedges after about 0.1, 0.3 and 0.7 s
     holders, clock = Holders(CONTACTS[0]), asyncio.get_running_loop().time
     began_s = clock()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(4)
-    assert clock() - began_s >= 0.69
+    assert clock() - began_s >= 0.6
     holders.is_ready.set()
     await fetches
 

@@ -261,6 +261,9 @@ def test_stalled_member_learns_that_it_is_left_behind(
     sources = [Source(far), Source(near)]
 
     class Directory:
+        def members(self) -> dict[int, Source]:
+            return {}
+
         def join_endpoints(self) -> dict[int, Source]:
             return {0: sources.pop()}
 
