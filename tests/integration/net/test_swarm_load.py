@@ -38,6 +38,7 @@ class Holders:
         self.is_ready = asyncio.Event()
         self.corrupting: Contact | None = None
         self._holders = holders
+        self._is_called = asyncio.Event()
 
     async def fetch(
         self, contact: Contact, blob_hash: BlobHash, _: Sequence[int]
@@ -50,17 +51,16 @@ class Holders:
 
     async def _find(self, method: str, contact: Contact, blob_hash: BlobHash) -> bytes:
         self.calls.append((method, contact))
+        self._is_called.set()
         if contact not in self._holders:
             raise NotHeld("not here")
         await self.is_ready.wait()
         return next(blob for blob in BLOBS if hash_of(blob) == blob_hash)
 
     async def until_called(self, count: int) -> None:
-        async def poll() -> None:
-            while len(self.calls) < count:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-
-        await asyncio.wait_for(poll(), NEVER_S)
+        while len(self.calls) < count:
+            self._is_called.clear()
+            await self._is_called.wait()
 
 
 def start(
@@ -79,8 +79,7 @@ async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Pa
     holders = Holders(CONTACTS[0])
     fetcher, fetches = start(tmp_path, holders, BLOBS)
     await holders.until_called(WINDOW)
-    await asyncio.sleep(0.05)
-    assert len(holders.calls) == WINDOW
+    assert len(holders.calls) == WINDOW, "without a window, all call in the same loop iteration"
     holders.is_ready.set()
     await fetches
     assert holders.calls == [("Fetch", CONTACTS[0])] * len(BLOBS)
@@ -103,12 +102,12 @@ async def test_slow_holder_causes_no_flood_of_calls_to_the_others(
     began_s = clock()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(4)
-    assert clock() - began_s >= 0.6
+    assert clock() - began_s >= 0.67  # 7 * 0.025 s, times the slowdown of 31 peers
     holders.is_ready.set()
     await fetches
 
 
-async def test_each_poll_asks_a_few_peers_until_the_only_holder_is_drawn(
+async def test_each_poll_asks_a_few_peers_and_all_are_asked_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(swarm, "_LONGEST_RETRY_S", 0.0)
