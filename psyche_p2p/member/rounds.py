@@ -86,8 +86,9 @@ def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
 
     An attestation lists every update, so at a fixed interval those of a large run with long rounds
     would outweigh the updates. Until a round has been measured, its age stands for its length.
+    Beyond eight voters the interval grows, to half a round.
     """
-    slowdown = compute_slowdown(len(state.voters))  # Sybil keys are no voters, so they slow nothing
+    slowdown = compute_slowdown(len(state.voters))  # not members: Sybil keys could inflate that
     if not state.open_rounds:
         return int(least_ms * slowdown)
     usual_ms = state.usual_round_ms or wall_ms - state.head_since_ms

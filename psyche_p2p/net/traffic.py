@@ -63,7 +63,7 @@ def _list_open_files(pid: int) -> Iterator[str]:
     with os.scandir(f"/proc/{pid}/fd") as links:
         for link in links:
             with suppress(FileNotFoundError):  # closed meanwhile
-                yield os.readlink(link)  # noqa: PTH115  (pathlib takes five times as long)
+                yield os.readlink(link)  # noqa: PTH115  (pathlib is slow here)
 
 
 def _list_connections(files: set[str]) -> Iterator[_Connection]:
