@@ -80,8 +80,10 @@ use_hivemind_log_handler = _load("hivemind.utils.logging").use_hivemind_log_hand
 HivemindMultiaddr = _load("hivemind.utils.multiaddr").Multiaddr
 P2P, PeerID = _p2p.P2P, _p2p.PeerID
 
-CALL_TIMEOUT_S = 15.0
+START_TIMEOUT_S = 15.0
 RPC_TIMEOUT_S = 3.0
+CALL_TIMEOUT_S = 20 * RPC_TIMEOUT_S
+"""A search waits out every slow or dead node on its way, only a few of them at a time."""
 MAX_KEYS_PER_CALL = 8
 """A lookup names one key; the response holds all entries under it, up to 2 MiB."""
 _NEVER_SUFFICIENT = math.nan
@@ -176,7 +178,7 @@ class Dht:
         with ExitStack() as undo:
             token = _sockets.set(undo)
             try:
-                p2p = await asyncio.wait_for(P2P.replicate(address), CALL_TIMEOUT_S)
+                p2p = await asyncio.wait_for(P2P.replicate(address), START_TIMEOUT_S)
                 undo.callback(p2p._client.control.close)
                 node = await asyncio.wait_for(
                     DHTNode.create(
@@ -189,7 +191,7 @@ class Dht:
                         cache_refresh_before_expiry=0,
                         reuse_get_requests=False,
                     ),
-                    CALL_TIMEOUT_S,
+                    START_TIMEOUT_S,
                 )
             except (OSError, EOFError, asyncio.TimeoutError) as error:
                 raise daemon_gone() from error
