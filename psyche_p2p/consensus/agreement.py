@@ -323,7 +323,7 @@ class ConsensusCore:
     def _start_timer(self, kind: TimerKind, now_ms: int) -> None:
         state = self._state
         if kind not in state.deadlines and self.is_voting:
-            wait_ms = self._timeouts.duration_ms(kind, state.view, len(state.committee.members))
+            wait_ms = self._timeouts.duration_ms(kind, state.view, state.committee.slowdown)
             state.deadlines[kind] = now_ms + wait_ms
 
     # Outgoing messages

@@ -17,6 +17,13 @@ class Committee:
 
     members: tuple[PeerId, ...]
     quorum: int
+    drawn_from: int = 0
+    """The number of the run's voters, all of which receive the committee's messages."""
+
+    @cached_property
+    def slowdown(self) -> float:
+        """The factor on this committee's timers; a small one in a large run is slow as well."""
+        return compute_slowdown(max(len(self.members), self.drawn_from))
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -44,9 +51,9 @@ class Committee:
     def is_relay(self, peer: PeerId, turn: int) -> bool:
         """Return True if this peer retransmits the others' votes in this turn.
 
-        Up to 8 members all do. Of 32, two do: otherwise each turn would be a thousand broadcasts.
+        In a run of up to 8 all do. Of 32, two do: otherwise each turn would be 1,000 broadcasts.
         """
-        period = int(compute_slowdown(len(self.members)) ** 2)
+        period = min(int(self.slowdown**2), len(self.members))
         return period == 1 or (
             peer in self.voters and self.members.index(peer) % period == turn % period
         )

@@ -77,7 +77,8 @@ class RunApplication:
     def committee(self) -> Committee:
         if self._committee is None:
             members = committee_at(self._state)
-            self._committee = Committee(members, compute_quorum(len(members)))
+            quorum = compute_quorum(len(members))
+            self._committee = Committee(members, quorum, len(self._state.voters))
         return self._committee
 
     def proposer(self, view: View) -> PeerId:

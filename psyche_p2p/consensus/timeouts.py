@@ -1,4 +1,4 @@
-"""Consensus timeouts, which grow with the view number and the size of the committee."""
+"""Consensus timeouts, which grow with the view number and the size of the run."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class Timeouts:
     """Timeouts in milliseconds: a step of view v waits `min(base + v * growth, maximum)`.
 
     For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
-    the growth reaches that length if the base is too low. Large committees wait longer, by
-    `compute_slowdown`.
+    the growth reaches that length if the base is too low. Retransmissions back off alike: where
+    congestion makes the views fail, a fixed rate would keep it up for ever.
     """
 
     propose_ms: int = 1000
@@ -51,11 +51,10 @@ class Timeouts:
     maximum_ms: int = 60_000
     resend_ms: int = 1000
 
-    def duration_ms(self, kind: TimerKind, view: View, voters: int) -> int:
-        """Return the timeout of this timer in this view, for a committee of this size."""
-        slowdown = compute_slowdown(voters)
-        if kind is TimerKind.RESEND:
-            return int(self.resend_ms * slowdown**2)  # anti-entropy is cheaper, and comes first
+    def duration_ms(self, kind: TimerKind, view: View, slowdown: float) -> int:
+        """Return the timeout of this timer in this view, in a run with this `compute_slowdown`."""
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
+        if kind is TimerKind.RESEND:  # anti-entropy is cheaper, and comes first
+            base_ms, slowdown = self.resend_ms, slowdown**2
         wait_ms = min(int((base_ms + view * self.growth_ms) * slowdown), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

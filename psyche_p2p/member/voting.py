@@ -14,7 +14,6 @@ from psyche_p2p.consensus import (
     Halted,
     Persist,
     WalRecord,
-    compute_slowdown,
 )
 from psyche_p2p.consensus.run_application import Apply, RunApplication
 from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum
@@ -67,7 +66,7 @@ class FollowedRun(RunApplication):
             index, since_ms = self.witnessed
             is_witnessed = index == opened.round and self.state.sealed is None
             due_ms = self.wall_ms(since_ms if is_witnessed else now_ms)
-            least_ms = MAX_BACK_DATED_MS * compute_slowdown(len(opened.committee))
+            least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
             if due_ms - block.time_ms > max(least_ms, self.state.usual_round_ms // _SLACK_DIVISOR):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         return super().find_untimely(block, now_ms)

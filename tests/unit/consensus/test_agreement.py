@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from psyche_p2p.consensus.certificates import find_certificate_fault
 from psyche_p2p.consensus.effects import Halted
 from psyche_p2p.consensus.height import MAX_UNPLACED_VOTES
+from psyche_p2p.consensus.run_application import make_follower
+from psyche_p2p.consensus.timeouts import TimerKind
 from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.ids import BlockHash, View
-from psyche_p2p.wire import Envelope, Proposal, VoteStep
+from psyche_p2p.wire import Envelope, Phase, Proposal, VoteStep
 from tests.support.consensus.toy import (
     CHECKER,
     TIMEOUTS,
+    ToyApplication,
     ToyNetwork,
     ToyPeer,
     hash_of,
@@ -20,6 +25,7 @@ from tests.support.consensus.toy import (
     make_vote,
     signers,
 )
+from tests.support.coordinator.world import World, make_config
 
 PREVOTE, PRECOMMIT = VoteStep.PREVOTE, VoteStep.PRECOMMIT
 
@@ -56,11 +62,33 @@ def test_a_large_committee_waits_longer_for_a_proposal() -> None:
     assert sorted(network.heights()) == [0] + [1] * 31
 
 
-@pytest.mark.parametrize(("count", "turns", "at_once"), [(4, 1, 4), (8, 1, 8), (32, 16, 2)])
+def test_retransmissions_back_off_as_views_fail() -> None:
+    """A committee of 8 once failed 30 views in a row, drowned in its own retransmissions."""
+    peer, *others = ToyNetwork(4).peers
+    for other in others[:2]:
+        peer.core.on_message(make_vote(other.signer, PREVOTE, None, view=12), 0)
+    assert peer.core.state.view == 12
+    assert peer.core.state.deadlines[TimerKind.RESEND] == 4 * TIMEOUTS.resend_ms
+
+
+def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
+    members = {"min_members": 4, "init_min_members": 4}
+    world = World.start(make_config(committee={"witness_nodes": 4}, members=members), 16)
+    world.run_until(Phase.TRAIN)
+    committee = make_follower(world.state).committee()
+    assert (len(committee.members), committee.slowdown) == (4, 2)
+
+
+@pytest.mark.parametrize(
+    ("count", "drawn_from", "turns", "at_once"),
+    [(4, 4, 1, 4), (8, 8, 1, 8), (32, 32, 16, 2), (8, 32, 16, 1)],
+)
 def test_voters_take_turns_to_relay_the_votes_of_others(
-    count: int, turns: int, at_once: int
+    count: int, drawn_from: int, turns: int, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Precommits are lost, so each voter holds a proof of prevotes and decides nothing."""
+    committee = replace(ToyNetwork(count).peers[0].app.committee(), drawn_from=drawn_from)
+    monkeypatch.setattr(ToyApplication, "committee", lambda _: committee)
     peers = ToyNetwork(count).peers
     for peer in peers:
         peer.core.on_due(0)
