@@ -36,6 +36,7 @@ METHODS = ("exact", "sharded", "dense")
 _GROUP_SIZE = 4
 _MOST_PEERS = 32
 """Batches are reserved for so many, so that a peer gets the same data in every arm."""
+_LARGE = {"hidden_size": 512, "intermediate_size": 2048, "num_layers": 6}
 _CHECKPOINT_STEPS = 40
 _RESULTS = "results.jsonl"
 
@@ -51,6 +52,7 @@ class Arm:
     steps: int
     batch_size: int
     learning_rate: float
+    is_large: bool = False
 
     @property
     def is_distinct(self) -> bool:
@@ -67,7 +69,7 @@ def make_setting(arm: Arm, folder: Path) -> training.Setting:
     model, data, _ = training.load_run(None, None, is_micro=False)
     text = corpus.Setting((), "", 0.0, 0, corpus.write_corpus(folder))
     return training.Setting(
-        model=model.model_copy(update={"max_tier": 0}),
+        model=model.model_copy(update={"max_tier": 0} | (_LARGE if arm.is_large else {})),
         data=data,
         samples=text.load_samples(),
         optimizer=OptimizerConfig(local_steps=arm.local_steps),
@@ -190,6 +192,7 @@ def judge(results: Results) -> Iterator[str]:
 @click.option("--steps", type=click.IntRange(8), default=400, show_default=True)
 @click.option("--batch-size", type=click.IntRange(1), default=2, show_default=True)
 @click.option("--learning-rate", type=click.FloatRange(0), default=0.012, show_default=True)
+@click.option("--large", "is_large", is_flag=True, help="25M parameters, at 30 times the CPU time.")
 @click.option("--no-training", is_flag=True, help="Only report the arms that are finished.")
 @click.option("--check", is_flag=True, help="Fail if a bar is missed or an arm is unfinished.")
 def bench(
