@@ -67,7 +67,7 @@ def bench(seeds: int, rounds: int, path: Path) -> ExitCode:
 def _train(path: Path, seed: int, rounds: int, attack: Attack) -> _Ending:
     plan = Plan((0,) * (_HONEST + (attack is not Attack.NONE)), seed=seed)
     sizes = (f"rounds.global_batch_size_{end}={_SAMPLES * plan.peers}" for end in ("start", "end"))
-    changes = ("rounds.equal_batches=true", *sizes)
+    changes = ("rounds.equal_batches=true", "rounds.max_stretch=1", *sizes)
     config = make_run_config(load_run_config(path), plan, rounds, changes)
     with tempfile.TemporaryDirectory(prefix="psyche-harm-") as folder:
         network = _AttackedNetwork(plan, config, Path(folder), None, {_HONEST: BYZANTINE_PEER})

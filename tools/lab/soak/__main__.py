@@ -37,6 +37,8 @@ _INTERRUPTED = 130
 _ENDLESS = 10**12
 _LEAST_START_S = 60.0
 """The least time for the peers to start and close their first rounds."""
+_LEAVE_S = 60.0
+"""A hang guard: a peer that leaves writes its model and its report first."""
 _SITES = (Nat.PUBLIC, Nat.PRESERVING, Nat.PUBLIC, Nat.SYMMETRIC, Nat.PUBLIC, Nat.CGNAT)
 # Epochs of seconds: a dropped peer rejoins soon, and faults also hit epoch boundaries.
 _CHANGES = (
@@ -98,7 +100,7 @@ class Soak:
         finally:
             self._display.close()
             self._faults.wake_all()
-            self._problems += end_all(peers)
+            self._problems += end_all(peers, _LEAVE_S)
             for peer in peers:
                 peer.close()
         return make_report(
