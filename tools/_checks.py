@@ -33,11 +33,13 @@ class Tier:
     """The sample sizes of property tests and simulations: a profile in tests/conftest.py."""
     workers_per_core: int
     """Unit tests compute, whereas real networks spend much of their time waiting."""
+    has_alone: bool = False
+    """True if some tests are marked `alone`; they run last, one at a time."""
 
 
 UNIT = Tier(("tests/unit", "tests/integration/test_smoke.py"), "fast", 1)
 INTEGRATION = Tier(("tests/unit", "tests/integration"), "default", 2)
-NIGHTLY = Tier((*INTEGRATION.paths, "tests/nightly"), "long", 2)
+NIGHTLY = Tier((*INTEGRATION.paths, "tests/nightly"), "long", 1, has_alone=True)
 
 
 def main() -> int:
@@ -89,16 +91,18 @@ def _static_check(name: str) -> str | None:
 def _tests(tier: Tier, arguments: list[str]) -> bool:
     command = [str(BIN / "python"), "-m", "pytest", "-q", f"--hypothesis-profile={tier.samples}"]
     command += ["-o", f"testpaths={' '.join(tier.paths)}"]  # unless the arguments name paths
+    passes = [arguments]
     if not arguments:
         command.append("--durations=10")
         # whole files, in the order of collection: fixtures of a module are made once
         workers = min(tier.workers_per_core * (os.cpu_count() or 1), _MOST_WORKERS)
-        command += ["-n", str(workers), "--dist", "loadfile", "--no-loadscope-reorder"]
+        passes = [["-m", "not alone", f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder"]]
+        passes += [["-m", "alone"]] * tier.has_alone
     environment = {**os.environ, "PSYCHE_TEST_SAMPLES": tier.samples}
     environment.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
-    result = subprocess.run([*command, *arguments], cwd=ROOT, env=environment, check=False)
-    return result.returncode == 0
+    codes = [subprocess.call([*command, *words], cwd=ROOT, env=environment) for words in passes]
+    return not any(codes)
 
 
 if __name__ == "__main__":

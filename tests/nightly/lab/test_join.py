@@ -9,5 +9,6 @@ from tests.support.lab.programs import run_bench
 
 
 @pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
+@pytest.mark.alone
 def test_join_speed_meets_the_thresholds() -> None:
     run_bench("join", "--check")

@@ -42,6 +42,7 @@ def test_peer_stays_within_max_memory(shape: str, limit_gb: float) -> None:
     assert results["plan.memory"]["value"] >= 1, results
 
 
+@pytest.mark.alone
 def test_run_of_ten_minutes_ends_within_30_percent() -> None:
     """A ratio of two timings: it holds while the machine's load stays the same."""
     results = run_bench("plan", "--", *SMOL, *TEXT, "--minutes=10", "--sequence-length=256")

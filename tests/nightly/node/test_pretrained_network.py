@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.events import RootAgreed, RoundClosed
+from psyche_p2p.events import CheckpointWritten, RootAgreed, RoundClosed
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Tier
 from tests.support.model.pretrained_models import make_pretrained_run
@@ -37,5 +37,6 @@ async def test_joining_peer_receives_pretrained_model_with_tokenizer(tmp_path: P
             both = await new.until(RoundClosed, lambda event: len(event.trainers) == 2)
             agreed = await new.until(RootAgreed, lambda event: event.param_round > both.round + 1)
             await founder.until(RootAgreed, lambda event: event == agreed)
+            await new.until(CheckpointWritten)  # a peer that lags skips its checkpoints
     written = sorted((tmp_path / "b").glob("runs/*/checkpoints/round-*"))[-1]
     assert (written / "tokenizer.json").read_bytes() == (checkpoint / "tokenizer.json").read_bytes()

@@ -197,7 +197,8 @@ def test_three_machines_fine_tune_a_model(programs: Path, tmp_path: Path) -> Non
                 shutil.copy(path, books / f"{path.parent.name}-{path.name}")
         help_text = Path(sysconfig.get_path("stdlib")) / "pydoc_data" / "topics.py"
         (books / "help.txt").write_text(help_text.read_text()[:150_000])
-        first.do(f"{create} --trainers 3")
+        # half an hour would exceed LIMIT_S, and overfit so small a model: take the default budget
+        first.do(re.sub(r" --minutes \S+", "", create) + " --trainers 3")
         with first.doing(start) as founder:
             join = wait_for_line(first, founder, _INVITED) + " --yes"
             with others[0].doing(join) as second, others[1].doing(join) as third:
@@ -229,6 +230,7 @@ def write_facts(folder: Path) -> None:
 
 
 @needs_namespaces
+@pytest.mark.alone
 def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
     programs: Path, tmp_path: Path
 ) -> None:
@@ -257,8 +259,11 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 assert joiner.wait(LIMIT_S) == 0, second.output.read_text()
             assert founder.wait(LIMIT_S) == 0, first.output.read_text()
         result = first.home / "my-run"
-        for name in ("model/model.safetensors", "model/README.md"):
-            assert filecmp.cmp(result / name, joined / name, shallow=False), name
+        weights = "model/model.safetensors"
+        assert filecmp.cmp(result / weights, joined / weights, shallow=False)
+        readmes = ((folder / "model" / "README.md").read_text() for folder in (result, joined))
+        founders, joiners = (text.partition("## Evaluation")[0] for text in readmes)
+        assert founders == joiners, "only the evaluation is a peer's own view"
         manifest = read_manifest(result / "adapter")
         assert manifest is not None
         assert manifest.origin is not None

@@ -29,6 +29,7 @@ SPARE_BYTES = 8 << 30
 """Disk space to leave free."""
 
 
+@pytest.mark.alone
 def test_a_snapshot_of_8b_parameters_is_stored_and_read_back_in_parts() -> None:
     """The source is a sparse memory-mapped file; the blob takes 32 GB of disk for a while."""
     config = of_shape(**LLAMA_8B)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
+
+from tests.support.node.patient_peer import PATIENT_PEER
 
 COMMAND = [sys.executable, "-m", "lab.experiments"]
 
 
 def test_quick_runs_real_networks_and_skips_what_is_done(tmp_path: Path) -> None:
     words = ["--quick", "--mix", "0,1", "--out", str(tmp_path / "out")]
+    words += ["--program", shlex.join(PATIENT_PEER)]  # so that every round has every trainer
     results = [
         subprocess.run(
             [*COMMAND, *words],

@@ -69,6 +69,7 @@ def require_same_logits(checkpoint: Path) -> None:
     torch.testing.assert_close(theirs, ours, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.alone
 def test_default_run_learns_and_ends_with_text(tmp_path: Path) -> None:
     """The README's demonstration; docs/benchmarks.md has its CPU time."""
     result = tmp_path / "result.json"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from psyche_p2p.events import Reduced
 from psyche_p2p.node.training.scheduler import MAX_REPLAYED_ROUNDS
 from tests.support.node.faults.faulty_peer import FALSE_SUM
@@ -15,6 +17,7 @@ from tests.support.node.faults.sharded import (
 )
 
 
+@pytest.mark.alone
 def test_kill_in_mid_scatter_and_a_joiner_that_needs_a_snapshot(tmp_path: Path) -> None:
     """Without the killed peer there is one group, until an epoch gives it its vote back."""
     with open_sharded_network(
@@ -29,6 +32,7 @@ def test_kill_in_mid_scatter_and_a_joiner_that_needs_a_snapshot(tmp_path: Path) 
         require_one_model(network)
 
 
+@pytest.mark.alone
 def test_reducer_that_signs_false_sums_loses_its_seat(tmp_path: Path) -> None:
     with open_sharded_network(tmp_path, 8, "committee.group_size=4", faults=FALSE_SUM) as network:
         until_sharded(network)
