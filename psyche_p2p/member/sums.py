@@ -187,6 +187,19 @@ class Sums:
     def _list_signers(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
         return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
 
+    def _list_sources(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
+        """Return the seats to ask for a sum, in an order that spreads the uploads evenly.
+
+        Peers take the seats in turns, and ask theirs first even if its signature is not here yet:
+        otherwise the first signers would upload every copy of a single-chunk sum.
+        """
+        said = self._statements.sums
+        seats = [seat for seat in shard.seats if said.get(seat, shard_sum) == shard_sum]
+        fetchers = (m.peer for m in self._state.active_members if m.peer not in shard.seats)
+        turn, place = divmod(sum(peer < self._me for peer in fetchers), len(seats))
+        others = [peer for peer in self._list_signers(shard, shard_sum) if peer != seats[place]]
+        return seats[place], *(others[(turn + i) % len(others)] for i in range(len(others)))
+
     def _reduce(self, shard: _Shard, *, is_retry: bool) -> None:
         if shard.is_reducing:
             return
@@ -210,7 +223,7 @@ class Sums:
                 del signed[shard_sum]
             elif is_wanted and (known is None or (is_retry and known is Fetch.MISSING)):
                 shard.fetches[shard_sum] = Fetch.PENDING
-                holders = self._list_signers(shard, shard_sum)
+                holders = self._list_sources(shard, shard_sum)
                 self._actions.do(FetchSum(self._state.epoch, self._closed, shard_sum, holders))
         return signed
 

@@ -142,10 +142,8 @@ class ShardWorker:
 
         async def fetch() -> None:
             require_size(named.size_bytes, shard.bound_bytes(SUM_BITS))
-            # in seat order, the first signer would upload every copy of a small sum
-            signers = self._secret.sample(request.holders, len(request.holders))
             await self._contributions.fetch_valid(
-                named.blob_hash, named.size_bytes, closed.round, signers, check
+                named.blob_hash, named.size_bytes, closed.round, request.holders, check
             )
 
         self._dispatch(SumFetched(closed.round, named, *await _attempt(fetch())))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -25,8 +26,8 @@ PATIENCE_MS = 33_000
 class Witness(Follower):
     """The spare voter, or a reducer, with a data plane that answers at once."""
 
-    def __init__(self, seat: int | None = None) -> None:
-        world = start_sharded()
+    def __init__(self, seat: int | None = None, voters: int = 9) -> None:
+        world = start_sharded(voters)
         self.opened = world.state.open_rounds[0]
         self.seats = list_seats(self.opened.groups)
         (spare,) = set(self.opened.committee).difference(self.seats)
@@ -162,3 +163,34 @@ def test_starved_reducer_abstains_before_the_witnesses_stop_waiting() -> None:
     for _ in range(2):
         reducer.serve(reducer.wait(3000))
     assert [said.sum for said in published(Reduction, reducer.effects)] == [None, TRUE]
+
+
+@pytest.mark.parametrize(("dissenters", "uploads"), [(0, [1, 1, 1, 2]), (1, [1, 2, 2])])
+def test_seats_share_the_uploads_of_a_sum_that_two_have_signed(
+    dissenters: int, uploads: list[int]
+) -> None:
+    asked: Counter[PeerId] = Counter()
+    for seat in (4, 5, 6, 7, None):
+        fetcher = Witness(seat)
+        fetcher.hear_sums(*[FALSE] * dissenters, TRUE, TRUE)
+        (first, *others), *_ = (
+            fetch.holders for fetch in of_kind(FetchSum, fetcher.effects) if fetch.sum == TRUE
+        )
+        assert fetcher.seats[dissenters] in {first, *others}, "a signer is among them"
+        asked[first] += 1
+    assert sorted(asked.values()) == uploads
+    assert set(asked) == set(fetcher.seats[dissenters:4])
+
+
+def count_receipts(voters: int) -> int:
+    """Count a reducer's receipts while a commitment arrives every 500 ms."""
+    reducer = Witness(0, voters)
+    state, opened = reducer.world.state, reducer.opened
+    for slot in [slot for slot in opened.slots if slot.trainer != reducer.me][:8]:
+        reducer.hear(slot.trainer, make_commitment(state, opened, slot))
+        reducer.serve(reducer.wait(500))
+    return len(published(Receipt, reducer.effects))
+
+
+def test_reducers_of_a_large_run_send_fewer_receipts() -> None:
+    assert count_receipts(9) >= 3 * count_receipts(33) > 0

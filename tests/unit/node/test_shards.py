@@ -196,11 +196,11 @@ def test_pieces_join_to_the_update(published: Round) -> None:
         assert np.array_equal(joined.down, signs.down)
 
 
-def test_signers_share_the_uploads_of_a_sum(published: Round) -> None:
-    named, node = published.forge(lambda stripes: stripes), published.node()
-    for _ in range(32):  # all alike once in two billion runs
-        assert node.perform(FetchSum(EPOCH, published.closed, named, GROUPS[1].seats)).is_held
-    assert node.first_sources == set(GROUPS[1].seats)
+def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) -> None:
+    named, seats = published.forge(lambda stripes: stripes), GROUPS[1].seats[::-1]
+    node = published.node()
+    assert node.perform(FetchSum(EPOCH, published.closed, named, seats)).is_held
+    assert node.first_sources == {seats[0]}
 
 
 def test_copied_signs_have_the_same_payload_hash(published: Round) -> None:
