@@ -5,6 +5,8 @@ nano   32 peers train the nano model for 100 rounds.
 100m   3 peers train 100M parameters for 30 rounds, each on 64 words a round.
 paced  32 peers exchange recorded updates of 25M parameters for 20 rounds; their trainers are
        stand-ins that sleep. One peer is killed while the others fetch its update.
+
+More than 16 peers draw a committee of eight witnesses.
 """
 
 from __future__ import annotations
@@ -52,8 +54,9 @@ _CHANGES = (
     "members.min_members=1",
     "committee.group_size=4",
 )
-_CROWDED = ("network.anti_entropy_s=4",)
-"""Saves CPU time where 32 peers share one machine."""
+_CROWD = 16
+_CROWDED = ("network.anti_entropy_s=4", "committee.witness_nodes=8", "members.min_members=8")
+"""Saves CPU time where more than `_CROWD` peers share one machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +70,9 @@ class Scene:
 
 
 SCENES = {
-    "nano": Scene("nano", 32, 100, _CROWDED),
+    "nano": Scene("nano", 32, 100),
     "100m": Scene("llama-100m", 3, 30, ("data.sequence_length=64", "data.heldout_fraction=0.0005")),
-    "paced": Scene("nanogpt-20m", 32, 20, _CROWDED),
+    "paced": Scene("nanogpt-20m", 32, 20),
 }
 
 
@@ -192,8 +195,9 @@ def bench(
 ) -> None:
     stop_on_signals()
     full, began_s = SCENES[name], time.monotonic()
-    changes = (*_CHANGES, *full.changes, *changes)
-    scene = Scene(full.config, peers or full.peers, rounds or full.rounds, changes)
+    peers = peers or full.peers
+    changes = (*_CHANGES, *(_CROWDED if peers > _CROWD else ()), *full.changes, *changes)
+    scene = Scene(full.config, peers, rounds or full.rounds, changes)
     with bench_folder(keep) as folder:
         is_paced = name == "paced"
         ran = run_paced(scene, seed, step_s, folder) if is_paced else train(scene, seed, folder)
