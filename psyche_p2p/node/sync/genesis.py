@@ -108,6 +108,8 @@ class Founder:
         """Peers that changed their join too soon, and when; not founders until that expires."""
         self._documents: dict[BlockHash, Genesis] = {}
         self._founders_seen: frozenset[PeerId] = frozenset()
+        self._disagreed: list[PeerId] = []
+        """The peers that disagreed with our genesis at the last report."""
         self._votes: deque[Envelope] = deque(maxlen=EARLY_VOTES)
         """Includes votes of peers that are not ready yet, since gossip does not redeliver."""
 
@@ -238,6 +240,7 @@ class Founder:
             }
             disagreeing = [peer for peer in self._ready if not self._agrees(peer, agrees)]
             await asyncio.gather(*map(self._warn_of, disagreeing[:_MAX_WARNINGS]))
+            self._disagreed = disagreeing
 
     def _has_owner_signed(self) -> bool:
         is_ours = self._signer.peer == self._owner
@@ -261,6 +264,8 @@ class Founder:
                 "a founder has signed something else, and does not say why", peer=short_id(peer)
             )
             return
+        if not cause and peer not in self._disagreed:
+            return  # it may only have seen other joins, which the next attempt settles
         _log.warning(
             "a peer signed a different genesis",
             peer=short_id(peer),

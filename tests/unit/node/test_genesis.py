@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -274,6 +275,23 @@ def test_mismatched_founders_do_not_agree_and_log_why(
         short_id(first): f"{text}: {first} begins with {OUR_HASH.hex()[:8]}",
         short_id(other): f"{text}: {other} begins with 6f6f6f6f",
     }
+
+
+def test_unexplained_disagreement_is_only_a_warning_if_it_lasts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Many honest founders often differ in their first attempt."""
+    stage = Stage(1, tmp_path)
+    founder, other = stage.founder, IdentitySigner(identity(2), run_id(TWO))
+    monkeypatch.setattr(stage, "explain", AsyncMock(return_value=""))
+    monkeypatch.setattr(founder, "_is_time", lambda: True)
+    monkeypatch.setattr(founder, "_inputs", asyncio.run(stage._find_ours()))
+    join = replace(make_join(), schema_hash=OUR_HASH, nonce=SystemClock().time_ms())
+    stage.receive(other.seal(join))
+    stage.receive(other.seal(Vote(Height(0), View(0), VoteStep.PREVOTE, BlockHash(b"x" * 32))))
+    for count in (0, 1):
+        asyncio.run(founder._report())
+        assert caplog.messages.count("a peer signed a different genesis") == count
 
 
 def test_founders_renew_their_joins_together(
