@@ -146,6 +146,7 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
         "round": ((closed_ms[-1] - closed_ms[0]) / 1000 / (len(closed_ms) - 1), "s"),
         "accepted": (accepted, ""),
         "sent_mean": (fmean(map(fmean, filter(None, sent_mb))), "MB/round"),
+        "sent_busiest": (max(map(fmean, filter(None, sent_mb))), "MB/round"),
         "sent_most": (most_mb, "MB/round"),
         "loss_first": (outcome.loss_first or 0, "nats"),
         "loss_last": (outcome.loss_last or 0, "nats"),
