@@ -64,7 +64,7 @@ class SourceBook:
         # Average times, not speeds: if two chunks arrive back to back, the second would seem
         # infinitely fast.
         record.bytes_per_s = 1 / (known_s + _SMOOTHING * (measured_s - known_s))
-        record.failures = 0
+        record.failures, record.last_problem = 0, ""
 
     def note_failure(self, peer: PeerId, problem: str, now: float) -> None:
         """Record a disconnect, stall or refusal, and back off exponentially.

@@ -150,6 +150,14 @@ def test_concurrent_failures_back_off_once() -> None:
         assert book.of(member).retry_at == retry_at
 
 
+def test_recovered_source_is_not_blamed_for_an_old_failure() -> None:
+    member, book = make_person("member").peer, SourceBook()
+    book.note_failure(member, "no progress for 10 s", 0.0)
+    assert book.explain(member) == "no progress for 10 s"
+    book.note_speed(member, 1000, 0.1)
+    assert book.explain(member) == "it has nothing we need"
+
+
 def test_source_book_evicts_the_oldest() -> None:
     book = SourceBook()
     peers = [make_person(str(number)).peer for number in range(3)]
