@@ -31,12 +31,16 @@ class Shards:
         self._pieces: dict[RoundIndex, Pieces] = {}
         self._sums: dict[RoundIndex, Sums] = {}
         self._min_poll_ms = _MIN_POLL_MS
+        self._started_ms: int | None = None
+        """The wall-clock time from which this member has been receiving gossip."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened or were sealed."""
         self._pieces = {k: v for k, v in self._pieces.items() if k >= state.closed_count}
         self._sums = {k: v for k, v in self._sums.items() if k >= state.closed_count}
         mempool, actions = self._mempool, self._actions
+        if self._started_ms is None:
+            self._started_ms = mempool.time_ms
         # each of n reducers broadcasts a receipt per poll, to n peers
         self._min_poll_ms = int(_MIN_POLL_MS * compute_slowdown(len(state.voters)) ** 2)
         for opened in state.open_rounds:
@@ -48,7 +52,8 @@ class Shards:
             self._pieces[index].seal()
             self._sums[index] = Sums(self._me, state, self._pieces[index], mempool, actions)
             secret = hash_bytes(self._sign("spot-check", state.open_rounds[0].seed))
-            self._sums[index].begin(int.from_bytes(secret, "little"))
+            was_down = self._started_ms > state.time_ms
+            self._sums[index].begin(int.from_bytes(secret, "little"), was_down=was_down)
             actions.after(_MIN_POLL_MS, self._poll_sums, index, actions.now_ms)
 
     def on_commitments(self, index: RoundIndex) -> None:

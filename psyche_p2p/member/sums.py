@@ -76,10 +76,18 @@ class Sums:
             _Shard(index, group.seats, count_needed(group))
             for index, group in enumerate(self._closed.groups)
         ]
+        self._was_down = False
         self.published: dict[type, Envelope] = {}
 
-    def begin(self, secret: int) -> None:
-        """Start on all shards; `secret` selects the one that a witness spot-checks."""
+    def begin(self, secret: int, *, was_down: bool) -> None:
+        """Start on all shards.
+
+        Args:
+            secret: Selects the shard that a witness spot-checks.
+            was_down: This peer started after the seal, and may have missed signatures. It faults
+                no seat for silence, or it would complete the accusations of f Byzantine witnesses.
+        """
+        self._was_down = was_down
         self._shards[secret % len(self._shards)].stripes.append(None)
         for dispute in self._statements.disputes.values():
             self._shards[dispute.shard].stripes.append(dispute.stripe)
@@ -275,8 +283,11 @@ class Sums:
         for shard in self._shards:
             if shard.believed is None:
                 yield from self._pieces.list_false_receipts(shard.index, self._closed.accepted)
-            else:
-                yield from set(shard.seats).difference(self._list_signers(shard, shard.believed))
+                continue
+            for seat in shard.seats:
+                signed = self._statements.sums.get(seat)
+                if signed != shard.believed and (signed or not self._was_down):
+                    yield seat
 
     def _has(self, kind: type) -> bool:
         return kind in self.published

@@ -117,6 +117,17 @@ def test_witness_attests_only_the_true_sum(
     assert bool(of_kind(ReduceShard, witness.effects)) == reduces
 
 
+def test_witness_that_was_down_at_the_seal_faults_false_sums_but_not_silence() -> None:
+    witness = Witness()
+    witness.world.step()
+    witness.world.clock_ms += 1
+    Follower.__init__(witness, witness.world, CONFIG, witness.me)
+    witness.serve(witness.start())
+    witness.hear(witness.seats[1], Reduction(witness.world.state.epoch, ROUND, FALSE))
+    witness.serve(witness.wait(PATIENCE_MS))
+    assert witness.attested[-1] == (SUMS, 0b0010)
+
+
 def test_reducer_is_not_faulted_for_a_piece_that_the_witnesses_got_late() -> None:
     witness = Witness()
     witness.has_pieces = False

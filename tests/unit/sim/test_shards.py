@@ -69,3 +69,7 @@ def test_group_that_dies_whole_loses_at_most_its_own_shard() -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_in_random_schedules(seed: int) -> None:
     assert World(sharded_schedule(seed, rounds=3)).run(600_000).is_finished
+
+
+def test_restarted_witness_does_not_help_f_attackers_to_strike_honest_reducers() -> None:
+    play(sharded_schedule(670, rounds=2))
