@@ -4,7 +4,7 @@ Peers train a byte-level model of 0.85M parameters on the State of the Union add
 process, with updates one round late. Each has the same batch however many they are. Dense Muon
 trains on all their batches together, without delay.
 
-One seed takes about an hour of CPU time. DIRECTORY keeps results and checkpoints, so the command
+One seed takes about 90 CPU minutes. DIRECTORY keeps results and checkpoints, so the command
 resumes where it was stopped, and several processes can share the work.
 """
 
