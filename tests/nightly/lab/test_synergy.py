@@ -13,7 +13,7 @@ from tests.support.lab.programs import run_program
 
 def test_runs_are_made_once_and_compared_with_the_plain_mix(tmp_path: Path) -> None:
     arms = ("0,1,1+gate+kd", "0,1,1+gate+scalar", "0,1,1+helper")
-    arguments = ["synergy", str(tmp_path), "--start", "pretrained", "--seeds", "2", "--rounds", "4"]
+    arguments = ["synergy", str(tmp_path), "--start", "pretrained", "--seeds", "2", "--rounds", "8"]
     arguments += [f"--arm={arm}" for arm in arms]
     first = run_program("bench", *arguments)
     assert first.returncode == 0, first.stderr
@@ -26,9 +26,8 @@ def test_runs_are_made_once_and_compared_with_the_plain_mix(tmp_path: Path) -> N
     assert len(rows) == 3 * len(arms)
     for row in rows:
         own, plain = (read(arm, row["figure"].split(".")[1]) for arm in (row["arm"], "0,1,1"))
+        assert own != plain
         assert (row["value"], row["spread"]) == pytest.approx((mean(own), stdev(own)), abs=1e-4)
         assert row["against_plain"][0] == pytest.approx(mean(own) - mean(plain), abs=1e-4)
-    for arm in arms:  # after four rounds, a single tier's losses can be equal to four decimals
-        assert any(read(arm, tier) != read("0,1,1", tier) for tier in ("tier0", "tier1", "tier2"))
     again = run_program("bench", *arguments)
     assert (again.stdout, again.stderr) == (first.stdout, "")

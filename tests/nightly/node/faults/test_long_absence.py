@@ -49,8 +49,7 @@ def test_a_member_is_stopped_for_half_a_minute(network: Network) -> None:
         network.until("the others go on", lambda: network.last_round >= before + 8)
         passed = network.last_round - before
     network.until_back(*network.peers)
-    # it follows the gossip in its socket buffers for a few rounds, before it learns of the rest
-    missed = range(before + passed // 2, before + passed - 2)
+    missed = range(before + 4, before + passed - 2)
     trained = set(victim.tally.losses)
     assert not trained.intersection(missed), "it trained rounds that were long over"
     network.require_equal_roots()
