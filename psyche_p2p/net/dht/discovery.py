@@ -41,9 +41,8 @@ from psyche_p2p.net.dht.records import (
     subkey_of,
 )
 from psyche_p2p.net.libp2p.control import daemon_gone
-from psyche_p2p.net.libp2p.daemon import Daemon
+from psyche_p2p.net.libp2p.daemon import Daemon, may_be_at
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.net.libp2p.ports import is_libp2p_at
 from psyche_p2p.net.streams.paths import MAX_ADDRESSES, Paths
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire import PeerRecord, RunListing, encode
@@ -392,11 +391,11 @@ class Discovery:
         await self._require_no_duplicate_host(ours.addresses)
 
     async def _require_no_duplicate_host(self, addresses: Iterable[Multiaddr]) -> None:
-        """Raise ResourceError if another host answers at an address listed for our identity."""
-        ports_here = {address.port for address in self._daemon.listen}
+        """Raise ResourceError if a host with our key answers at one of our listed addresses."""
+        us, ports_here = self._daemon.peer_id, {address.port for address in self._daemon.listen}
         for address in addresses:
-            if address.port not in ports_here and await is_libp2p_at(address, _PROBE_TIMEOUT_S):
+            if address.port not in ports_here and await may_be_at(us, address, _PROBE_TIMEOUT_S):
                 raise ResourceError(
-                    f"the identity {self._daemon.peer_id} is in use by the peer at {address}",
+                    f"the identity {us} is in use by the peer at {address}",
                     "stop that peer, or make another key with: psyche-peer keys new --out FILE",
                 )

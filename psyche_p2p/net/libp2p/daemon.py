@@ -24,14 +24,14 @@ from pathlib import Path
 import psutil
 from typing_extensions import Self
 
-from psyche_p2p.errors import PsycheError, ResourceError, Unavailable
+from psyche_p2p.errors import ConfigError, PsycheError, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, encode_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards, reserve_ports
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards, is_libp2p_at, reserve_ports
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire.control import identify_request
 
@@ -48,6 +48,7 @@ MEMORY_CHECK_S = 1.0
 _MAX_UNANSWERED = 3  # consecutive probes; a single miss may be due to a system suspend
 _KEPT_LINES = 50
 _MAX_LINE = 4096
+_LOOPBACK = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"), parse_multiaddr("/ip6/::1/tcp/0"))
 _CONTROL_SOCKET = "control.sock"
 _KEY_FILE = "peer.key"
 _MAX_FOLDER_PATH = 80  # sun_path has 104 bytes on macOS, and no socket's name has over 20
@@ -304,6 +305,23 @@ class Daemon:
         if self._output is not None:
             await self._output
             self._output = None
+
+
+async def may_be_at(peer: PeerId, address: Multiaddr, timeout_s: float) -> bool:
+    """Return whether a libp2p host answers at an address, and does not prove to be another peer.
+
+    A temporary daemon with a new key dials it, because libp2p never dials its own identity.
+    """
+    if not await is_libp2p_at(address, timeout_s):
+        return False
+    async with Daemon(DaemonConfig(Identity.generate(), _LOOPBACK, is_private=True)) as probe:
+        try:
+            await probe.control.connect(peer, [address])
+        except ConfigError:
+            return False
+        except Unavailable:  # too busy for a handshake, or it has just exited
+            return await is_libp2p_at(address, timeout_s)
+    return True
 
 
 async def _kill_if_bloated(pid: int) -> None:

@@ -334,6 +334,22 @@ async def test_identity_in_use_is_an_error_but_stale_record_is_not() -> None:
             assert (await later.lookup(RUN))[again.peer_id].record.instance == 2
 
 
+async def test_another_peer_on_our_former_port_is_not_a_duplicate() -> None:
+    async with swarm("seed", "alice") as ((seed, _), (alice, at_alice)):
+        await announce(alice, at_alice)
+        await at_alice.__aexit__()
+        await alice.__aexit__()
+        async with (
+            Daemon(DaemonConfig(identity_of("bob"), listen=alice.listen)),
+            daemon_of("alice") as again,
+            discovery_of(again, address_of(seed)) as later,
+        ):
+            stale = (await later.lookup(RUN))[again.peer_id]
+            assert alice.listen[0] in stale.addresses
+            await later.announce(RUN, record(addresses_of(later), instance=2), LIFE_S)
+            assert (await later.lookup(RUN))[again.peer_id].record.instance == 2
+
+
 async def test_own_stale_record_is_not_reported_as_duplicate_identity(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
