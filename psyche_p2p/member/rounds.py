@@ -66,6 +66,8 @@ class _Round:
     published: dict[object, Envelope] = field(default_factory=dict)
     held_ms: int = 0
     """The time at which the last update arrived."""
+    is_started: bool = False
+    """True once this peer has started its own work on the round, or has chosen to skip it."""
     is_sealed: bool = False
     """True once the log has fixed its updates, and waits for their sums."""
     needed_ms: list[int] = field(default_factory=list)
@@ -213,7 +215,11 @@ class Rounds:
         self._transfer = _TransferTimeEstimator()
 
     def on_state(self, state: State) -> None:
-        """Drop the rounds that have closed, and begin those that have opened."""
+        """Drop the rounds that have closed, and begin those that have opened.
+
+        A block that arrives after a whole round's deadline is probably from a backlog, as after a
+        system suspend. Our own work then waits for a recent block, or for the next retry.
+        """
         self._epoch, is_new = state.epoch, state is not self._state
         self._state = state
         if state.closed_count > self._closed_count:
@@ -232,11 +238,16 @@ class Rounds:
             if self._root_count != had_count:
                 tracked.attested_count = -1
             self._drop_convicted(tracked)
+        is_backlog = is_new and self._mempool.time_ms - state.time_ms > state.rules.max_round_ms
         for opened in state.open_rounds:
-            if opened.round not in self._rounds:
+            is_known = opened.round in self._rounds
+            if not is_known:
                 self._rounds[opened.round] = _Round(opened, self._actions.now_ms)
                 self._note_sealed()
-                self._begin(self._rounds[opened.round])
+            if not is_backlog:
+                self._contribute(self._rounds[opened.round])
+            if not is_known:
+                self._witness(self._rounds[opened.round])
 
     def _note_sealed(self) -> None:
         """End the work and the statements on a round whose updates the log has fixed."""
@@ -257,16 +268,11 @@ class Rounds:
 
     # Our contributions
 
-    def _begin(self, tracked: _Round) -> None:
-        """Start our work on a round, and fetch the contributions already announced."""
-        if self._closed_count >= self._forgotten_before and not tracked.is_sealed:
-            self._contribute(tracked)
-        self._fetch_announced(tracked)
-        self._attest_if_complete(tracked)
-        self._attest_later(tracked.opened.round)
-
     def _contribute(self, tracked: _Round) -> None:
-        """Compute teacher targets first, since students wait for them; then train."""
+        """Start our work, once. Teacher targets come first, since students wait for them."""
+        was_started, tracked.is_started = tracked.is_started, True
+        if was_started or tracked.is_sealed or self._closed_count < self._forgotten_before:
+            return
         opened = tracked.opened
         student_slots = self._distillation.list_student_slots(opened)
         batches = tuple(slot.batch for slot in student_slots)
@@ -300,6 +306,12 @@ class Rounds:
             self._hold(tracked, as_signed(envelope))
 
     # Other peers' contributions
+
+    def _witness(self, tracked: _Round) -> None:
+        """Fetch the contributions announced for a new round, and plan its attestation."""
+        self._fetch_announced(tracked)
+        self._attest_if_complete(tracked)
+        self._attest_later(tracked.opened.round)
 
     def on_commitment(self, signed: Signed) -> None:
         """Have a trainer's update or a teacher's targets fetched and validated, once."""

@@ -21,12 +21,19 @@ from psyche_p2p.member.effects import (
     Send,
     Train,
 )
-from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, UpdateTrained
+from psyche_p2p.member.inputs import (
+    BlobHeld,
+    BlobMissing,
+    BlobRefused,
+    BlocksReceived,
+    UpdateTrained,
+)
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
 from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS, KEPT_COMMITMENT_ROUNDS, compute_retry_ms
 from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.closing import head
+from tests.support.coordinator.recorded import certify_last
 from tests.support.coordinator.world import make_commitment, make_config
 from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
 
@@ -105,6 +112,31 @@ def test_restarted_peer_republishes_its_commitment_and_does_not_retrain() -> Non
     assert trained(effects) == [1], "to the next round's batch it has not committed"
     assert of_kind(PersistCommitments, effects) == []
     assert trained(again.wait(5 * ATTEST_TIMEOUT_MS)) == []
+
+
+def deliver_late(bench: Bench, blocks: int) -> list[Effect]:
+    """Suspend the member while rounds close, then deliver their blocks one at a time."""
+    world, backlog = bench.world, []
+    for _ in range(blocks):
+        before = world.state
+        assert world.step()
+        backlog.append(certify_last(world, before))
+    world.clock_ms += world.state.rules.max_round_ms + 1
+    return [effect for block in backlog for effect in bench.member.handle(BlocksReceived((block,)))]
+
+
+def test_rounds_of_a_backlog_are_not_trained() -> None:
+    bench = Bench()
+    bench.member.start()
+    assert trained(deliver_late(bench, 5)) == []
+    assert trained(bench.member.follow()) == [6, 7]
+
+
+def test_late_block_only_delays_training_if_none_follows() -> None:
+    bench = Bench()
+    bench.member.start()
+    deliver_late(bench, 1)
+    assert trained(bench.member.wait(bench.world.state.rules.max_round_ms // 4)) == [2]
 
 
 def test_first_commitment_stands_if_training_is_repeated() -> None:
