@@ -63,10 +63,11 @@ def test_peer_that_replays_old_updates_is_ejected_and_rolled_back(tmp_path: Path
     convict_and_roll_back(tmp_path, Attack.OLD_WORK_WITH_GAPS)
 
 
-def convict_and_roll_back(folder: Path, attack: Attack, *more: str) -> Network:
-    """Run five peers, one of which cheats; another restarts and a sixth joins afterwards."""
-    settings = (*AUDITED, "members.init_min_members=5", *more)  # a jury needs five voters
-    with Network(folder, (0, 0, 0, 1, 1), settings, {4: faulty_peer()}) as network:
+def convict_and_roll_back(folder: Path, attack: Attack, *more: str, peers: int = 5) -> Network:
+    """The last peer cheats; another restarts, and a new one joins. A jury needs five voters."""
+    settings = (*AUDITED, f"members.init_min_members={peers}", *more)
+    tiers = (*(0,) * (peers - 2), 1, 1)
+    with Network(folder, tiers, settings, {peers - 1: faulty_peer()}) as network:
         *honest, culprit = network.peers
         set_attack(culprit.home, attack)
         network.until_ended(culprit)

@@ -54,7 +54,8 @@ def count_copies(network: Network) -> int:
 
 
 def test_cheater_is_convicted_and_rolled_back_from_pieces(tmp_path: Path) -> None:
-    network = convict_and_roll_back(tmp_path, Attack.LAST_BATCH, "committee.group_size=2")
+    """In groups of three: the cheater and the killed peer would take a group of two with them."""
+    network = convict_and_roll_back(tmp_path, Attack.LAST_BATCH, "committee.group_size=3", peers=6)
     sharded = {event.round for peer in network.peers for event in network.noted(peer, Reduced)}
     steps = network.noted(network.peers[0], RolledBack)
     assert any(sharded.intersection(range(s.first_round, s.end_round)) for s in steps)
