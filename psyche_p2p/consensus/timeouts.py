@@ -14,11 +14,12 @@ peer that could not use the message before.
 
 
 def compute_slowdown(peers: int) -> float:
-    """Return the factor on timeouts and periodic traffic: 1 up to 8 peers, and 4 from 32 on.
+    """Return the factor on timeouts and periodic traffic: 1 up to 16 peers, and 4 from 32 on.
 
     Every peer receives every broadcast, so at fixed periods its load would grow with the peers.
+    Longer timeouts also make every turn of a Byzantine proposer cost more, so they begin late.
     """
-    return min(max(1.0, peers / 8), 4.0)
+    return min(max(1.0, (peers / 16) ** 2), 4.0)
 
 
 class TimerKind(Enum):

@@ -88,7 +88,7 @@ def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
 
     An attestation lists every update, so at a fixed interval those of a large run with long rounds
     would outweigh the updates. Until a round has been measured, its age stands for its length.
-    Beyond eight voters the interval grows, to half a round.
+    Beyond 16 voters the interval grows, to half a round.
     """
     slowdown = compute_slowdown(len(state.voters))  # not members: Sybil keys could inflate that
     if not state.open_rounds:

@@ -21,7 +21,7 @@ from tests.support.net.builders import make_person
 from tests.support.net.fetcher import Fetcher
 from tests.support.timeouts import NEVER_S
 
-CONTACTS = [Contact(make_person(f"holder {number}").pinned) for number in range(31)]
+CONTACTS = [Contact(make_person(f"holder {number}").pinned) for number in range(32)]
 BLOBS = [b"blob %d" % number for number in range(20)]
 WINDOW = swarm.SwarmLimits(0).window
 
@@ -102,7 +102,7 @@ async def test_slow_holder_causes_no_flood_of_calls_to_the_others(
     began_s = clock()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(4)
-    assert clock() - began_s >= 0.67  # 7 * 0.025 s, times the slowdown of 31 peers
+    assert clock() - began_s >= 0.69  # 7 * 0.025 s, times the slowdown of 32 peers
     holders.is_ready.set()
     await fetches
 

@@ -86,6 +86,10 @@ def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) ->
     require_fair(play(4, 30, attack))
 
 
+def test_four_attackers_of_13_gain_nothing_from_their_turns_to_propose() -> None:
+    require_fair(play(13, 12, Attack.FALSE_SIZE))
+
+
 def list_failed(world: World) -> set[int]:
     """Return the indices of the peers whose proposals failed."""
     disk = world.peers[0].disk

@@ -73,10 +73,10 @@ def test_retransmissions_back_off_as_views_fail() -> None:
 
 def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
     members = {"min_members": 4, "init_min_members": 4}
-    world = World.start(make_config(committee={"witness_nodes": 4}, members=members), 16)
+    world = World.start(make_config(committee={"witness_nodes": 4}, members=members), 24)
     world.run_until(Phase.TRAIN)
     committee = make_follower(world.state).committee()
-    assert (len(committee.members), committee.slowdown) == (4, 2)
+    assert (len(committee.members), committee.slowdown) == (4, 2.25)
 
 
 @pytest.mark.parametrize(
