@@ -23,7 +23,8 @@ def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
     result = folder / "result.json"
     command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
     command += ["--headless", "--set", "rounds.max_stretch=1", *arguments]
-    command += ["--program", shlex.join(PATIENT_PEER)]  # so that every round has every trainer
+    # every round has every trainer: a slow one is awaited, and is not left without samples
+    command += ["--program", shlex.join(PATIENT_PEER), "--set", "rounds.equal_batches=true"]
     command += ["--exit-after-steps", str(rounds), "--json", str(result)]
     here = {**os.environ, "TMPDIR": str(folder)}
     done = subprocess.run(
