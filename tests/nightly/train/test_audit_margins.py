@@ -42,11 +42,8 @@ def test_no_honest_trainer_is_accused_in_500_rounds(
     assert max(distances) < HONEST_DISTANCE, "honest work raised doubt"
 
 
-def test_late_cheat_is_detected_in_bf16_at_a_stable_learning_rate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_late_cheat_is_detected_in_bf16_at_a_stable_learning_rate(tmp_path: Path) -> None:
     """The trainer is honest for 12 rounds, which raise no doubt, and then replaces 15 samples."""
-    monkeypatch.setattr(gradients, "is_bfloat16_fast", lambda _: False)  # the same on every CPU
     cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW), swapped=15)
     config = make_config(SMALLEST_BF16, WINDOW, rate=0.004)
     rounds = AuditedRun(tmp_path, config, (cheater,), is_native=False).play(15)[cheater]
