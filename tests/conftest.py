@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import logging
 import os
@@ -69,6 +70,8 @@ _EXPECTED_SKIPS = (
 os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "tools")))
 os.environ["PSYCHE_UPNP"] = "false"  # no test may reconfigure a real router
 
+gc.set_threshold(50_000)  # simulations make millions of objects, and hardly a cycle among them
+
 # A shell's background job ignores Ctrl-C, and so would everything that the tests start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -130,6 +133,11 @@ def _fail_unexpected_skip(report: pytest.TestReport | pytest.CollectReport) -> N
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=_turn)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules from garbage collection, which every audit triggers."""
+    gc.freeze()
 
 
 def _turn(item: pytest.Item) -> int:
