@@ -14,6 +14,7 @@ from psyche_p2p.data.samples import Samples, without_prediction
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
@@ -73,7 +74,10 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
 
     is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
     generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
-    with suppress(_OutOfTime), torch.no_grad(), state.precision.autocast(state.device):
+    # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
+    is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
+    precision = Precision.FLOAT32 if is_float32 else state.precision
+    with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
         generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
     start = decode(prompt)  # decoded together, because a token's text depends on the one before
     text = decode(prompt + tokens)[len(start) :]

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import sampling
 from psyche_p2p.train.ipc.messages import Evaluate, Progress, Train
 from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
@@ -41,6 +43,20 @@ def test_generation_stops_at_its_time_limit(tmp_path: Path, nano: RunConfig) -> 
     assert sample is not None
     assert (sample.prompt, len(sample.text)) == (BUILTIN_PROMPT, 1)
     assert generate_sample(replace(state, is_compiled=True), UNLIMITED_S) is None
+
+
+def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(
+    tmp_path: Path, nano: RunConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their cache, with entries for each context length, exceeded the printed memory."""
+    state = open_training_state(make_setup(tmp_path, nano, 1))
+    monkeypatch.setattr(type(state), "precision", Precision.BFLOAT16)
+    dtypes = set()
+    for module in state.model.modules():
+        if isinstance(module, torch.nn.Linear):
+            module.register_forward_hook(lambda _module, _inputs, output: dtypes.add(output.dtype))
+    assert generate_sample(state, 0.0) is not None
+    assert dtypes == {torch.float32}
 
 
 def test_progress_is_reported_after_every_micro_batch(tmp_path: Path, nano: RunConfig) -> None:
