@@ -95,11 +95,14 @@ class WebServer:
             protocol_version = "HTTP/1.1"
             timeout = 60
 
+            def handle(self) -> None:
+                with suppress(ConnectionError):  # the client may disconnect at any time
+                    super().handle()
+
             def do_GET(self) -> None:
                 request = Request(self, folder, served._over)
                 served.asked.append(request.name)
-                with suppress(ConnectionError):  # the client may disconnect early
-                    served.behaviour(request)
+                served.behaviour(request)
 
             def log_message(self, *_: object) -> None:
                 pass
