@@ -34,7 +34,7 @@ _SIGN_BYTES = 2  # per parameter: the positions of this trainer's updates that a
 _TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
 _VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
 _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
-_HEAP_SLACK, _LORA_HEAP_SLACK = 1.3, 1.55
+_HEAP_SLACK, _LORA_HEAP_SLACK = 1.3, 1.45
 """Measured: freed temporaries leave holes in the C heap, and LoRA layers have more of them."""
 _MERGE_BYTES = 8  # per parameter: float32 weights, and their copy in the stored dtype
 _EXPERT_COPIES = 3  # of an expert's inputs and outputs
