@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import io
+from dataclasses import is_dataclass
+from functools import cache
 from typing import Any, get_args, get_type_hints
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.distill.stats import DistillationStats
+from psyche_p2p.ids import MAX_TIER, Helper
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 
@@ -17,20 +19,31 @@ TYPES = get_args(messages.Command) + get_args(messages.Event)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
 
 
-def any_message_of(kind: type[Any]) -> st.SearchStrategy[Any]:
-    hints = get_type_hints(kind)
-    special: dict[Any, st.SearchStrategy[Any]] = {
-        float: FLOATS,
-        float | None: st.none() | FLOATS,
-        tuple[float, ...]: st.lists(FLOATS).map(tuple),
-        DistillationStats | None: st.none() | st.builds(DistillationStats, *[FLOATS] * 8),
-    }
-    values = {name: special.get(hint, st.from_type(hint)) for name, hint in hints.items()}
-    return st.builds(kind, **values)
+@cache
+def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
+    """Return a strategy for a message or a field, in which every float is finite."""
+    arguments = get_args(hint)
+    if hint is float:
+        return FLOATS
+    if hint is Helper:
+        return st.builds(Helper, st.integers(1, MAX_TIER), st.integers(1, 100))
+    if type(None) in arguments:
+        return st.one_of(*map(any_value_of, arguments))
+    if Ellipsis in arguments:
+        most = 2 if is_dataclass(arguments[0]) else None  # or nesting overruns Hypothesis' buffer
+        return st.lists(any_value_of(arguments[0]), max_size=most).map(tuple)
+    if isinstance(hint, type) and is_dataclass(hint):
+        fields = get_type_hints(hint).items()
+        return st.deferred(  # a field may contain its own type
+            lambda: st.builds(hint, **{name: any_value_of(field) for name, field in fields})
+        )
+    return st.from_type(hint)
 
 
-@given(st.sampled_from(TYPES).flatmap(any_message_of))
-def test_messages_round_trip(message: Any) -> None:
+@pytest.mark.parametrize("kind", TYPES)
+@given(data=st.data())
+def test_messages_round_trip(kind: Any, data: st.DataObject) -> None:
+    message = data.draw(any_value_of(kind))
     assert decode_message(encode_message(message)) == message
 
 
