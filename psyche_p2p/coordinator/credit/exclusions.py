@@ -55,6 +55,15 @@ def make_exclusions(state: State, reports: Iterable[Signed]) -> Iterator[Exclude
             yield Exclude(exclusion, tuple(by_sender[peer] for peer in signers))
 
 
+def is_reported(state: State, reports: Iterable[Signed]) -> bool:
+    """Return True if some reporter names updates that still have their points."""
+    return any(
+        find_credited(state, signed.message)
+        and signed.sender in list_reporters(state, signed.message.round)
+        for signed in reports
+    )
+
+
 def apply_exclude(state: State, command: Exclude, verify: Verify) -> State:
     """Debit the points of a closed round's excluded updates."""
     exclusion, signers = command.exclusion, [signer.peer for signer in command.signatures]

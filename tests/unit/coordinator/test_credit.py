@@ -8,14 +8,14 @@ import pytest
 
 from psyche_p2p import events
 from psyche_p2p.cli.run.report import report_run
-from psyche_p2p.coordinator import Mempool, State, due_commands
+from psyche_p2p.coordinator import Mempool, State, due_commands, due_times_ms
 from psyche_p2p.coordinator.credit.payouts import VestingHistory, count_points
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, RoundIndex
+from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.commands import Exclude, OwnerCommand, PeerSignature
+from psyche_p2p.wire.commands import CloseEpoch, Exclude, OwnerCommand, PeerSignature
 from psyche_p2p.wire.messages import Exclusion, OwnerAction, OwnerOrder, Payout
 from tests.support.coordinator.world import World, identity, make_config, total_points
 from tests.unit.coordinator.test_owner import MEMBER, OWNER, order
@@ -61,6 +61,23 @@ def test_excluded_update_loses_its_points_once_a_quorum_reports_it() -> None:
     assert total_points(state)["issued"] == total_points(state)["pending"]
     with pytest.raises(Rejected, match="no points to take back"):
         world.decide(command)
+
+
+def test_epoch_waits_a_limited_time_for_the_quorum_of_a_reported_exclusion() -> None:
+    world = World.start(CONFIG)
+    world.run_until(Phase.COOLDOWN)
+    exclusion = Exclusion(world.state.closed_rounds[-1].round, (1,))
+    cooled_ms, last_ms = due_times_ms(world.state)
+
+    def list_due(reporters: list[PeerId], now_ms: int) -> list[type]:
+        reports = tuple(world.sign(peer, exclusion) for peer in reporters)
+        statements = replace(world.statements(), exclusions=reports)
+        return [type(command) for command in due_commands(world.state, statements, now_ms)]
+
+    assert list_due([], cooled_ms) == [CloseEpoch]
+    assert list_due(VOTERS[:1], last_ms - 1) == []
+    assert list_due(VOTERS[:1], last_ms) == [CloseEpoch]
+    assert list_due(VOTERS[:3], cooled_ms) == [Exclude, CloseEpoch]
 
 
 def test_exclusion_needs_a_quorum_of_genuine_reports_about_accepted_updates() -> None:

@@ -144,7 +144,7 @@ def test_block_becomes_due_exactly_at_its_due_time(phase: Phase) -> None:
     world.run_until(phase)
     if phase is Phase.WARMUP:
         world.dead.add(world.state.members[0].peer)
-    (due_ms,) = due_times_ms(world.state)
+    due_ms = due_times_ms(world.state)[0]
     assert due_commands(world.state, world.statements(), due_ms - 1) == ()
     assert len(due_commands(world.state, world.statements(), due_ms)) == 1
 

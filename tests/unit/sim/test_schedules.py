@@ -61,6 +61,11 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
     assert result.is_finished
 
 
+def test_excluded_update_of_an_epochs_last_round_is_not_paid() -> None:
+    """Found by the 10,000: the final attestations overtook the reports of the exclusion."""
+    require_no_violation(8701, None, None, LIMIT_MS)
+
+
 def test_same_seed_gives_the_same_result() -> None:
     first, second = (World(random_schedule(7)).run(LIMIT_MS) for _ in range(2))
     assert first == second
