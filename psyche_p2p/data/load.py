@@ -38,7 +38,7 @@ class Downloads:
     """This machine's settings for data that is downloaded."""
 
     directory: Path | None = None
-    """Receives every download; None for a temporary directory. Never the operator's --data-dir."""
+    """Receives downloads and decoded parquet; None for a temporary directory. Never --data-dir."""
     allowed_hosts: tuple[str, ...] = ()
     """The operator's --allow-host."""
     peers: tuple[str, ...] = ()
@@ -151,8 +151,10 @@ class _Loader:
 
     def _load_parquet(self, place: DataConfig | DataPartConfig) -> SampleSource:
         folder = self._require_folder("parquet")
+        scratch = self.downloads.directory or Path(tempfile.gettempdir())
+        length = self.data.sequence_length
         manifest, tokens, starts = open_parquet_files(
-            folder, place.files, self.vocab_size, self.data.sequence_length, self.on_progress
+            folder, place.files, self.vocab_size, length, self.on_progress, scratch
         )
         return RowSamples(manifest, tokens, starts, self.data)
 

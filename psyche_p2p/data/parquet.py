@@ -6,8 +6,8 @@
     position_ids       optional: the same packing, as positions that restart at 0
 
 Each packed sequence becomes its own sample, so no token attends to another sequence. Parquet cannot
-be memory-mapped, so it is decoded once at start-up into an anonymous temporary file in TMPDIR,
-and that file is mapped.
+be memory-mapped, so it is decoded once at start-up into an anonymous temporary file, and that file
+is mapped.
 """
 
 from __future__ import annotations
@@ -81,11 +81,15 @@ def open_parquet_files(
     patterns: Sequence[str],
     vocab_size: int,
     sequence_length: int,
-    on_progress: Progress = lambda _: None,
+    on_progress: Progress,
+    scratch: Path,
 ) -> tuple[Manifest, npt.NDArray[np.integer], npt.NDArray[np.integer]]:
-    """Decode the files; return the manifest, all tokens, and the sequence offsets (n + 1)."""
+    """Decode the files into `scratch`; return the manifest, all tokens and the n + 1 offsets."""
     entries: list[ManifestEntry] = []
-    with _Spool(np.dtype(np.int32)) as tokens, _Spool(np.dtype(np.int64)) as starts:
+    with (
+        _Spool(np.dtype(np.int32), scratch) as tokens,
+        _Spool(np.dtype(np.int64), scratch) as starts,
+    ):
         starts.append(np.zeros(1, dtype=np.int64))
         for name, path in find_files(folder, patterns, SUFFIXES):
             mapped = _map(path)
@@ -139,14 +143,16 @@ def parquet_errors(name: str) -> Iterator[None]:
 class _Spool:
     """An append-only array, written to an anonymous temporary file and then memory-mapped."""
 
-    def __init__(self, dtype: np.dtype[np.integer]) -> None:
+    def __init__(self, dtype: np.dtype[np.integer], directory: Path) -> None:
         self.count = 0
         self._dtype = dtype
+        self._directory = directory
         self._file: IO[bytes] | None = None
 
     def __enter__(self) -> Self:
         try:
-            self._file = tempfile.TemporaryFile(buffering=_BUFFER_BYTES)
+            self._directory.mkdir(parents=True, exist_ok=True)
+            self._file = tempfile.TemporaryFile(buffering=_BUFFER_BYTES, dir=self._directory)
         except OSError as error:
             raise self._failed(error) from error
         return self
@@ -176,9 +182,8 @@ class _Spool:
             raise self._failed(error) from error
         return np.frombuffer(mapped, dtype=self._dtype)
 
-    @staticmethod
-    def _failed(error: OSError) -> Exception:
-        return storage_error("cannot keep decoded data in", Path(tempfile.gettempdir()), error)
+    def _failed(self, error: OSError) -> Exception:
+        return storage_error("cannot keep decoded data in", self._directory, error)
 
 
 def _all_sequences(

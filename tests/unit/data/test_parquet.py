@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config
-from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import DataError
@@ -97,6 +97,16 @@ def test_held_out_rows_are_never_trained_on(tmp_path: Path) -> None:
     for turn in range(2):
         trained = samples.train_samples(BatchInterval(80 * turn, 80 * (turn + 1)))
         assert {int(row[0]) for row in trained} == set(range(100)) - heldout
+
+
+def test_peer_decodes_into_the_directory_of_its_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    write(tmp_path / "a.parquet", {"inputs": [[1, 2, 3]]})
+    samples = load_samples(run_config(), tmp_path, downloads=Downloads(tmp_path / "run"))
+    assert samples.train_samples(BatchInterval(0, 1)).tolist() == [[1, 2, 3, PAD, PAD]]
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["a.parquet", "run"]
 
 
 def test_manifest_depends_on_file_content(tmp_path: Path) -> None:
