@@ -663,7 +663,7 @@ def _require_consistent(values: Values) -> None:
 
 
 def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
-    """Yield the rules of experts and of mixed layers; each is evaluated if the earlier hold."""
+    """Yield the rules that only some families have; each is evaluated if the earlier hold."""
     if (experts := values["num_experts"]) != 0:
         has_width = "enable_moe_block" in values
         for key in ("num_experts", "num_experts_per_tok", *["moe_intermediate_size"] * has_width):
@@ -674,6 +674,11 @@ def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
     if key_heads := values.get("linear_num_key_heads"):
         rest = values["linear_num_value_heads"] % key_heads
         yield "linear_num_key_heads", rest, "must divide linear_num_value_heads"
+    if values["model_type"] == "ministral3":
+        for key in ("rope_parameters", "rope_scaling"):
+            for needed in ("llama_4_scaling_beta", "original_max_position_embeddings"):
+                is_missing = values.get(key) is not None and needed not in values[key]
+                yield key, is_missing, f"needs {needed}"
     if values["model_type"] == "gemma4_text":
         kinds, shared = values["layer_types"], values["num_kv_shared_layers"]
         yield "layer_types", kinds[-1] != _FULL, f"must end with {_FULL}"

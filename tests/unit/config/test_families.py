@@ -145,6 +145,8 @@ def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) ->
         ("Qwen3-30B-A3B", {"num_experts": 1024}),
         ("Qwen3-30B-A3B", {"num_experts_per_tok": 129}),
         ("Mixtral-8x7B", {"num_experts": 1024}),
+        ("Ministral-3-3B", {"rope_parameters": {"llama_4_scaling_beta": 0.1}}),
+        ("Ministral-3-3B", {"rope_scaling": {"original_max_position_embeddings": 16}}),
         ("gemma-4-E2B", {"per_layer_config": {"4": {"head_dim": 1 << 30}}}),
         ("gemma-4-E2B", {"num_kv_shared_layers": 32}),
         ("gemma-4-E2B", {"layer_types": ["sliding_attention"] * 35}),
