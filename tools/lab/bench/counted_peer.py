@@ -23,10 +23,12 @@ from typing import Any
 from psyche_p2p import identity
 from psyche_p2p.cli import start
 from psyche_p2p.cli.main import main
+from psyche_p2p.coordinator import mempool, proposal
 from psyche_p2p.member import history
 from psyche_p2p.net.gossip.pubsub import Gossip, GossipLimits
 from psyche_p2p.node import peer
 from psyche_p2p.node.network import bulk_endpoint
+from psyche_p2p.wire.codec import cached_by_identity
 
 _EVERY_S = 2.0
 _KEPT = 256
@@ -35,6 +37,8 @@ SMALL_TABLES: tuple[tuple[ModuleType, str, Any], ...] = (
     (bulk_endpoint, "CACHED_BYTES", 1 << 20),
     (identity, "_MAX_SEEN", _KEPT),
     (history, "_KEPT_ROOTS", _KEPT),
+    # emptied when full: at its own size, a sawtooth of 1 MiB with a period of 500 rounds
+    (proposal, "list_held_blobs", cached_by_identity(16)(mempool._list_held_blobs)),
     (peer, "Gossip", partial(Gossip, limits=GossipLimits(remembered=_KEPT))),
 )
 """Patches as (module, attribute, replacement)."""
