@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.blobs.folders import StoreFolders
@@ -34,8 +35,17 @@ class PeerAudit:
     peer: PeerId
     rounds: tuple[Reexecuted, ...]
     """The re-executed rounds, up to the first that did not match."""
-    passed: bool | None
-    """True if every round matched, False if one did not, None if one cannot be re-executed."""
+    is_auditable: bool = True
+    """False if a round cannot be re-executed."""
+
+    @property
+    def verdict(self) -> Literal["pass", "fail", "inconclusive", "unauditable"]:
+        """The verdict. It is inconclusive if rounding would hide a cheat in any round."""
+        if not self.is_auditable:
+            return "unauditable"
+        if not all(result.is_same for result in self.rounds):
+            return "fail"
+        return "pass" if all(result.is_conclusive for result in self.rounds) else "inconclusive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,11 +173,11 @@ class _AuditWindow:
                     results.append(auditor.reexecute(work))
                 except (ModelError, StorageError) as error:  # e.g. its pieces are not here
                     progress.on_message(f"round {work.round} cannot be re-executed: {error}")
-                    return PeerAudit(peer, tuple(results), None)
+                    return PeerAudit(peer, tuple(results), is_auditable=False)
                 if not results[-1].is_same:
                     break  # one mismatch decides the audit
                 advance(1)
-        return PeerAudit(peer, tuple(results), results[-1].is_same)
+        return PeerAudit(peer, tuple(results))
 
     def _read_header(self, work: Work) -> BlobHeader:
         header = read_header(self._store, work)

@@ -18,8 +18,6 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import short_id
 from psyche_p2p.runs.audit import PeerAudit, audit_run
 
-_VERDICTS = {True: "pass", False: "FAIL", None: "unauditable"}
-
 
 @click.command(epilog="Example: psyche-peer audit --home ~/.psyche-p2p --data-dir data")
 @click.argument("peers", metavar="[PEER]...", nargs=-1)
@@ -81,7 +79,7 @@ def audit(
         columns = ("trainer", ">rounds", ">signs", ">max mismatch", "verdict")
         rows = tuple(map(_row, report.trainers))
         print_sheets([Sheet(f"from round {report.first_round} on", columns, rows)], sys.stdout)
-    has_failed = any(result.passed is False for result in report.trainers)
+    has_failed = any(result.verdict == "fail" for result in report.trainers)
     return ExitCode.INVALID if has_failed else ExitCode.OK
 
 
@@ -93,14 +91,15 @@ def _row(result: PeerAudit) -> tuple[str, ...]:
         str(len(result.rounds)),
         str(signs),
         f"{worst:.2%}",
-        _VERDICTS[result.passed],
+        "FAIL" if result.verdict == "fail" else result.verdict,
     )
 
 
 def _describe(result: PeerAudit) -> dict[str, Any]:
     return {
         "peer": result.peer,
-        "passed": result.passed,
+        "passed": {"pass": True, "fail": False}.get(result.verdict),
+        "verdict": result.verdict,
         "rounds": [
             {
                 "round": replay.round,

@@ -1,14 +1,18 @@
-"""`psyche-peer audit` with nothing to audit. The integration tier covers a failing audit."""
+"""The errors and verdicts of `psyche-peer audit`. The integration tier covers a real audit."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
+from psyche_p2p.cli.inspection import audit
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import RunId
+from psyche_p2p.ids import PeerId, RoundIndex, RunId
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.runs.audit import AuditReport, PeerAudit
+from psyche_p2p.train.ipc.messages import Reexecuted
 from tests.support.cli import shell
 
 
@@ -22,3 +26,33 @@ def test_audit_without_a_block_log_is_a_storage_error(
         Home(tmp_path).run_folder(RunId(b"r" * 32)).log.write_bytes(b"")
     assert shell.run("audit", "--home", tmp_path) == ExitCode.STORAGE
     assert cause in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("is_same", "is_conclusive", "is_auditable", "verdict", "passed"),
+    [
+        (True, True, True, "pass", True),
+        (True, False, True, "inconclusive", None),
+        (False, False, True, "fail", False),
+        (True, True, False, "unauditable", None),
+    ],
+)
+def test_only_conclusive_rounds_pass(
+    is_same: bool,
+    is_conclusive: bool,
+    is_auditable: bool,
+    verdict: str,
+    passed: bool | None,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    rounds = (
+        Reexecuted(0, 100, 0.2, True, True, 0.0, 4.0, is_conclusive),
+        Reexecuted(1, 100, 0.2, False, is_same, 0.0, 1.0),
+    )
+    report = AuditReport(RoundIndex(0), (PeerAudit(PeerId("trainer"), rounds, is_auditable),))
+    monkeypatch.setattr(audit, "audit_run", lambda *_, **__: report)
+    code = shell.run("audit", "--json")
+    row = json.loads(capsys.readouterr().out)
+    assert (row["verdict"], row["passed"]) == (verdict, passed)
+    assert code == (ExitCode.INVALID if verdict == "fail" else ExitCode.OK)
