@@ -54,6 +54,12 @@ SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
 HONEST_DISTANCE = 3.0
 """The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
+AMPLIFICATION = 7.0
+"""With local steps, an accusation needs this many times the distance.
+
+They amplify rounding errors along a few directions, so one replica can drift much farther than
+another: an honest trainer has reached a distance of 8.5 (docs/benchmarks.md).
+"""
 _CHAOTIC = 1 / (2 * HONEST_DISTANCE)
 """The bf16 error per sign beyond which a pass proves nothing: other data is about 1 away."""
 OpenState = Callable[[BasePrecision], TrainingState]
@@ -232,9 +238,11 @@ class Auditor:
             optimizer.load_state_dict(exact)
             rounding = optimizer.measure_distance(bf16_signs) + _ROUNDED * count
             distance /= rounding
-            is_conclusive = differing <= SAME or rounding <= _CHAOTIC * count
+            is_doubtful = steps > 1 and distance > HONEST_DISTANCE
+            is_conclusive = differing <= SAME or not (is_doubtful or rounding > _CHAOTIC * count)
         optimizer.commit_update(work.round, published)
-        self._bf16_state, self._doubt = bf16_state, add_doubt(self._doubt, differing, distance)
+        self._bf16_state = bf16_state
+        self._doubt = add_doubt(self._doubt, differing, distance, steps)
         is_fresh, is_same = update.header.is_fresh, self._doubt <= HONEST_DISTANCE
         return Reexecuted(
             work.round, len(published), differing, is_fresh, is_same, 0.0, distance, is_conclusive
@@ -301,15 +309,17 @@ def _find_base(store: BlobStore, work: Work) -> BasePrecision:
     return BasePrecision(stated) if stated else BasePrecision.FLOAT32
 
 
-def add_doubt(doubt: float, differing: float, distance: float | None) -> float:
-    """Return an audit's doubt after one more round; it fails above `HONEST_DISTANCE`.
+def add_doubt(doubt: float, differing: float, distance: float | None, steps: int = 1) -> float:
+    """Return an audit's doubt after a round of `steps` steps; it fails above `HONEST_DISTANCE`.
 
     Doubt is the cumulative sum (CUSUM) of distance beyond `HONEST_DISTANCE`: one round at twice
     that fails, and so do several at less. Where rounding is ruled out, any mismatch fails.
     """
     if differing <= SAME:
         return doubt
-    return math.inf if distance is None else max(0.0, doubt + distance - HONEST_DISTANCE)
+    if distance is None:
+        return math.inf
+    return max(0.0, doubt + distance / (AMPLIFICATION if steps > 1 else 1) - HONEST_DISTANCE)
 
 
 def _hash(blob: str) -> BlobHash:

@@ -364,7 +364,7 @@ class Reexecuted:
     distance: float | None = None
     """The update's distance from ours, in units of our bf16 error; None if bf16 is ruled out."""
     is_conclusive: bool = True
-    """False if rounding alone changes so many signs that other data would pass as well."""
+    """False if other data would pass as well, because rounding errors have grown so large."""
 
 
 @dataclass(frozen=True, slots=True)

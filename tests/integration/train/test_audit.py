@@ -11,7 +11,8 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train.audit import HONEST_DISTANCE, SAME
+from psyche_p2p.train import audit
+from psyche_p2p.train.audit import AMPLIFICATION, HONEST_DISTANCE, SAME
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.audited_run import TINY, AuditedRun, Participant, make_config
 from tests.unit.train.test_audit import WINDOW, Run, config
@@ -111,6 +112,18 @@ def test_rounding_that_local_steps_amplify_does_not_fail_a_float32_model(tmp_pat
     results = AuditedRun(tmp_path, make_config(TINY, 2), (noisy, cheater)).play(2)
     assert results[noisy][-1].differing > SAME
     assert [rounds[-1].is_same for rounds in results.values()] == [True, False]
+
+
+def test_distance_that_local_steps_may_explain_neither_fails_nor_clears(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cheater's distance is scaled down to one that an honest trainer's rounding can reach."""
+    monkeypatch.setattr(audit, "_ROUNDED", 0.0045)
+    drifted = Participant(Precision.FLOAT32, cheats_in=(1,))
+    _, result = AuditedRun(tmp_path, make_config(TINY, 2), (drifted,)).play(2)[drifted]
+    assert 2 * HONEST_DISTANCE < (result.distance or 0) < AMPLIFICATION * HONEST_DISTANCE
+    assert result.is_same
+    assert not result.is_conclusive
 
 
 def test_helpers_pass_across_a_rotation_and_fail_when_they_cheat(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from tests.support.train.audited_run import (
 )
 
 ROUNDS, WINDOW = 500, 16
+TWO_LAYERS = {"hidden_size": 64, "intermediate_size": 256, "num_layers": 2}
 FLOAT32, BFLOAT16 = Participant(Precision.FLOAT32), Participant(Precision.BFLOAT16)
 
 
@@ -42,14 +43,37 @@ def test_no_honest_trainer_is_accused_in_500_rounds(
     assert max(distances) < HONEST_DISTANCE, "honest work raised doubt"
 
 
-def test_late_cheat_is_detected_in_bf16_at_a_stable_learning_rate(tmp_path: Path) -> None:
-    """The trainer is honest for 12 rounds, which raise no doubt, and then replaces 15 samples."""
+def test_no_honest_trainer_is_accused_where_local_steps_amplify_rounding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without `AMPLIFICATION`, 3 of 43 such windows failed."""
+    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    run = AuditedRun(tmp_path, make_config(TWO_LAYERS, WINDOW, 0.016), (BFLOAT16,), is_native=False)
+    rounds = run.play(24 * WINDOW)[BFLOAT16]
+    print(f"distance {max(r.distance or 0 for r in rounds):.1f}")  # noqa: T201
+    assert [result.is_same for result in rounds] == [True] * 24 * WINDOW
+
+
+def test_late_cheat_fails_in_bf16_at_a_low_learning_rate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW), swapped=15)
+    run = AuditedRun(tmp_path, make_config(TWO_LAYERS, WINDOW, 0.008), (cheater,), is_native=False)
+    rounds = run.play(15)[cheater]
+    print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201
+    assert all(result.is_same for result in rounds[:12])
+    assert not rounds[-1].is_same
+
+
+def test_late_cheat_is_not_vouched_for_at_a_moderate_learning_rate(tmp_path: Path) -> None:
+    """Here a cheater has had distances of 3 to 5, as honest trainers do: it need not fail."""
     cheater = Participant(Precision.BFLOAT16, cheats_in=range(12, WINDOW), swapped=15)
     config = make_config(SMALLEST_BF16, WINDOW, rate=0.004)
     rounds = AuditedRun(tmp_path, config, (cheater,), is_native=False).play(15)[cheater]
     print([(r.differing, r.distance, r.is_conclusive) for r in rounds])  # noqa: T201
-    assert all(r.is_conclusive and (r.distance or 0) < HONEST_DISTANCE for r in rounds[:12])
-    assert not rounds[-1].is_same
+    assert all(result.is_same for result in rounds[:12])
+    assert not (rounds[-1].is_same and rounds[-1].is_conclusive)
 
 
 def test_cheat_that_chaotic_rounding_hides_is_not_vouched_for(tmp_path: Path) -> None:

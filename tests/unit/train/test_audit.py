@@ -315,3 +315,19 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path) -> None:
 def test_doubt_adds_up(distances: list[float | None], failing: int | None) -> None:
     doubts = list(accumulate(distances, lambda doubt, d: add_doubt(doubt, 0.2, d), initial=0.0))[1:]
     assert next((n for n, doubt in enumerate(doubts) if doubt > HONEST_DISTANCE), None) == failing
+
+
+@pytest.mark.parametrize(
+    ("distances", "fails"),
+    [
+        ([1.4, 3.3, 4.3, 5.0, 4.9, 4.4, 3.8, 3.4], False),
+        ([2.3, 4.7, 5.1, 5.1, 5.5, 6.0, 6.2, 5.9, 5.8, 5.5, 6.4, 6.4, 7.2, 8.0, 8.5], False),
+        ([1.9, 11.3, 23.8, 36.6, 43.0], True),
+    ],
+    ids=["honest in chaotic training", "honest at a low rate", "1 of 16 samples replaced"],
+)
+def test_measured_distances_of_local_steps_fail_only_the_cheater(
+    distances: list[float], fails: bool
+) -> None:
+    doubts = accumulate(distances, lambda doubt, d: add_doubt(doubt, 0.2, d, 16), initial=0.0)
+    assert (max(doubts) > HONEST_DISTANCE) is fails
