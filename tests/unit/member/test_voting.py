@@ -12,17 +12,18 @@ from psyche_p2p.member.effects import AskForBlocks, Effect, Report, Send
 from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS
 from psyche_p2p.wire import Phase, Proposal, Role, Vote, VoteStep
-from psyche_p2p.wire.commands import Admit, CloseRound, EjectForVotes
+from psyche_p2p.wire.commands import Admit, CloseEpoch, CloseRound, EjectForVotes
 from tests.support.coordinator.world import World, identity, make_config, make_join
 from tests.support.member.follower import Follower, in_training, of_kind, published
 
 CONFIG = make_config()
+TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
 A, B = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
 
 
 @pytest.fixture
 def world() -> World:
-    return in_training(CONFIG, {1: 0, 2: 0, 3: 0, 4: 0})
+    return in_training(CONFIG, TIERS)
 
 
 def proposer_of(world: World) -> PeerId:
@@ -54,6 +55,19 @@ def commands_of(effects: list[Effect]) -> list[type]:
 def test_proposer_proposes_as_soon_as_a_round_is_attested(world: World) -> None:
     member = ready_to_close(world, proposer_of(world))
     assert commands_of(member.wait(PROPOSER_POLL_MS)) == [CloseRound]
+
+
+def test_proposer_closes_the_epoch_as_soon_as_the_cooldown_is_over(world: World) -> None:
+    twin = in_training(CONFIG, TIERS)
+    twin.run_until(Phase.COOLDOWN)
+    member = Follower(world, CONFIG, proposer_of(twin))
+    member.start()
+    member.follow_until(Phase.COOLDOWN)
+    for signed in world.statements().attestations:
+        member.receive(signed)
+    left_ms = world.state.phase_since_ms + world.state.rules.cooldown_ms - world.clock_ms
+    assert commands_of(member.wait(left_ms - 1)) == []
+    assert commands_of(member.wait(PROPOSER_POLL_MS)) == [CloseEpoch]
 
 
 def test_slowest_witness_gets_extra_time(world: World) -> None:
