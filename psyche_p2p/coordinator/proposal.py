@@ -117,19 +117,19 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
-            return (state.phase_since_ms + compute_cooldown_ms(state), _reports_due_ms(state))
+            waits_ms = compute_cooldown_ms(state), compute_longest_cooldown_ms(state)
+            return tuple(state.phase_since_ms + wait_ms for wait_ms in waits_ms)
         case _:
             return ()
 
 
-def _reports_due_ms(state: State) -> int:
-    """Return the time until which a cooldown waits for the quorum of a reported exclusion.
+def compute_longest_cooldown_ms(state: State) -> int:
+    """Return how long a cooldown waits for the quorum of a reported exclusion.
 
     Final attestations can overtake the reports about the last round, and an epoch's points cannot
     be taken back once it is closed.
     """
-    extra_ms = max(state.usual_round_ms, state.rules.cooldown_ms)
-    return state.phase_since_ms + compute_cooldown_ms(state) + extra_ms
+    return compute_cooldown_ms(state) + max(state.usual_round_ms, state.rules.cooldown_ms)
 
 
 def is_join_block_allowed(state: State, now_ms: int) -> bool:
@@ -183,7 +183,8 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
         case Phase.TRAIN if state.head_round is not None:
             return _close_round(state, state.head_round, statements)
         case Phase.COOLDOWN:
-            if state.time_ms < _reports_due_ms(state) and is_reported(state, statements.exclusions):
+            may_wait = state.time_ms < state.phase_since_ms + compute_longest_cooldown_ms(state)
+            if may_wait and is_reported(state, statements.exclusions):
                 return None
             command = make_close_epoch(state, statements.attestations, statements.recounts)
     return command if command is not None and _applies(state, command) else None

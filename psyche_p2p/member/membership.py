@@ -14,8 +14,8 @@ from psyche_p2p.coordinator import (
     recount_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.audits import compute_cooldown_ms
 from psyche_p2p.coordinator.credit.exclusions import find_credited, list_reporters
+from psyche_p2p.coordinator.proposal import compute_longest_cooldown_ms
 from psyche_p2p.ids import EpochIndex, PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import RecountParameters, Send
@@ -183,7 +183,7 @@ class Membership:
         """
         now_ms = self._actions.now_ms
         if self._recount_at is None or self._recount_at[0] != state.epoch:
-            due_ms = now_ms + compute_cooldown_ms(state) + RECOUNT_AFTER_MS
+            due_ms = now_ms + compute_longest_cooldown_ms(state) + RECOUNT_AFTER_MS
             self._recount_at = state.epoch, due_ms
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
             self._recount_at = state.epoch, now_ms + RECOUNT_AFTER_MS
