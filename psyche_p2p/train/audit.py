@@ -54,8 +54,8 @@ SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
 HONEST_DISTANCE = 3.0
 """The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
-AMPLIFICATION = 7.0
-"""With local steps, an accusation needs this many times the distance.
+AMPLIFICATION, _AMPLIFYING_STEPS = 7.0, 16
+"""From 16 local steps on, an accusation needs 7 times the distance; the factor rises linearly.
 
 They amplify rounding errors along a few directions, so one replica can drift much farther than
 another: an honest trainer has reached a distance of 8.5 (docs/benchmarks.md).
@@ -319,7 +319,8 @@ def add_doubt(doubt: float, differing: float, distance: float | None, steps: int
         return doubt
     if distance is None:
         return math.inf
-    return max(0.0, doubt + distance / (AMPLIFICATION if steps > 1 else 1) - HONEST_DISTANCE)
+    factor = 1 + (AMPLIFICATION - 1) * min(1, (steps - 1) / (_AMPLIFYING_STEPS - 1))
+    return max(0.0, doubt + distance / factor - HONEST_DISTANCE)
 
 
 def _hash(blob: str) -> BlobHash:
