@@ -54,11 +54,11 @@ SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
 HONEST_DISTANCE = 3.0
 """The distance that rounding explains, in units of our own bf16 error (see `add_doubt`)."""
-AMPLIFICATION, _AMPLIFYING_STEPS = 7.0, 16
-"""From 16 local steps on, an accusation needs 7 times the distance; the factor rises linearly.
+AMPLIFICATION, _AMPLIFYING_STEPS = 7.0, (2, 16)
+"""The factor on the distance that an accusation needs: 1 up to 2 local steps, rising to 7 at 16.
 
-They amplify rounding errors along a few directions, so one replica can drift much farther than
-another: an honest trainer has reached a distance of 8.5 (docs/benchmarks.md).
+Local steps amplify rounding errors along a few directions, so one replica can drift much farther
+than another: an honest trainer has reached a distance of 8.5 (docs/benchmarks.md).
 """
 _CHAOTIC = 1 / (2 * HONEST_DISTANCE)
 """The bf16 error per sign beyond which a pass proves nothing: other data is about 1 away."""
@@ -319,7 +319,7 @@ def add_doubt(doubt: float, differing: float, distance: float | None, steps: int
         return doubt
     if distance is None:
         return math.inf
-    factor = 1 + (AMPLIFICATION - 1) * min(1, (steps - 1) / (_AMPLIFYING_STEPS - 1))
+    factor = float(np.interp(steps, _AMPLIFYING_STEPS, (1, AMPLIFICATION)))
     return max(0.0, doubt + distance / factor - HONEST_DISTANCE)
 
 

@@ -333,7 +333,7 @@ def test_measured_distances_of_local_steps_fail_only_the_cheater(
     assert (max(doubts) > HONEST_DISTANCE) is fails
 
 
-@pytest.mark.parametrize(("steps", "limit"), [(1, 3), (2, 4.2), (8, 11.4), (16, 21), (500, 21)])
+@pytest.mark.parametrize(("steps", "limit"), [(1, 3), (2, 3), (9, 12), (16, 21), (500, 21)])
 def test_distance_limit_rises_with_the_local_steps(steps: int, limit: float) -> None:
     assert add_doubt(0.0, 0.2, limit - 0.01, steps) == 0
     assert add_doubt(0.0, 0.2, limit + 0.01, steps) > 0
