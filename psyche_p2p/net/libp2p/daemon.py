@@ -31,7 +31,13 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
-from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards, is_libp2p_at, reserve_ports
+from psyche_p2p.net.libp2p.ports import (
+    EVERY_ADDRESS,
+    expand_wildcards,
+    hold_ports,
+    is_libp2p_at,
+    reserve_ports,
+)
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire.control import identify_request
 
@@ -163,7 +169,8 @@ class Daemon:
         self._folder_lock = _lock_folder(self._folder)
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self._shut_down)
-            await self._start()
+            with hold_ports(self.listen):
+                await self._start()
             undo.pop_all()
         self._supervisor = asyncio.create_task(self._supervise(), name="p2pd-supervisor")
         self._supervisor.add_done_callback(report_bug)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from ipaddress import ip_address
 
 import ifaddr
@@ -56,6 +56,24 @@ def _reserve(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
             f"listen on {_LISTEN_EVERYWHERE}",
         )
     return tuple(reserved)
+
+
+@contextmanager
+def hold_ports(addresses: Sequence[Multiaddr]) -> Iterator[None]:
+    """Keep the kernel from handing out reserved ports while their daemon starts.
+
+    Otherwise two daemons can draw one port, and each gets some of the other's connections. The
+    sockets are bound but do not listen, so the daemon can bind beside them.
+    """
+    with ExitStack() as stack:
+        for address in addresses:
+            family, host = address.parts[0]
+            with suppress(OSError):  # the daemon may still be able to listen
+                holder = stack.enter_context(socket.socket(_FAMILIES[family]))
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                holder.bind((host, address.port))
+        yield
 
 
 def can_listen(addresses: Sequence[Multiaddr]) -> bool:

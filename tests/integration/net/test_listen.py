@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
+from typing import Any
 
 import pytest
 
 from psyche_p2p.errors import ConfigError, ResourceError
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards, reserve_ports
+from tests.support.net.real import daemon_of
 
 ANY = parse_multiaddr("/ip4/127.0.0.1/tcp/0")
 FOREIGN = parse_multiaddr("/ip4/203.0.113.7/tcp/0")
@@ -18,6 +21,22 @@ def test_port_zero_is_resolved_once() -> None:
     (address,) = reserve_ports([ANY])
     assert address.port > 0
     assert reserve_ports([address]) == (address,)
+
+
+async def test_port_of_a_starting_daemon_is_not_drawn_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Linux draws from about 7,000 ports, so a free one would come up about seven times."""
+    drawn, spawn = set[int](), asyncio.create_subprocess_exec
+
+    def draw_then_spawn(*command: str, **options: Any) -> Any:
+        drawn.update(reserve_ports([ANY])[0].port for _ in range(50_000))
+        return spawn(*command, **options)
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", draw_then_spawn)
+    async with daemon_of("alice") as daemon:
+        assert drawn
+        assert daemon.listen[0].port not in drawn
 
 
 @pytest.mark.parametrize("reuse", [0, 1])
