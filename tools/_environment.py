@@ -41,7 +41,7 @@ TOOLS = {
     "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),
     "gpu-check": ("run", "-m", "lab.gpu_check"),
     "inspect-blob": ("run", "-m", "psyche_p2p.cli", "inspect-blob"),
-    "localnet": ("run", "-m", "psyche_p2p.cli.localnet"),
+    "localnet": ("run", "-m", "lab.localnet"),
     "lock": ("dev", str(ROOT / "tools" / "_lock.py")),
     "sim": ("run", "-m", "lab.sim"),
     "simulate-training": ("run", "-m", "lab.simulate_training"),

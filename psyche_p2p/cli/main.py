@@ -20,10 +20,6 @@ _COMMANDS = {
     "witness": LazyCommand(
         "psyche_p2p.cli.start:witness", "Verify a run's contributions without training."
     ),
-    "localnet": LazyCommand(
-        "psyche_p2p.cli.localnet:localnet",
-        "Run and check a complete network on this machine.",
-    ),
     "dashboard": LazyCommand(
         "psyche_p2p.cli.inspection.dashboard:dashboard",
         "Show a finished or running run in the browser, or write its report.",

@@ -33,7 +33,7 @@ def test_two_peers_train_the_documented_model(tmp_path: Path) -> None:
     ]
     arguments += ["--program", f"{sys.executable} {program}", "--set", "rounds.cooldown_s=0.5"]
     arguments += ["--keep", tmp_path / "net", "--json", tmp_path / "result.json", "--headless"]
-    run("-m", "psyche_p2p.cli.localnet", *arguments, "--exit-after-steps", str(ROUNDS))
+    run("-m", "lab.localnet", *arguments, "--exit-after-steps", str(ROUNDS))
     result = json.loads((tmp_path / "result.json").read_text())
     assert result["roots_equal"], result
     assert result["tokens"] == ROUNDS * 32

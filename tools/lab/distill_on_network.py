@@ -18,13 +18,13 @@ import numpy as np
 import torch
 
 from lab.distill_in_miniature import Miniature, SmallConversations, show_result
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.options import stop_on_signals
+from lab.localnet.plan import Plan, identity_of, make_run_config
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import READ_ONLY
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.plan import Plan, identity_of, make_run_config
 
 _WRONG = 0.2
 _SAMPLE_TOKENS = 48

@@ -31,8 +31,8 @@ from torch import Tensor
 from lab.attacks.catalogue import POISONING, Attack
 from lab.attacks.poisoning import POISONING_ATTACKS, evade_gradient_test
 from lab.dense import clip_and_step, make_optimizer, set_learning_rate
+from lab.localnet.options import config_option
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import config_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.codec import SignUpdate, StripeSum, VectorLayout, decode_signs, encode_signs
 from psyche_p2p.config import (

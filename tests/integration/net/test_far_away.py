@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lab.wan.links import PathProfile
 from lab.wan.proxy import TcpProxy
 
-from psyche_p2p.localnet.wan.links import PathProfile
 from tests.support.net.builders import make_blob, make_person, member_client, serve_members
 from tests.support.net.tcp import TcpContact
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from lab.wan.network import why_unavailable
 
-from psyche_p2p.localnet.wan.network import why_unavailable
 from tests.support.lab.programs import run_bench
 
 

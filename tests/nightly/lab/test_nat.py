@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 from lab.bench.nat import LIMITS, PAIRS, SCENES
+from lab.localnet.plan import PSYCHE_PEER
 from lab.nat.pairs import cross
 from lab.nat.routers import Nat, why_unavailable
 from lab.nat.scenes import open_homes
-
-from psyche_p2p.localnet.plan import PSYCHE_PEER
 
 REASON = why_unavailable()
 pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from lab.mixed.results import ALONE, OURS
+from lab.wan.network import why_unavailable
 
-from psyche_p2p.localnet.wan.network import why_unavailable
 from tests.support.lab.programs import run_bench
 
 REASON = why_unavailable()

@@ -22,9 +22,9 @@ from pathlib import Path
 
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan, why_unavailable
 
-from psyche_p2p.localnet.wan.links import PathProfile
-from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 from psyche_p2p.model.checkpoint.manifest import read_manifest
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from tests.support.conda_forge import install_program

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import psutil
 import pytest
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.config import load_run_config
-from psyche_p2p.localnet.wan.links import PathProfile
-from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
 from psyche_p2p.train import state
 from psyche_p2p.train.ipc.messages import Train, Trained

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 from lab.distill_in_miniature import make_rows, prepare_rows
 from lab.distill_on_network import make_config, write_samples
+from lab.localnet.plan import Plan
 
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.localnet.plan import Plan
 
 
 def test_every_sample_asks_one_question_and_answers_it(tmp_path: Path) -> None:

@@ -20,7 +20,9 @@ import torch.nn.functional as F
 
 from lab.bench.network import bench_folder
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import stop_on_signals
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.options import stop_on_signals
+from lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.cli.run.create import create
 from psyche_p2p.config import RunConfig, load_run_config
@@ -29,8 +31,6 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.plan import Plan, make_run_config
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -24,15 +24,15 @@ import click
 from lab.attacks.catalogue import BYZANTINE_PEER, ON_REAL_PEERS, Attack, set_attack
 from lab.bench.network import ENDLESS, follow, last_round, training
 from lab.bench.report import report
+from lab.localnet.network import LocalNetwork
+from lab.localnet.options import config_option, stop_on_signals
+from lab.localnet.peer import Peer
+from lab.localnet.plan import Plan, make_run_config
 from lab.trainer.options import TrainerOptions
-from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
 from psyche_p2p.cli.options import changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, Event, MemberChanged, PeerFaulted
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import Plan, make_run_config
 
 _TIERS = (0, 0, 0, 1, 1)
 """Every tier-0 peer can audit the last peer, and a verdict needs four jurors."""

@@ -20,7 +20,7 @@ import click
 import torch
 
 from lab.bench.report import report, time_in_turns
-from psyche_p2p.cli.localnet_options import config_option
+from lab.localnet.options import config_option
 from psyche_p2p.codec import (
     SignUpdate,
     compute_bound_bits,

@@ -20,7 +20,7 @@ import click
 
 from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import config_option
+from lab.localnet.options import config_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Recorded, RoundClosed

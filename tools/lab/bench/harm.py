@@ -15,13 +15,13 @@ import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER, Attack, set_attack
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.options import config_option, stop_on_signals
+from lab.localnet.peer import Peer
+from lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Evaluated, UpdateExcluded
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import Plan, make_run_config
 
 _HONEST, _SAMPLES = 2, 4
 """With more honest peers, audits would soon eject the attacker (`tools/bench byzantine`)."""

@@ -13,12 +13,12 @@ import torch
 from pydantic import TypeAdapter
 
 from lab.bench.report import report
+from lab.localnet.options import stop_on_signals
 from lab.mixed.computed import train_data_parallel, train_diloco
 from lab.mixed.networks import Entry, train_hivemind, train_psyche
 from lab.mixed.results import ALONE, OURS, Result, curves_of, evaluate, find_misses, table_lines
 from lab.mixed.setting import Recipe, Setting, parse_speeds, write_corpus
 from lab.plot import plot_lines
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.files import write_atomically

@@ -12,17 +12,17 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
+from lab.localnet.network import LocalNetwork, Supervisor
+from lab.localnet.outcome import Outcome
+from lab.localnet.peer import Peer, end_all
+from lab.localnet.plan import PSYCHE_PEER, Plan, make_run_config, write_run_file
 from lab.processes import Sample, sample
 from lab.trainer.options import TrainerOptions
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.errors import LocalError
 from psyche_p2p.events import Recorded
-from psyche_p2p.localnet.network import LocalNetwork, Supervisor
-from psyche_p2p.localnet.outcome import Outcome
-from psyche_p2p.localnet.peer import Peer, end_all
-from psyche_p2p.localnet.plan import PSYCHE_PEER, Plan, make_run_config, write_run_file
-from psyche_p2p.localnet.wan.links import PathProfile
-from psyche_p2p.localnet.wan.network import Wan
 from psyche_p2p.observe.event_log import read_events
 
 _SAMPLE_EVERY_S = 1.0

@@ -21,13 +21,13 @@ import click
 
 from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
 from lab.bench.report import report
+from lab.localnet.options import config_option
+from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import Sample
-from psyche_p2p.cli.localnet_options import config_option
+from lab.wan.links import parse_profile
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Applied, Attested, Event, Recorded, RoundClosed, Trained
-from psyche_p2p.localnet.plan import PSYCHE_PEER
-from psyche_p2p.localnet.wan.links import parse_profile
 
 _PATH = "50ms,0,100mbit"
 _NOT_EMULATED = "none"

@@ -12,16 +12,16 @@ import click
 
 from lab.bench.network import bench_folder
 from lab.bench.report import report
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.options import stop_on_signals
+from lab.localnet.peer import Peer
+from lab.localnet.plan import make_run_config
 from lab.mixed.setting import Machine, Setting, parse_speeds, write_corpus
 from lab.soak.waits import list_waits
 from psyche_p2p import events
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config.schema import CommitteeConfig, OptimizerConfig
 from psyche_p2p.errors import ExitCode, LocalError
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import make_run_config
 from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15

@@ -15,14 +15,14 @@ import click
 
 from lab.experiments.record import Cell, Record, find_record, make_record, save_record
 from lab.experiments.report import BAR_PERCENT, Row, curves_of, make_rows, table_lines
+from lab.localnet.options import config_option, stop_on_signals
 from lab.plot import plot_lines
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import config_option, stop_on_signals
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.files import storage_error, write_atomically
 
-LOCALNET = (sys.executable, "-m", "psyche_p2p.cli.localnet")
+LOCALNET = (sys.executable, "-m", "lab.localnet")
 MIXES = ("0,0,0", "0,1,1", "0,0,1", "0,1,1,1")
 """The default mixes; the first is the baseline."""
 _QUICK_ROUNDS, _QUICK_SEEDS = 4, 1

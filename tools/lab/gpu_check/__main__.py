@@ -21,8 +21,8 @@ from lab.gpu_check.process import Check, run_check
 from lab.gpu_check.runs import Finding, Setting
 from lab.gpu_check.speed import check_speed
 from lab.gpu_check.stages import check_stages
+from lab.localnet.options import conclude, config_option, json_option, stop_on_signals
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import conclude, config_option, json_option, stop_on_signals
 from psyche_p2p.errors import ExitCode, ResourceError
 from psyche_p2p.train.devices.select import choose_device
 

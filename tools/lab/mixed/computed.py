@@ -15,9 +15,9 @@ from torch import Tensor
 
 from lab.dense import clip_and_step, make_optimizer, set_learning_rate
 from lab.mixed.setting import Recipe, Setting, compute_schedule
+from lab.wan.links import BYTES_PER_MBIT
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.localnet.wan.links import BYTES_PER_MBIT
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.model.spec.schema import count_parameters

@@ -14,14 +14,14 @@ from statistics import fmean
 import torch
 from pydantic import TypeAdapter
 
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.plan import make_run_config
 from lab.mixed.computed import Moment
 from lab.mixed.setting import SEQUENCE_LENGTH, WARMUP, Recipe, Setting
 from lab.trainer.recorder import read_notes
+from lab.wan.network import Wan
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import LocalError
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.plan import make_run_config
-from psyche_p2p.localnet.wan.network import Wan
 
 ENTRY_FILE = "entry.json"
 _CHECKPOINTS = 24

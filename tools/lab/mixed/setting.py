@@ -9,13 +9,13 @@ from pathlib import Path
 
 import numpy as np
 
+from lab.localnet.plan import Plan
 from lab.trainer.options import TrainerOptions
+from lab.wan.links import PathProfile, parse_profile
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.localnet.plan import Plan
-from psyche_p2p.localnet.wan.links import PathProfile, parse_profile
 
 SEQUENCE_LENGTH = 64
 WARMUP, FINAL_RATIO = 0.04, 0.1

@@ -10,12 +10,9 @@ from pathlib import Path
 import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER
-from lab.nat.routers import Internet, Nat
-from lab.soak.attacks import AttackRotation
-from lab.soak.faults import FaultInjector, most_away
-from lab.soak.report import Gauge, Report, make_report, report_lines
-from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import (
+from lab.localnet.display import Display, laggards, make_display
+from lab.localnet.network import LocalNetwork
+from lab.localnet.options import (
     SECONDS,
     conclude,
     config_option,
@@ -25,12 +22,15 @@ from psyche_p2p.cli.localnet_options import (
     stop_on_signals,
     work_folder,
 )
+from lab.localnet.peer import Peer, end_all
+from lab.localnet.plan import Plan, make_run_config, require_tiers
+from lab.nat.routers import Internet, Nat
+from lab.soak.attacks import AttackRotation
+from lab.soak.faults import FaultInjector, most_away
+from lab.soak.report import Gauge, Report, make_report, report_lines
+from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.config import load_run_config
 from psyche_p2p.ids import short_id
-from psyche_p2p.localnet.display import Display, laggards, make_display
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.peer import Peer, end_all
-from psyche_p2p.localnet.plan import Plan, make_run_config, require_tiers
 
 _TICK_S = 0.1
 _INTERRUPTED = 130

@@ -8,8 +8,8 @@ from statistics import median
 from typing import Any
 
 from lab.attacks.catalogue import ON_REAL_PEERS, POISONING, Attack, set_attack
+from lab.localnet.network import LocalNetwork
 from lab.soak.waits import Wait
-from psyche_p2p.localnet.network import LocalNetwork
 
 _LEFT_OUT = {
     Attack.EQUIVOCATING_TRAINER,  # it would get the attacker ejected

@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 
+from lab.localnet.network import LocalNetwork
+from lab.localnet.peer import Peer
 from lab.processes import children
 from lab.soak.attacks import AttackRotation
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.peer import Peer
 
 _AWAY_S = (2.0, 12.0)
 """Range of seconds for which a peer is suspended, or stays away after withdrawing."""

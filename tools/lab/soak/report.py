@@ -7,12 +7,12 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean, median
 from typing import Any
 
+from lab.localnet.outcome import evaluate_run, locate_differences
+from lab.localnet.peer import Peer
 from lab.processes import Sample, sample
 from lab.soak.attacks import AttackRotation
 from lab.soak.faults import FaultInjector, sum_up
 from lab.soak.waits import list_waits
-from psyche_p2p.localnet.outcome import evaluate_run, locate_differences
-from psyche_p2p.localnet.peer import Peer
 
 _MOST_RSS_MIB = 256.0
 _MOST_FILES = 128.0  # up to 64 blobs are kept open for those who read them

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 
-from psyche_p2p.localnet.peer import Tally
+from lab.localnet.peer import Tally
 
 
 @dataclass(frozen=True, slots=True)

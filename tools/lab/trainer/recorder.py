@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from psyche_p2p.localnet.wan.switch import DEVICE_NAME
+from lab.wan.switch import DEVICE_NAME
 
 _NOTES = "notes.jsonl"
 _SENT = 8

@@ -1,1 +1,1 @@
-"""WAN emulation on one machine: `tools/wan`, a path probe and a TCP proxy."""
+"""WAN emulation on one machine: network namespaces joined by shaped links, and a TCP proxy."""

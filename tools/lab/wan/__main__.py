@@ -16,12 +16,12 @@ from typing import Any
 import click
 
 from lab.wan import probe
+from lab.wan.links import DEFAULT_QUEUE_MS, PathProfile, parse_loss, parse_profile
+from lab.wan.network import DEFAULT_MTU, Wan, why_unavailable
 from lab.wan.proxy import TcpProxy
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.errors import ExitCode, ResourceError
-from psyche_p2p.localnet.wan.links import DEFAULT_QUEUE_MS, PathProfile, parse_loss, parse_profile
-from psyche_p2p.localnet.wan.network import DEFAULT_MTU, Wan, why_unavailable
 
 _GRACE_S = 5.0
 

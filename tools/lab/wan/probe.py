@@ -17,7 +17,7 @@ import time
 from dataclasses import asdict, dataclass
 from typing import cast
 
-from psyche_p2p.localnet.wan.network import Wan
+from lab.wan.network import Wan
 
 PORT = 9000
 _DATAGRAM_BYTES = 64

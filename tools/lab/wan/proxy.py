@@ -17,7 +17,7 @@ from collections import deque
 
 from typing_extensions import Self
 
-from psyche_p2p.localnet.wan.links import BYTES_PER_MBIT, Link, PathProfile
+from lab.wan.links import BYTES_PER_MBIT, Link, PathProfile
 
 _READ_BYTES = 16 << 10
 _LEAST_IN_FLIGHT_BYTES = 64 << 10

@@ -16,14 +16,14 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
+from lab.localnet.plan import identity_of
+from lab.wan.network import why_unavailable
 
 from psyche_p2p.config import load_run_config, run_id
-from psyche_p2p.localnet.plan import identity_of
-from psyche_p2p.localnet.wan.network import why_unavailable
 from tests.support.paths import ROOT, SUPPORT
 
 STAND_IN = SUPPORT / "lab" / "localnet" / "stand_in.py"
-LOCALNET = [sys.executable, "-m", "psyche_p2p.cli.localnet"]
+LOCALNET = [sys.executable, "-m", "lab.localnet"]
 PROGRAM = ["--program", f"{sys.executable} {STAND_IN}"]
 NANO = ["--config", str(ROOT / "configs" / "nano.toml"), "--headless"]
 ENDLESS = {

@@ -21,7 +21,7 @@ LEAST_DROP = 1.0
 def run_localnet(folder: Path, *arguments: str, rounds: int) -> dict[str, Any]:
     """Run tools/localnet and return its summary; fail with its output on error."""
     result = folder / "result.json"
-    command = [sys.executable, "-m", "psyche_p2p.cli.localnet", "--config", "nano"]
+    command = [sys.executable, "-m", "lab.localnet", "--config", "nano"]
     command += ["--headless", "--set", "rounds.max_stretch=1", *arguments]
     # every round has every trainer: a slow one is awaited, and is not left without samples
     command += ["--program", shlex.join(PATIENT_PEER), "--set", "rounds.equal_batches=true"]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan
 from lab.wan.probe import measure
 
-from psyche_p2p.localnet.wan.links import PathProfile
-from psyche_p2p.localnet.wan.network import Wan
 from tests.unit.lab.wan.test_wan import needs_namespaces
 
 

@@ -13,12 +13,12 @@ from functools import partial
 from pathlib import Path
 
 from lab.attacks.catalogue import Attack, set_attack
+from lab.localnet.peer import Peer
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, RollbackOrdered, RolledBack, UpdateExcluded
 from psyche_p2p.ids import PeerId
-from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.orders import read_local_state
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS, TIERS

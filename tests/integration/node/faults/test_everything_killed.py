@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 
 from click.testing import CliRunner
+from lab.localnet.peer import Peer
 
 from psyche_p2p.cli.inspection.log import log
 from psyche_p2p.coordinator import decode_command
 from psyche_p2p.events import Applied, Diverged, Resynced, Started
 from psyche_p2p.ids import Height
-from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.wire import Block, DecidedBlock

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 from lab.attacks.catalogue import Attack, set_attack
+from lab.localnet.peer import Peer
 from lab.processes import children
 
 from psyche_p2p.coordinator import decode_command
 from psyche_p2p.events import Diverged, Resynced
 from psyche_p2p.ids import Height
-from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire.commands import Admit
 from tests.support.node.faults.network import Network, faulty_peer

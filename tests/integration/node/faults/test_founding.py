@@ -10,8 +10,9 @@ import json
 import sys
 from pathlib import Path
 
+from lab.localnet.plan import identity_of
+
 from psyche_p2p.identity import Identity, save_key
-from psyche_p2p.localnet.plan import identity_of
 from tests.support.node.faults.genesis_attacker import SERVING
 from tests.support.node.faults.network import Network
 

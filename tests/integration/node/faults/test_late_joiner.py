@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from lab.localnet.peer import Peer
 from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.events import Resynced
-from psyche_p2p.localnet.peer import Peer
 from tests.support.node.faults.mid_window_peer import MAX_REPLAYED_ROUNDS, WINDOW
 from tests.support.node.faults.network import Network
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from lab.attacks.catalogue import Attack, set_attack
+from lab.localnet.peer import Peer
 
 from psyche_p2p.events import Reduced, RolledBack
-from psyche_p2p.localnet.peer import Peer
 from tests.integration.node.faults.test_byzantine_peers import ONE_EPOCH, convict_and_roll_back
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS
 from tests.support.node.faults.network import Network, faulty_peer

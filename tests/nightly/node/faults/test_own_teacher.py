@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from lab.attacks.catalogue import Attack, set_attack
+from lab.localnet.peer import Peer
+from lab.localnet.plan import identity_of
 from lab.processes import children
 from lab.trainer.options import TrainerOptions
 
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import identity_of
 from psyche_p2p.train.ipc.messages import Save
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS
 from tests.support.node.faults.network import Network, suspended

@@ -13,17 +13,17 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from lab.localnet.network import LocalNetwork
+from lab.localnet.outcome import find_differences
+from lab.localnet.peer import Peer, end_all
+from lab.localnet.plan import Plan, identity_of, make_run_config
 from lab.processes import children
+from lab.wan.network import Wan
 from typing_extensions import Self
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.events import Diverged, Event, MemberChanged, PeerFaulted, Restarted
 from psyche_p2p.ids import PeerId
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.outcome import find_differences
-from psyche_p2p.localnet.peer import Peer, end_all
-from psyche_p2p.localnet.plan import Plan, identity_of, make_run_config
-from psyche_p2p.localnet.wan.network import Wan
 from tests.support.paths import ROOT
 
 NANO = ROOT / "configs" / "nano.toml"

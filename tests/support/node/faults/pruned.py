@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lab.localnet.peer import Peer
 from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.ids import Height
-from psyche_p2p.localnet.peer import Peer
 from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.node.faults.network import Network
 

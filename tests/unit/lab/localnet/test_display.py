@@ -6,11 +6,11 @@ import io
 from pathlib import Path
 
 import pytest
+from lab.localnet.display import Display, Lines, LiveTable
+from lab.localnet.peer import Peer, Tally
+from lab.localnet.plan import identity_of
 
 from psyche_p2p.events import Applied, PhaseEntered, Recorded, RoundClosed, Trained
-from psyche_p2p.localnet.display import Display, Lines, LiveTable
-from psyche_p2p.localnet.peer import Peer, Tally
-from psyche_p2p.localnet.plan import identity_of
 
 
 def peers(folder: Path) -> list[Peer]:

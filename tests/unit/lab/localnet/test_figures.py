@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from lab.localnet.outcome import evaluate_run, find_differences, last_root
+from lab.localnet.peer import Peer, Tally
+from lab.localnet.plan import identity_of
 
 from psyche_p2p.events import (
     Applied,
@@ -21,9 +24,6 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.localnet.outcome import evaluate_run, find_differences, last_root
-from psyche_p2p.localnet.peer import Peer, Tally
-from psyche_p2p.localnet.plan import identity_of
 
 
 def tally_of(number: int, *events: Event, tier: int = 0) -> Tally:

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 from lab.attacks.catalogue import Attack
+from lab.localnet.network import LocalNetwork
+from lab.localnet.peer import Tally
+from lab.localnet.plan import Plan, identity_of
 from lab.soak.attacks import ROTATION, AttackRotation
 from lab.soak.waits import Wait, list_waits
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.events import Recorded, RoundClosed
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.peer import Tally
-from psyche_p2p.localnet.plan import Plan, identity_of
 from tests.support.node.faults.network import NANO
 
 LONG_S = 3600.0

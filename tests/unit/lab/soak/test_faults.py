@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from lab.localnet.peer import Peer, Tally
+from lab.localnet.plan import identity_of
 from lab.soak.faults import Fault, Kind, sum_up
 
 from psyche_p2p.events import Applied, Recorded, RoundClosed
 from psyche_p2p.ids import PeerId
-from psyche_p2p.localnet.peer import Peer, Tally
-from psyche_p2p.localnet.plan import identity_of
 
 FREED_AT_ROUND = 10
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-from psyche_p2p.localnet.wan import links
-from psyche_p2p.localnet.wan.links import Delivery, PathProfile, ShapedNetwork, parse_profile
+from lab.wan import links
+from lab.wan.links import Delivery, PathProfile, ShapedNetwork, parse_profile
 
 profiles = st.builds(
     PathProfile,

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import pytest
+from lab.wan.links import PathProfile
 from lab.wan.proxy import TcpProxy
 
-from psyche_p2p.localnet.wan.links import PathProfile
 from tests.support.echo import echo
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

@@ -11,10 +11,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.localnet.wan.links import PathProfile
-from psyche_p2p.localnet.wan.network import Wan, why_unavailable
 
 TOOL = [sys.executable, "-m", "lab.wan"]
 REASON = why_unavailable()

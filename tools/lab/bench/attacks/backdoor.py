@@ -31,17 +31,17 @@ from lab.attacks.catalogue import BYZANTINE_PEER, Attack, set_attack
 from lab.bench.attacks.filters import MAX_COST, make_setting, pretrain
 from lab.bench.network import ENDLESS, bench_folder, follow, last_round, training
 from lab.bench.report import report
+from lab.localnet.network import LocalNetwork
+from lab.localnet.options import stop_on_signals
+from lab.localnet.peer import Peer
+from lab.localnet.plan import Plan, make_run_config
 from lab.trainer.options import TrainerOptions
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import RunConfig, RunSection, ScheduleConfig
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.events import RollbackOrdered, RolledBack
-from psyche_p2p.localnet.network import LocalNetwork
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import Plan, make_run_config
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.transformer import model_from_state

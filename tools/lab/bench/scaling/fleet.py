@@ -27,17 +27,17 @@ import numpy as np
 
 from lab.bench.network import Scenario, bench_folder, follow, record_updates, training
 from lab.bench.report import report
+from lab.localnet.network import LocalNetwork, train_to_end
+from lab.localnet.options import stop_on_signals
+from lab.localnet.outcome import Outcome, evaluate_run
+from lab.localnet.peer import Peer
+from lab.localnet.plan import Plan, make_run_config
 from lab.mixed.setting import read_speeches
 from lab.trainer.options import TrainerOptions
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import LocalError
 from psyche_p2p.events import Traffic
-from psyche_p2p.localnet.network import LocalNetwork, train_to_end
-from psyche_p2p.localnet.outcome import Outcome, evaluate_run
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import Plan, make_run_config
 from psyche_p2p.observe.event_log import read_events
 
 MAX_SENT_MB = 12.0

@@ -18,13 +18,13 @@ import click
 import torch
 
 from lab.bench.report import report
-from psyche_p2p.cli.localnet_options import parse_tiers
+from lab.localnet.options import parse_tiers
+from lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.localnet.plan import Plan, make_run_config
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, TOKENS_FOLDER
 from psyche_p2p.optim import aggregation, optimizer
 from psyche_p2p.optim.aggregation import Contribution

@@ -25,11 +25,11 @@ import click
 
 from lab.bench.network import bench_folder
 from lab.bench.report import report
+from lab.localnet.options import stop_on_signals
+from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import take_peaks
-from psyche_p2p.cli.localnet_options import stop_on_signals
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.errors import LocalError
-from psyche_p2p.localnet.plan import PSYCHE_PEER
 
 _SAMPLE_S = 0.2
 _ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")

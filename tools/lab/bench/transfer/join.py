@@ -26,12 +26,12 @@ import click
 from lab.bench.report import report
 from lab.bench.transfer.join_network import Child, Joined, JoinNetwork
 from lab.bench.transfer.join_peers import PreparedRun
-from psyche_p2p.cli.localnet_options import config_option
+from lab.localnet.options import config_option
+from lab.localnet.plan import Plan, make_run_config, write_run_file
+from lab.wan.links import PathProfile
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.localnet.plan import Plan, make_run_config, write_run_file
-from psyche_p2p.localnet.wan.links import PathProfile
 from psyche_p2p.net.sync.swarm_plan import PlanRules
 
 DONORS = 4

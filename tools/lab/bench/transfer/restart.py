@@ -17,12 +17,12 @@ import psutil
 
 from lab.bench.report import report
 from lab.bench.transfer.long_log import LongRun
+from lab.localnet.plan import write_run_file
 from lab.sim.schedule import Schedule
 from lab.sim.world import make_config
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.localnet.plan import write_run_file
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.observe.event_log import MAX_FILE_BYTES

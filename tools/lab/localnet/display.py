@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from psyche_p2p.localnet.peer import Peer
+from lab.localnet.peer import Peer
 
 _LINE_EVERY_S = 3.0
 _TABLE_EVERY_S = 0.5

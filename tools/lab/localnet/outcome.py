@@ -11,6 +11,7 @@ from math import isfinite
 from statistics import fmean
 from typing import Any
 
+from lab.localnet.peer import Peer, Tally
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.events import (
     Audited,
@@ -25,7 +26,6 @@ from psyche_p2p.events import (
     UpdateExcluded,
 )
 from psyche_p2p.ids import Tier, short_id
-from psyche_p2p.localnet.peer import Peer, Tally
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.text import make_printable
 

@@ -9,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from lab.localnet.display import Display, Lines, laggards
+from lab.localnet.outcome import Outcome, evaluate_run
+from lab.localnet.peer import Peer, Tally, end_all
+from lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.identity import save_key
 from psyche_p2p.ids import PeerId
-from psyche_p2p.localnet.display import Display, Lines, laggards
-from psyche_p2p.localnet.outcome import Outcome, evaluate_run
-from psyche_p2p.localnet.peer import Peer, Tally, end_all
-from psyche_p2p.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 
 KEY_FILE = "peer.key"

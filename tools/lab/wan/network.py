@@ -20,9 +20,9 @@ from typing import Any
 
 from typing_extensions import Self
 
+from lab.wan.links import Counters, PathProfile
+from lab.wan.switch import MAX_PEERS, TUN_DEVICE, address_of, kill_everyone_in
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.localnet.wan.links import Counters, PathProfile
-from psyche_p2p.localnet.wan.switch import MAX_PEERS, TUN_DEVICE, address_of, kill_everyone_in
 
 DEFAULT_MTU = 1500
 _CLOSE_S = 15.0
@@ -71,7 +71,7 @@ class Wan:
         if reason:
             raise ResourceError(f"cannot emulate a network: {reason}", "try: tools/wan proxy")
         self._switch = subprocess.Popen(
-            [sys.executable, "-m", "psyche_p2p.localnet.wan.switch", json.dumps(self._request)],
+            [sys.executable, "-m", "lab.wan.switch", json.dumps(self._request)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

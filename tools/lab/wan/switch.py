@@ -1,6 +1,6 @@
 """The switch process: owns the peers' network namespaces and moves packets between them.
 
-    python -m psyche_p2p.localnet.wan.switch '{"profiles": [...], "prefix": "10.77", ...}'
+    python -m lab.wan.switch '{"profiles": [...], "prefix": "10.77", ...}'
 
 It prints on standard output which files of its own are the namespaces, and ends when its standard
 input does: so it outlives its parent, by just enough to end every process that still lives
@@ -30,7 +30,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.localnet.wan.links import PathProfile, ShapedNetwork
+from lab.wan.links import PathProfile, ShapedNetwork
 
 MAX_PEERS = 200
 TUN_DEVICE = Path("/dev/net/tun")

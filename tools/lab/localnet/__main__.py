@@ -1,4 +1,4 @@
-"""`psyche-peer localnet` (tools/localnet): run and check a complete network on this machine."""
+"""`tools/localnet`: run and check a complete network on this machine."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 
 import click
 
-from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.localnet_options import (
+from lab.localnet.display import make_display
+from lab.localnet.network import LocalNetwork, Supervisor
+from lab.localnet.options import (
     SECONDS,
     conclude,
     config_option,
@@ -21,14 +22,13 @@ from psyche_p2p.cli.localnet_options import (
     stop_on_signals,
     work_folder,
 )
+from lab.localnet.outcome import describe_learning, summary_lines
+from lab.localnet.peer import Peer
+from lab.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, require_tiers
+from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.files import storage_error
-from psyche_p2p.localnet.display import make_display
-from psyche_p2p.localnet.network import LocalNetwork, Supervisor
-from psyche_p2p.localnet.outcome import describe_learning, summary_lines
-from psyche_p2p.localnet.peer import Peer
-from psyche_p2p.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, require_tiers
 from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
@@ -39,9 +39,7 @@ _DEMO_EVERY_ROUNDS = 110
 its loss could not be compared with the benchmarks'."""
 
 
-@click.command(
-    epilog="Example: psyche-peer localnet --tiers 0,1,1 --config small --exit-after-steps 50"
-)
+@click.command(epilog="Example: tools/localnet --tiers 0,1,1 --config small --exit-after-steps 50")
 @click.option(
     "--tiers",
     default="0,1,1",

@@ -1,1 +1,0 @@
-"""WAN emulation for local networks: network namespaces joined by shaped links."""
