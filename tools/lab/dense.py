@@ -15,7 +15,7 @@ MOMENTUM = 0.85
 _CLIP = 1.0
 
 
-class Muon(torch.optim.Optimizer):
+class Muon(torch.optim.Optimizer):  # type: ignore[misc]
     """Dense Muon: the local step of `SignMuon`, applied at once and uncompressed."""
 
     def __init__(self, parameters: list[Tensor], names: list[str], decay: float) -> None:
@@ -24,7 +24,7 @@ class Muon(torch.optim.Optimizer):
         self._decay = decay
 
     @torch.no_grad()
-    def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
+    def step(self, closure: Callable[[], float] | None = None) -> None:
         assert closure is None, "closures are not supported"
         steps = {}
         (group,) = self.param_groups

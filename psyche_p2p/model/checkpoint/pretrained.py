@@ -58,11 +58,11 @@ def find_model(source: str) -> Path:
     from huggingface_hub.errors import GatedRepoError, LocalEntryNotFoundError
     from huggingface_hub.utils.tqdm import tqdm
 
-    class DelayedBar(tqdm):
+    class DelayedBar(tqdm):  # type: ignore[misc]
         """A progress bar that a cached model is too quick to show."""
 
         def __init__(self, *arguments: Any, **options: Any) -> None:
-            super().__init__(*arguments, **options, delay=1)  # type: ignore[no-untyped-call]
+            super().__init__(*arguments, **options, delay=1)
 
     files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
     try:

@@ -44,7 +44,7 @@ def send_heartbeats(store: Any, number: int) -> None:
 
 def serve(host: str, port: int) -> None:
     """Take the next free rank at a rendezvous, and execute rank 0's calls."""
-    store: Any = dist.TCPStore(host, port, timeout=_WAIT)  # type: ignore[attr-defined]
+    store: Any = dist.TCPStore(host, port, timeout=_WAIT)
     number = store.add("joined", 1)
     store.set(f"host {number}", socket.gethostname())
     try:

@@ -83,7 +83,7 @@ def init_group(store: Any, host: str, rank: int, ranks: int, device: torch.devic
         torch.cuda.set_device(device)
     dist.init_process_group(
         "nccl" if is_gpu else "gloo",
-        store=dist.PrefixStore("group", store),  # type: ignore[attr-defined]
+        store=dist.PrefixStore("group", store),
         rank=rank,
         world_size=ranks,
         device_id=device if is_gpu else None,

@@ -163,7 +163,7 @@ def launch_ranks(setup: Setup, stack: ExitStack, on_loss: Callable[[str], None])
         cure = "give --rendezvous an IPv4 address of this machine and a free port"
         raise ResourceError(f"cannot listen for ranks on {place!r}: {error}", cure) from error
     host, port = listener.getsockname()
-    store = dist.TCPStore(  # type: ignore[attr-defined]
+    store = dist.TCPStore(
         host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
     )
     if setup.remote_ranks:

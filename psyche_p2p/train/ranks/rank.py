@@ -244,7 +244,7 @@ def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> 
 
     if not hasattr(fsdp.FSDPModule, "set_reduce_scatter_unused_params"):
         raise ResourceError("several devices need a newer PyTorch", "pip install 'torch>=2.13'")
-    mesh = dist.init_device_mesh(group.device.type, (group.ranks,))  # type: ignore[attr-defined]
+    mesh = dist.init_device_mesh(group.device.type, (group.ranks,))
     policy = fsdp.MixedPrecisionPolicy(precision.dtype, torch.float32, cast_forward_inputs=False)
     routers = [module for module in model.modules() if isinstance(module, Router)]
     units: list[Any] = [
