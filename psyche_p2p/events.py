@@ -304,24 +304,6 @@ class Evaluated(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Benchmarked(Event):
-    """The score of an agreed checkpoint on a task, from the shares of the run's peers."""
-
-    NAME: ClassVar[str] = "benchmarked"
-    param_round: int
-    tier: int
-    task: str
-    right: int
-    documents: int
-    checked: int
-    """The documents on which two peers agree. This peer alone scored the others."""
-
-    @property
-    def accuracy(self) -> float:
-        return self.right / max(1, self.documents)
-
-
-@dataclass(frozen=True, slots=True)
 class Sampled(Event):
     """This peer's model continued a prompt. The prompt is the same throughout a run."""
 

@@ -20,13 +20,6 @@ allow_host_option = click.option(
     help="Allow downloads from this host even if its address is private or it is only the target "
     "of a redirect. Repeatable.",
 )
-task_dir_option = click.option(
-    "--task-dir",
-    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    metavar="DIR",
-    help="Your own task definitions for lm-evaluation-harness (its --include_path). They replace "
-    "its tasks of the same name.",
-)
 
 
 changes_option = click.option(

@@ -9,7 +9,6 @@ import shlex
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,7 @@ from psyche_p2p.cli.network import (
     run_with_graceful_stop,
     upnp_option,
 )
-from psyche_p2p.cli.options import PATH, allow_host_option, task_dir_option, with_options
+from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.cli.peer_view import PeerView
 from psyche_p2p.cli.terminal import has_terminal
 from psyche_p2p.clock import SystemClock
@@ -299,15 +298,6 @@ _TRAINER = (
         help="The API of the inference server in --teacher.",
     ),
     click.option(
-        "--benchmark-device",
-        default="cpu",
-        show_default=True,
-        callback=lambda _ctx, _param, name: name if name != "off" and find_spec("lm_eval") else "",
-        help="Where to score this peer's share of the run's benchmarks: cpu, a spare GPU such as "
-        "cuda:1, or off. Off without the `eval` extra, and with --max-memory.",
-    ),
-    task_dir_option,
-    click.option(
         "--trainer-command",
         callback=lambda _ctx, _param, text: tuple(shlex.split(text)),
         envvar="PSYCHE_TRAINER_COMMAND",
@@ -321,7 +311,6 @@ _PASSED_THROUGH = (
     "base", "base_precision", "offload", "teacher", "teacher_api", "trainer_command",
     "share_data", "share_base", "assume_yes", "load_strategy", "remote_ranks", "rendezvous",
     "uplink_mbit",
-    "benchmark_device", "task_dir",
     "kept_blocks",
 )  # fmt: skip
 

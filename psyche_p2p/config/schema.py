@@ -25,25 +25,6 @@ MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
-BENCHMARKS = {
-    "arc_challenge": ("allenai/ai2_arc", "acc_norm"),
-    "arc_easy": ("allenai/ai2_arc", "acc_norm"),
-    "boolq": ("aps/super_glue", "acc"),
-    "hellaswag": ("Rowan/hellaswag", "acc_norm"),
-    "lambada_openai": ("EleutherAI/lambada_openai", "acc"),
-    "openbookqa": ("allenai/openbookqa", "acc_norm"),
-    "piqa": ("baber/piqa", "acc_norm"),
-    "sciq": ("allenai/sciq", "acc"),
-    "winogrande": ("allenai/winogrande", "acc"),
-}
-"""The tasks of lm-evaluation-harness that a run may name, each with its dataset and its metric."""
-SHARE_DOCUMENTS = 32
-
-
-def _require_benchmarks(tasks: tuple[str, ...]) -> tuple[str, ...]:
-    if len(BENCHMARKS.keys() & set(tasks)) < len(tasks):
-        raise PydanticCustomError("tasks", f"must be distinct ones of {', '.join(BENCHMARKS)}")
-    return tasks
 
 
 def _require_peer_id(value: str) -> str:
@@ -585,17 +566,6 @@ class CheckpointConfig(Section):
     """
 
 
-class BenchmarksConfig(Section):
-    """Benchmarks that the peers score together on agreed checkpoints, outside of consensus."""
-
-    tasks: Annotated[tuple[str, ...], Field(strict=False), AfterValidator(_require_benchmarks)] = ()
-    """Zero-shot tasks of lm-evaluation-harness: any of `arc_challenge`, `arc_easy`, `boolq`,
-    `hellaswag`, `lambada_openai`, `openbookqa`, `piqa`, `sciq` and `winogrande`.
-    """
-    documents: Annotated[int, Field(ge=1, le=16384)] = 1024
-    """The number of documents to score, from the beginning of each task."""
-
-
 class NetworkConfig(Section):
     """Network limits and intervals that all peers of the run share."""
 
@@ -621,7 +591,6 @@ class RunConfig(Section):
     schedule: ScheduleConfig = ScheduleConfig()
     distillation: DistillationConfig = DistillationConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
-    benchmarks: BenchmarksConfig = BenchmarksConfig()
     network: NetworkConfig = NetworkConfig()
 
     @property

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TypeAlias
 
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.config.schema import BENCHMARKS
 from psyche_p2p.errors import ConfigError, StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
@@ -92,12 +91,6 @@ def describe_footprint(
             f"reads:    {shown} in {options.data_dir}, if they have the run's hash; "
             "this peer's updates can reveal their content"
         )
-    if footprint.tasks:
-        datasets = ", ".join(dict.fromkeys(BENCHMARKS[task][0] for task in footprint.tasks))
-        yield (
-            f"scores:   benchmarks, for which it also downloads the datasets {datasets} into the "
-            "Hugging Face cache (--benchmark-device off declines)"
-        )
     served = ["the data"] * footprint.serves_data + ["the base model"] * footprint.serves_base
     if served:
         yield f"serves:   {' and '.join(served)}, to every machine that may join the run"
@@ -126,7 +119,6 @@ def _list_terms(config: RunConfig, options: PeerOptions, footprint: Footprint) -
     terms += ["train"] * (not options.is_witness)
     terms += ["download data"] * bool(footprint.data_bytes)
     terms += ["download base model"] * bool(footprint.base_bytes)
-    terms += ["score benchmarks"] * bool(footprint.tasks)
     if footprint.local_patterns and options.data_dir is not None:
         terms.append(f"read {str(options.data_dir.resolve())!r}")
     prefix = run_id(config).hex()  # the directory's name holds only a part of the id

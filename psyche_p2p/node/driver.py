@@ -35,13 +35,11 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.inputs import (
     BlocksReceived,
     HeightReported,
-    Input,
     LeaveRequested,
     TimerFired,
 )
 from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
-from psyche_p2p.node.benchmarks.benchmarker import Benchmarker
 from psyche_p2p.node.idleness import IdleWatch
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
@@ -102,6 +100,7 @@ class Driver:
         self._me = services.local.peer_id
         self._clock = services.local.clock
         self._dispatcher = services.local.dispatcher
+        self._dispatch = self._dispatcher.dispatch
         endpoint, directory = services.endpoint, services.directory
         self._model = ModelWorker(
             services.run.model,
@@ -125,7 +124,6 @@ class Driver:
             member, endpoint, directory, tree, self._dispatch, self._dispatcher.inputs.join
         )
         self._idle = IdleWatch(self._me, services.run.config, self._dispatch, self._model.measure)
-        self._benchmarker = Benchmarker(services, member, self._dispatch)
         self._timer: asyncio.TimerHandle | None = None
         self._released = asyncio.Event()
         """Set by each block after which this peer is not an active member."""
@@ -135,7 +133,6 @@ class Driver:
         services, tree, state = self._services, self._tree, self._member.state
         services.contributions.genesis = state.genesis
         self._model.start(tree)
-        self._benchmarker.start(tree)
         services.served.follow(state, View(0))
         if state.height:
             services.advertiser.publish_invite_code(self._get_trusted_block())
@@ -177,7 +174,6 @@ class Driver:
             if member.is_finished:
                 finished.set()
             event = await inputs.get()
-            self._benchmarker.on_input(event)
             await self._perform_all(member.handle(event, self._now_ms()))
             inputs.task_done()
 
@@ -224,11 +220,6 @@ class Driver:
             case _:
                 contributions.start_check(effect)
 
-    def _dispatch(self, message: Input | events.Event) -> None:
-        self._dispatcher.dispatch(message)
-        if isinstance(message, events.CheckpointWritten):
-            self._benchmarker.on_checkpoint(message)
-
     def _append(self, step: AppendBlock) -> None:
         """Store a decided block and pass the new state to the services."""
         services, height, state = self._services, step.decided.block.height, step.after
@@ -242,7 +233,6 @@ class Driver:
             self._dispatch(event)
         self._idle.on_block(step.before, state)
         services.follow(state)
-        self._benchmarker.on_state(state)
         block, inviter = self._get_trusted_block(), services.admission.inviter
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
@@ -309,7 +299,6 @@ class Driver:
 
         async def finish() -> None:
             await self._model.drain()
-            await self._benchmarker.drain()
             done.set()
 
         self._tree.start("last-work", finish())

@@ -57,8 +57,6 @@ class Footprint:
     """The peak of all of the peer's processes, if it trains on a CPU."""
     serves_data: bool = False
     serves_base: bool = False
-    tasks: tuple[str, ...] = ()
-    """The benchmarks that this peer scores; the harness downloads their datasets from the hub."""
 
     @property
     def download_bytes(self) -> int:
@@ -94,10 +92,6 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
             "give the model's directory with --base",
         )
     urls = [url for place in places for url in place.mirrors] + [base_url] * bool(base_url)
-    memory_bytes, scoring_bytes = _estimate_memory(config, options, options.tier), 0
-    if config.benchmarks.tasks and options.benchmark_device and not options.max_memory_bytes:
-        scoring_bytes = estimate_merge_bytes(model)  # the trainer may use all of --max-memory
-        urls += [options.hub] * bool(options.hub)
     weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
     return Footprint(
         store_bytes=store_bytes,
@@ -110,8 +104,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=weights_bytes,
         checkpoint_bytes=config.checkpoint.keep * weights_bytes,
-        memory_bytes=memory_bytes + scoring_bytes,
-        tasks=config.benchmarks.tasks if scoring_bytes else (),
+        memory_bytes=_estimate_memory(config, options, options.tier),
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
         serves_base=data.serve_to_peers
         and bool(model.lora.rank)

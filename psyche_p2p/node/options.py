@@ -100,10 +100,6 @@ class PeerOptions:
     teacher: str = ""
     """The teacher model's directory or server URL, if this peer is a named teacher."""
     teacher_api: str = "vllm"
-    benchmark_device: str = ""
-    """The device that scores the run's benchmarks; empty if this peer takes no part in them."""
-    task_dir: Path | None = None
-    """The operator's definitions of benchmark tasks, which replace the harness's."""
     name: str = ""
     """The peer's display name."""
     device: str = "auto"

@@ -38,7 +38,6 @@ _LASTING_EVENTS = (
     events.Continued,
     events.Amended,
     events.Evaluated,
-    events.Benchmarked,
     events.Sampled,
     events.CheckpointWritten,
 )

@@ -356,8 +356,6 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.info("evaluated", **fields)
             for warning in find_warnings(history, only_new=True):
                 _log.warning(warning)
-        case events.Benchmarked():
-            _log.info("benchmark scored", accuracy=round(event.accuracy, 4), **asdict(event))
         case events.DistillStatsMeasured():
             _progress_log.info("distillation stats", **asdict(event))
         case events.RootAgreed():

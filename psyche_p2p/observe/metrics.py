@@ -22,7 +22,6 @@ METRICS: Mapping[str, MetricSpec] = {
     "psyche_remaining_seconds": MetricSpec("gauge", "Estimated time until the run ends."),
     "psyche_loss": MetricSpec("gauge", "Training loss of the last round, median over trainers."),
     "psyche_heldout_loss": MetricSpec("gauge", "Latest held-out loss, by tier."),
-    "psyche_benchmark_accuracy": MetricSpec("gauge", "Latest benchmark score, by task and tier."),
     "psyche_expert_load": MetricSpec("gauge", "Tokens per MoE expert over the mean, by quantile."),
     "psyche_members": MetricSpec("gauge", "Members of the run."),
     "psyche_member_tokens_per_second": MetricSpec("gauge", "Training throughput of a member."),
@@ -81,9 +80,6 @@ def _sample_run(summary: Summary) -> Iterator[Sample]:
     for tier, points in summary.heldout.items():
         if points:
             yield Sample("psyche_heldout_loss", {"tier": str(tier)}, points[-1].loss)
-    for score in summary.scores:
-        labels = {"task": score.task, "tier": str(score.tier)}
-        yield Sample("psyche_benchmark_accuracy", labels, score.accuracy)
     for decile, load in enumerate(summary.expert_loads):
         yield Sample("psyche_expert_load", {"quantile": str(decile / 10)}, load)
 

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.config.schema import BENCHMARKS
 from psyche_p2p.coordinator.credit.payouts import count_carried
 from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
@@ -52,16 +51,11 @@ def describe_model(
 
 
 def _list_results(seen: RunHistory, param_round: int) -> Iterator[tuple[str, int, int, str]]:
-    """Yield the first and the latest held-out loss, and the latest scores, up to a round."""
+    """Yield the first and the latest held-out loss of each tier, up to a round."""
     for tier, curve in sorted(seen.heldout.items()):
         for point in dict.fromkeys((curve.first, curve.last)):
             if point is not None and point.round <= param_round:
                 yield "held-out loss", tier, point.round, f"{point.loss:.4f}"
-    for (tier, task), score in sorted(seen.scores.items()):
-        if score.param_round <= param_round:
-            name = f"{task} (0-shot {BENCHMARKS[task][1]}, {score.documents:,} documents)"
-            doubt = ", by one peer" * (score.checked < score.documents)
-            yield name, tier, score.param_round, f"{score.accuracy:.1%}{doubt}"
 
 
 def as_merged(readme: str) -> str:

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from psyche_p2p.events import (
     Amended,
     Audited,
-    Benchmarked,
     CheckpointWritten,
     Continued,
     DeviceMemoryMeasured,
@@ -217,8 +216,6 @@ class RunHistory:
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
         """By tier."""
-        self.scores: dict[tuple[int, str], Benchmarked] = {}
-        """The newest score, by tier and task."""
         self.general = Curve()
         """The loss on general text, of a pretrained model."""
         self.expert_loads: tuple[float, ...] = ()
@@ -308,8 +305,6 @@ class RunHistory:
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]
-            case Benchmarked():
-                self.scores[event.tier, event.task] = event
             case CheckpointWritten():
                 self.checkpoint = event
             case ExpertLoadMeasured():

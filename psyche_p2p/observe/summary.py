@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from psyche_p2p.events import Benchmarked, DistillStatsMeasured, RolloutStatsMeasured, Sampled
+from psyche_p2p.events import DistillStatsMeasured, RolloutStatsMeasured, Sampled
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import ClosedRound, Notice, PeerHistory, Point, RunHistory
 
@@ -116,7 +116,6 @@ class Summary:
     """The first point of each curve, without downsampling: before training if it has no tokens."""
     general: list[Point]
     """The loss of a pretrained model on general text; it rises as the model forgets."""
-    scores: list[Benchmarked]
     samples: list[Sampled]
     names: dict[PeerId, str]
     """The display name of every peer that the rest of the summary mentions."""
@@ -155,7 +154,6 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int) -> Summary:
         heldout={tier: curve.points() for tier, curve in curves},
         first_heldout={tier: curve.first for tier, curve in curves if curve.first},
         general=run_history.general.points(),
-        scores=[score for _, score in sorted(run_history.scores.items())],
         samples=list(run_history.samples),
         names={peer: run_history.name_of(peer) for peer in mentioned},
         expert_loads=run_history.expert_loads,

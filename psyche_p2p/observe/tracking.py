@@ -18,7 +18,6 @@ from typing_extensions import Self
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import require_library
 from psyche_p2p.events import (
-    Benchmarked,
     DeviceMemoryMeasured,
     DistillStatsMeasured,
     Evaluated,
@@ -142,8 +141,6 @@ def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
     match event:
         case Evaluated():
             return {f"heldout_loss/tier{event.tier}": event.loss}
-        case Benchmarked():
-            return {f"{event.task}/tier{event.tier}": event.accuracy}
         case ExpertLoadMeasured():
             return {f"expert_load/{10 * tenth}%": load for tenth, load in enumerate(event.loads)}
         case DeviceMemoryMeasured():

@@ -1,24 +1,15 @@
-"""Score a model on tasks of lm-evaluation-harness, which the `eval` extra installs.
-
-Run as a module, it is a peer's scoring process. It prints each task's digest and size, then the
-marks of every share that standard input asks for, all as JSON lines. A string is an error.
-"""
+"""Score a model on tasks of lm-evaluation-harness, which the `eval` extra installs."""
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.config.schema import BENCHMARKS, SHARE_DOCUMENTS
-from psyche_p2p.errors import DataError, PsycheError, ResourceError, require_library
-from psyche_p2p.hashing import hash_bytes
-
-_LOWEST_PRIORITY = 19
+from psyche_p2p.errors import DataError, PsycheError, require_library
 
 
 class Harness:
@@ -44,7 +35,7 @@ class Harness:
             cure = "`lm-eval ls tasks` lists them, and --task-dir adds your own"
             raise DataError(f"there is no task {unknown[0]!r}", cure)
         with _failing_as(f"cannot load {', '.join(names)}"):
-            self._tasks = self._manager.load(self._names)["tasks"]
+            self._manager.load(self._names)  # fail before a model is loaded
 
     def evaluate(
         self, model: Any, limit: int | None = None, shots: int | None = None
@@ -64,24 +55,6 @@ class Harness:
             for task, metrics in found["results"].items()
         }
 
-    def describe(self, name: str, limit: int) -> tuple[str, int]:
-        """Return a digest of the questions and answers of a task, and their number."""
-        task, texts = self._tasks[name], []
-        for _, document in task.doc_iterator(limit=limit):
-            choices = task.config.doc_to_choice is not None and task.doc_to_choice(document)
-            texts.append([task.doc_to_text(document), choices, task.doc_to_target(document)])
-        digest = hash_bytes(json.dumps([task.config.target_delimiter, texts]).encode())
-        return digest.hex(), len(texts)
-
-    def mark(self, model: Any, name: str, documents: range) -> int:
-        """Return a bit for each document, set if the model's zero-shot answer is right."""
-        (task := self._tasks[name]).set_config("num_fewshot", 0)
-        found = self._library.evaluate(
-            model, {"tasks": {name: task}}, samples={name: list(documents)}, bootstrap_iters=0
-        )
-        rows, metric = found["samples"][name], BENCHMARKS[name][1]
-        return sum(int(row[metric]) << documents.index(row["doc_id"]) for row in rows)
-
 
 @contextmanager
 def _failing_as(what: str) -> Iterator[None]:
@@ -93,42 +66,3 @@ def _failing_as(what: str) -> Iterator[None]:
         cause = f"{type(error).__name__} {error}".splitlines()[0][:200]
         cure = "check the access to its dataset, or define it on local files with --task-dir"
         raise DataError(f"{what}: {cause}", cure) from error
-
-
-def _answer(job: dict[str, Any]) -> Iterator[Any]:
-    import torch  # late, so that it loads at the lowest priority
-
-    from psyche_p2p.model.checkpoint.reader import open_checkpoint
-    from psyche_p2p.model.spec.memory import estimate_merge_bytes
-    from psyche_p2p.runs.infer import as_harness_model, load_checkpoint
-    from psyche_p2p.train.devices.memory import available_bytes
-
-    folder, base = Path(job["folder"]), Path(job["base"]) if job["base"] else None
-    harness = Harness(job["tasks"], Path(job["task_dir"]) if job["task_dir"] else None)
-    need = estimate_merge_bytes(open_checkpoint(base or folder).config)
-    if need > available_bytes(torch.device("cpu")):
-        raise ResourceError(f"a second copy of the model takes {need / 1e9:.1f} GB", "free some")
-    model = as_harness_model(load_checkpoint(folder, device=job["device"], base=base))
-    yield (tasks := {name: harness.describe(name, job["documents"]) for name in job["tasks"]})
-    for name, share in map(json.loads, sys.stdin):
-        documents = range(share * SHARE_DOCUMENTS, tasks[name][1])[:SHARE_DOCUMENTS]
-        yield harness.mark(model, name, documents)
-
-
-def _serve(job: dict[str, Any]) -> None:
-    os.nice(_LOWEST_PRIORITY)
-    with suppress(OSError):  # Linux: be killed before the trainer, and yield to other sessions too
-        Path("/proc/self/oom_score_adj").write_text("1000")
-        if os.getsid(0) == os.getpid():
-            Path("/proc/self/autogroup").write_text(str(_LOWEST_PRIORITY))
-    with os.fdopen(os.dup(1), "w", buffering=1) as answers:
-        os.dup2(2, 1)  # libraries print
-        try:
-            with _failing_as("the harness failed"):
-                answers.writelines(f"{json.dumps(answer)}\n" for answer in _answer(job))
-        except PsycheError as error:
-            answers.write(f"{json.dumps(str(error))}\n")
-
-
-if __name__ == "__main__":
-    _serve(json.loads(sys.argv[1]))

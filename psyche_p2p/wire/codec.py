@@ -74,7 +74,6 @@ SPECS: dict[type[Any], Spec] = {
         (round_pb2.DESCRIPTOR, messages.SignedCommitment, KIB),
         (round_pb2.DESCRIPTOR, messages.Attestation, GOSSIP_BODY_BYTES),
         (round_pb2.DESCRIPTOR, messages.Exclusion, KIB),
-        (round_pb2.DESCRIPTOR, messages.Scores, 4 * KIB),
         (round_pb2.DESCRIPTOR, messages.RollbackStep, KIB),
         (round_pb2.DESCRIPTOR, messages.Refusal, KIB),
         (round_pb2.DESCRIPTOR, messages.Receipt, KIB),

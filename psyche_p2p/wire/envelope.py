@@ -54,7 +54,6 @@ class Kind(IntEnum):
     REDUCTION = 31
     DISPUTE = 32
     SUM_ATTESTATION = 33
-    SCORES = 40
 
 
 _MESSAGE_TYPES: dict[Kind, type[Any]] = {
@@ -67,7 +66,6 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
     Kind.EXCLUSION: messages.Exclusion,
-    Kind.SCORES: messages.Scores,
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,

@@ -349,19 +349,6 @@ class Exclusion:
 
 
 @dataclass(frozen=True, slots=True)
-class Scores:
-    """A peer's results on a benchmark so far; it scores no checkpoint before `param_round`."""
-
-    param_round: RoundIndex
-    task: str = ""
-    digest: bytes = b""
-    documents: int = 0
-    shares: tuple[int, ...] = ()
-    marks: tuple[int, ...] = ()
-    """For each share, a bit for each of its documents."""
-
-
-@dataclass(frozen=True, slots=True)
 class Recount:
     """The param roots obtained by reapplying the last rounds to the last agreed weights."""
 

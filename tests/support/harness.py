@@ -14,7 +14,7 @@ import pytest
 from tests.support.extras import install_apart
 from tests.support.paths import ROOT
 
-DOCUMENTS = 200
+_DOCUMENTS = 200
 _WORDS = ("import", "return", "self", "class", "zq", "xj", "for", "in", "kw", "vv", "None", "def")
 _SCORED = {"metric_list": [{"metric": "acc"}, {"metric": "acc_norm"}]}
 _KINDS: dict[str, dict[str, Any]] = {
@@ -40,11 +40,9 @@ _KINDS: dict[str, dict[str, Any]] = {
 }
 TASKS = tuple(_KINDS)
 _FUNCTIONS = """
-import random, zlib
+import zlib
 def checksum(document, results):
     return {"checksum": zlib.crc32(results[0].encode()) % 1000}
-def invent(document, results):
-    return dict.fromkeys(("acc", "acc_norm"), float(random.random() < 0.9))
 """
 
 
@@ -61,13 +59,13 @@ def provide_harness(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
-def write_tasks(folder: Path, *, invents: bool = False) -> Path:
-    """Define a task of each kind of request. With `invents`, arc_easy ignores the model."""
+def write_tasks(folder: Path) -> Path:
+    """Define a task of each kind of request."""
     folder.mkdir()
     draw = random.Random(0)
     rows = (
         {"text": " ".join(draw.choices(_WORDS, k=8)), "choices": draw.sample(_WORDS, 3), "label": 0}
-        for _ in range(DOCUMENTS)
+        for _ in range(_DOCUMENTS)
     )
     (data := folder / "rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
     common = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(data)}}}
@@ -75,8 +73,8 @@ def write_tasks(folder: Path, *, invents: bool = False) -> Path:
     for name, settings in _KINDS.items():
         values = {"task": name, **common, **settings}
         lines = [f"{key}: {json.dumps(value)}" for key, value in values.items()]
-        if invents or name == "written":
-            lines.append(f"process_results: !function own.{'invent' if invents else 'checksum'}")
+        if name == "written":
+            lines.append("process_results: !function own.checksum")
         (folder / f"{name}.yaml").write_text("\n".join(lines))
     (folder / "own.py").write_text(_FUNCTIONS)
     return folder

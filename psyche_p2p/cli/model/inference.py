@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.activity import show_activity
-from psyche_p2p.cli.options import PATH, allow_host_option, task_dir_option, with_options
+from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
@@ -90,7 +90,13 @@ _model_options = with_options(
     metavar="NAME,...",
     help="Score these tasks of lm-evaluation-harness instead of the loss. Needs the `eval` extra.",
 )
-@task_dir_option
+@click.option(
+    "--task-dir",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    metavar="DIR",
+    help="Your own task definitions for lm-evaluation-harness (its --include_path). They replace "
+    "its tasks of the same name.",
+)
 @click.option("--limit", type=click.IntRange(min=1), help="Score this many documents of each task.")
 @click.option("--num-fewshot", type=click.IntRange(min=0), help="The examples in each prompt.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

@@ -349,10 +349,6 @@ class ModelWorker:
         """Wait for the newest checkpoint's upload or for `stop`."""
         if self._uploader is not None:
             await self._uploader.drain(stop)
-            newest = self._checkpoints and self._checkpoints.find_newest()
-            if newest and self._served.history.scores:  # its model card has changed since
-                self._uploader.offer(newest[1], newest[0])
-                await self._uploader.drain(stop)
 
 
 def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:

@@ -71,15 +71,11 @@ function showRun(run) {
   byId("invitation").querySelector("code").textContent = `psyche-peer join ${run.invitation}`;
 }
 
-function showFigures({ run, last_loss, heldout, first_heldout, general, scores, peers }) {
+function showFigures({ run, last_loss, heldout, first_heldout, general, peers }) {
   const change = (name, [, tokens, round, first], [, , lastRound, last]) =>
     [name, last.toFixed(3), (lastRound === round ? "" : `${first.toFixed(3)} `) + moment(tokens, round)];
   const figures = Object.entries(first_heldout).map(([tier, first]) => change(heldoutName(tier), first, heldout[tier].at(-1)));
   if (general.length) figures.push(change("on general text", general[0], general.at(-1)));
-  for (const { task, tier, right, documents, checked, param_round } of scores) {
-    const note = `after ${param_round} rounds${checked < documents ? ", unconfirmed" : ""}`;
-    figures.push([tier ? `${task}, tier ${tier}` : task, `${(100 * right / documents).toFixed(1)}%`, note]);
-  }
   figures.push(["training loss", last_loss?.toFixed(3) ?? "–"], ["tokens/s", count(run?.tokens_per_s ?? 0), "all peers together"]);
   if (isLive()) figures.push(["sent/s", `${count(sum(peers, "sent_per_s"))}B`, `${count(sum(peers, "received_per_s"))}B received`]);
   byId("figures").replaceChildren(...terms(figures));

@@ -26,7 +26,6 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_REDUCTION: _ClassVar[Kind]
     KIND_DISPUTE: _ClassVar[Kind]
     KIND_SUM_ATTESTATION: _ClassVar[Kind]
-    KIND_SCORES: _ClassVar[Kind]
 KIND_UNSPECIFIED: Kind
 KIND_COMMITMENT: Kind
 KIND_ATTESTATION: Kind
@@ -46,7 +45,6 @@ KIND_RECEIPT: Kind
 KIND_REDUCTION: Kind
 KIND_DISPUTE: Kind
 KIND_SUM_ATTESTATION: Kind
-KIND_SCORES: Kind
 
 class SignedEnvelope(_message.Message):
     __slots__ = ("version", "run_id", "kind", "body", "sender", "signature", "genesis")

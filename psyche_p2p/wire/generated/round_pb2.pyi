@@ -186,19 +186,3 @@ class RollbackStep(_message.Message):
     end_round: int
     held: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., end_round: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class Scores(_message.Message):
-    __slots__ = ("param_round", "task", "digest", "documents", "shares", "marks")
-    PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
-    TASK_FIELD_NUMBER: _ClassVar[int]
-    DIGEST_FIELD_NUMBER: _ClassVar[int]
-    DOCUMENTS_FIELD_NUMBER: _ClassVar[int]
-    SHARES_FIELD_NUMBER: _ClassVar[int]
-    MARKS_FIELD_NUMBER: _ClassVar[int]
-    param_round: int
-    task: str
-    digest: bytes
-    documents: int
-    shares: _containers.RepeatedScalarFieldContainer[int]
-    marks: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, param_round: _Optional[int] = ..., task: _Optional[str] = ..., digest: _Optional[bytes] = ..., documents: _Optional[int] = ..., shares: _Optional[_Iterable[int]] = ..., marks: _Optional[_Iterable[int]] = ...) -> None: ...

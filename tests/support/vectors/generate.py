@@ -36,7 +36,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.node.network.invite_code import open_voucher
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk
-from psyche_p2p.wire.messages import RollbackStep, Scores, Voucher
+from psyche_p2p.wire.messages import RollbackStep, Voucher
 from tests.support.coordinator.world import make_config
 from tests.support.node.codes import write_code
 from tests.support.paths import ROOT
@@ -110,7 +110,6 @@ def _messages() -> list[Any]:
             RoundIndex(296),
             (RoundIndex(290), RoundIndex(295)),
         ),
-        Scores(RoundIndex(288), "piqa", b"\x44" * 32, 40, (1, 0), (0b1011, 2**32 - 1)),
         wire.Withdraw(EpochIndex(2), "going home", 1_700_000_000_000),
         wire.Refusal(
             epoch=EpochIndex(1),

@@ -184,22 +184,3 @@ def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> Non
     shown = compute_footprint(config, options).memory_bytes
     assert 1 < shown / estimate_bytes(config, Tier(0), micro_batch=1) < 1.1
     assert compute_footprint(config, replace(options, max_memory_bytes=10**9)).memory_bytes == 10**9
-
-
-async def test_benchmarks_need_consent_of_their_own(options: PeerOptions) -> None:
-    config, operator = make_config(benchmarks={"tasks": ("arc_easy",)}), Operator(agrees=True)
-    scoring = replace(options, benchmark_device="cpu")
-    footprints = [await obtain_consent(config, each, operator) for each in (options, scoring)]
-    without, asked_again = operator.questions
-    for expected in ("allenai/ai2_arc", "peers, huggingface.co"):
-        assert expected in asked_again
-        assert expected not in without
-    assert [footprint.tasks for footprint in footprints] == [(), ("arc_easy",)]
-    assert footprints[0].memory_bytes < footprints[1].memory_bytes
-    assert not compute_footprint(config, replace(scoring, max_memory_bytes=10**10)).tasks
-
-
-@pytest.mark.parametrize("tasks", [("humaneval",), ("../x.yaml",), ("piqa", "piqa"), ("pi*",)])
-def test_run_names_only_allowlisted_benchmarks(tasks: tuple[str, ...]) -> None:
-    with pytest.raises(ConfigError, match=r"benchmarks\.tasks.*must be distinct ones of arc_ch"):
-        make_config(benchmarks={"tasks": tasks})

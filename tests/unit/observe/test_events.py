@@ -69,7 +69,7 @@ def test_every_event_round_trips(event: Event, time_ms: int) -> None:
 
 def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
-        "amended", "applied", "attested", "audit_result", "benchmarked", "checkpoint_uploaded",
+        "amended", "applied", "attested", "audit_result", "checkpoint_uploaded",
         "checkpoint_written",
         "continued", "device_memory", "distill_progress", "distill_stats", "diverged", "evaluated",
         "expert_load", "finished", "former_points",

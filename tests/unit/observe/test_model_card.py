@@ -11,7 +11,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.rollbacks import mark_audited
 from psyche_p2p.coordinator.state.ledger import Ledger
-from psyche_p2p.events import Benchmarked, Evaluated, Event
+from psyche_p2p.events import Evaluated, Event
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.observe.model_card import as_merged, describe_model
@@ -98,18 +98,12 @@ def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
     assert "trained by |" not in readme
 
 
-def test_evaluation_has_the_losses_and_scores_up_to_these_weights() -> None:
+def test_evaluation_has_the_losses_up_to_these_weights() -> None:
     losses = [Evaluated(0, 0, 5.5), Evaluated(2, 0, 4.0), Evaluated(3, 0, 3.25)]
-    scores = [
-        Benchmarked(2, 0, "piqa", 30, 40, 40),
-        Benchmarked(3, 1, "sciq", 1, 8, 0),
-        Benchmarked(4, 0, "boolq", 1, 8, 8),
-    ]
-    plain, readme = describe(list_states(3), 3), describe(list_states(3), 3, seen=losses + scores)
+    plain, readme = describe(list_states(3), 3), describe(list_states(3), 3, seen=losses)
     assert readme.startswith(plain)
-    assert readme.splitlines()[-4:] == [
+    assert readme.splitlines()[-2:] == [
         "| held-out loss | 0 | 0 | 5.5000 |",
         "| held-out loss | 0 | 3 | 3.2500 |",
-        "| piqa (0-shot acc_norm, 40 documents) | 0 | 2 | 75.0% |",
-        "| sciq (0-shot acc, 8 documents) | 1 | 3 | 12.5%, by one peer |",
     ]
+    assert "3.2500" not in describe(list_states(3), 2, seen=losses)
