@@ -30,24 +30,26 @@ _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
 _CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 _INPUTS = ("constraints.txt", "setup.cfg")
 _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
+_MODULE = str(ROOT / "psyche_p2p" / "child.py")
+"""In place of `-m`, which would import from the working directory."""
 
 
 TOOLS = {
-    "bench": ("dev", "-m", "lab.bench"),
-    "distill-in-miniature": ("dev", "-m", "lab.distill_in_miniature"),
-    "distill-on-network": ("dev", "-m", "lab.distill_on_network"),
-    "experiments": ("run", "-m", "lab.experiments"),
+    "bench": ("dev", _MODULE, "lab.bench"),
+    "distill-in-miniature": ("dev", _MODULE, "lab.distill_in_miniature"),
+    "distill-on-network": ("dev", _MODULE, "lab.distill_on_network"),
+    "experiments": ("run", _MODULE, "lab.experiments"),
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
     "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),
-    "gpu-check": ("run", "-m", "lab.gpu_check"),
-    "inspect-blob": ("run", "-m", "psyche_p2p.cli", "inspect-blob"),
-    "localnet": ("run", "-m", "lab.localnet"),
+    "gpu-check": ("run", _MODULE, "lab.gpu_check"),
+    "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect-blob"),
+    "localnet": ("run", _MODULE, "lab.localnet"),
     "lock": ("dev", str(ROOT / "tools" / "_lock.py")),
-    "sim": ("run", "-m", "lab.sim"),
-    "simulate-training": ("run", "-m", "lab.simulate_training"),
-    "soak": ("run", "-m", "lab.soak"),
+    "sim": ("run", _MODULE, "lab.sim"),
+    "simulate-training": ("run", _MODULE, "lab.simulate_training"),
+    "soak": ("run", _MODULE, "lab.soak"),
     "test": ("dev", str(ROOT / "tools" / "_checks.py")),
-    "wan": ("run", "-m", "lab.wan"),
+    "wan": ("run", _MODULE, "lab.wan"),
 }
 """By launcher: the profile that its program needs, and what the interpreter is given."""
 

@@ -22,6 +22,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.child import module_command
+
 _CPU_S = 2.0
 _MEMORY_BYTES = 64 << 20
 _OUTPUT_CHARACTERS = 1 << 16
@@ -59,11 +61,10 @@ class _Worker:
     def call(self, request: bytes) -> dict[str, str]:
         with self._lock:
             self._process = process = self._process or subprocess.Popen(
-                [sys.executable, "-m", __name__],
+                module_command(__name__),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                cwd=Path(__file__).parents[3],  # `-m` imports from there: never a model's directory
             )
             assert process.stdin is not None
             assert process.stdout is not None

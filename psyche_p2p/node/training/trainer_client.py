@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from asyncio.subprocess import Process
 from collections import defaultdict, deque
 from collections.abc import Sequence
@@ -14,6 +13,7 @@ from typing import Any
 
 from typing_extensions import Self
 
+from psyche_p2p.child import module_command
 from psyche_p2p.errors import (
     ExitCode,
     LocalError,
@@ -40,7 +40,7 @@ from psyche_p2p.train.ipc.messages import (
 from psyche_p2p.train.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
 from psyche_p2p.wire.records import ClosedRound
 
-TRAINER = (sys.executable, "-m", "psyche_p2p.train")
+TRAINER = module_command("psyche_p2p.train")
 """The trainer's command line; its input and output file descriptors are appended."""
 _GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
 _MAX_DEATHS = 5

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,11 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from psyche_p2p import events
+from psyche_p2p.child import module_command
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.files import storage_error
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.libp2p import launch
+from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 FIRST_BACKOFF_S, LAST_BACKOFF_S = 5.0, 600.0
 DRAIN_TIMEOUT_S = 600.0
@@ -126,14 +126,9 @@ class Uploader:
 
     async def _start(self, work: _Work) -> Process:
         message = f"after {work.param_round} rounds"
-        module = "psyche_p2p.node.training.hub_upload"
-        command = [sys.executable, "-m", module, str(work.folder), self._repo]
+        program = module_command("psyche_p2p.node.training.hub_upload")
         return await asyncio.create_subprocess_exec(
-            sys.executable,
-            launch.__file__,
-            str(os.getpid()),
-            *command,
-            message,
+            *with_parent_death_signal([*program, str(work.folder), self._repo, message]),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=PIPE,
             stderr=PIPE,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import torch
 import torch.distributed as dist
 
+from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.gradients import Precision
@@ -31,7 +31,7 @@ from psyche_p2p.train.ipc.pipe import decode_message, encode_message
 from psyche_p2p.train.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init_group
 from psyche_p2p.train.ranks.rank import Rank, prepare_rank
 
-RANK_COMMAND = (sys.executable, "-m", "psyche_p2p.train.ranks")
+RANK_COMMAND = module_command("psyche_p2p.train.ranks")
 _JOIN_S, _POLL_S = 900.0, 0.05
 _P = ParamSpec("_P")
 _ResultT = TypeVar("_ResultT")

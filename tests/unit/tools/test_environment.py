@@ -30,11 +30,10 @@ def test_every_launcher_is_known_and_like_the_others() -> None:
 
 @pytest.mark.parametrize("name", _environment.TOOLS)
 def test_the_program_of_every_launcher_is_there(name: str) -> None:
-    _, *words = _environment.TOOLS[name]
-    if words[0] == "-m":
-        assert importlib.util.find_spec(words[1]) is not None
-    else:
-        assert Path(words[0]).is_file()
+    _, script, *words = _environment.TOOLS[name]
+    assert Path(script).is_file()
+    if words:
+        assert importlib.util.find_spec(words[0]) is not None
 
 
 def project(folder: Path) -> Path:

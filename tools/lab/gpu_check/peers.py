@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -20,11 +19,12 @@ from lab.gpu_check.runs import (
     make_run,
     make_setup,
 )
+from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ResourceError, local_error
 from psyche_p2p.train.ipc.messages import Apply, Failed, Progress, Setup, Train, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe
 
-TRAINER = (sys.executable, "-m", "psyche_p2p.train")
+TRAINER = module_command("psyche_p2p.train")
 _SAMPLES = 4
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import os
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from psyche_p2p.child import module_command
 from psyche_p2p.config import RunConfig, toml_lines
 from psyche_p2p.config.load import apply_changes, check_run_config, parse_changes
 from psyche_p2p.data.hosts import host_of
@@ -19,7 +19,7 @@ from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
 
 DEFAULT_ROUNDS = 300
-PSYCHE_PEER = (sys.executable, "-m", "psyche_p2p.cli")
+PSYCHE_PEER = module_command("psyche_p2p.cli")
 _SOURCE = "this network's configuration"
 _MAX_NAME = 64
 

@@ -22,6 +22,7 @@ from typing_extensions import Self
 
 from lab.wan.links import Counters, PathProfile
 from lab.wan.switch import MAX_PEERS, TUN_DEVICE, address_of, kill_everyone_in
+from psyche_p2p.child import module_command
 from psyche_p2p.errors import ResourceError
 
 DEFAULT_MTU = 1500
@@ -71,7 +72,7 @@ class Wan:
         if reason:
             raise ResourceError(f"cannot emulate a network: {reason}", "try: tools/wan proxy")
         self._switch = subprocess.Popen(
-            [sys.executable, "-m", "lab.wan.switch", json.dumps(self._request)],
+            [*module_command("lab.wan.switch"), json.dumps(self._request)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,0 +1,29 @@
+"""Python child processes that import nothing from the working directory.
+
+`python -m` and `python -c` search the working directory first, and a user may start a peer in a
+stranger's run directory or dataset. `python -P` prevents that, but needs Python 3.11. So a child
+runs this file as a script, `child.py MODULE [ARGUMENT ...]`, and keeps both its working directory
+and PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+
+
+def module_command(module: str) -> tuple[str, ...]:
+    """Return the command that runs a module in this interpreter, as `python -P -m` would."""
+    return (sys.executable, __file__, module)
+
+
+def _run_module() -> None:
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]  # this directory, whose `data` and `model` are no top-level packages
+    os.environ["PYTHONSAFEPATH"] = "1"  # for the interpreters that libraries start
+    runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _run_module()
