@@ -113,6 +113,11 @@ def map_file(path: Path) -> memoryview:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
 
+def sync_data(descriptor: int) -> None:
+    """Flush a file's content to disk. macOS has no fdatasync, and flushes its metadata too."""
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
 def sync_folder(folder: Path) -> None:
     """Fsync a directory, so that a rename in it survives a power failure."""
     descriptor = os.open(folder, os.O_RDONLY)

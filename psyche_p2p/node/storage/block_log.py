@@ -38,7 +38,7 @@ from psyche_p2p.coordinator.log_format import (
     unwrap_anchor,
 )
 from psyche_p2p.errors import StorageError, WireError
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.files import storage_error, sync_data, write_atomically
 from psyche_p2p.ids import BlockHash, Height
 from psyche_p2p.log import get_logger
 from psyche_p2p.wire import DecidedBlock, FrameDecoder, decode, encode_frame
@@ -116,7 +116,7 @@ class BlockLog:
         try:
             if os.pwrite(self._descriptor, frame, self._index.end) != len(frame):
                 raise StorageError(f"cannot write {str(self.path)!r}", "free some space")
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
         except OSError as error:
             raise storage_error("cannot write", self.path, error) from error
         self._index.add(len(frame), span)

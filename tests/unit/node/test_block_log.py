@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,17 @@ def test_appended_blocks_are_read_back_after_reopening(tmp_path: Path) -> None:
     assert tuple(again.blocks(Height(1), 1000)) == tuple(LOG.decided)
     assert list(again.blocks(Height(again.height + 1), 5)) == []
     assert [decided.block.height for decided in again.blocks(Height(2), 2)] == [2, 3]
+
+
+def test_block_is_synced_on_a_system_without_fdatasync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = BlockLog.create(tmp_path / "log", LOG.head)
+    sizes: list[int] = []
+    monkeypatch.delattr(os, "fdatasync", raising=False)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    store.append(LOG.decided[0])
+    assert sizes == [store.path.stat().st_size]
 
 
 def test_truncated_entry_is_dropped_and_can_be_rewritten(tmp_path: Path) -> None:
