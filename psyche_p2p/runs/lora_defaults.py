@@ -15,8 +15,8 @@ from psyche_p2p.model.spec.memory import estimate_adapter_bytes
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
-_LEARNING_RATE = 1e-2
-"""On a real model this converged nearly as fast as AdamW; a third of it, half as fast."""
+_LEARNING_RATE = 3e-3
+"""On SmolLM2-135M this gained as much as AdamW in 96 rounds; 1e-2 gained less, and forgot more."""
 LORA_OPTIMIZER = {"sign_step_scale": 0.5, "momentum": 0.95}
 """The scale is small enough for a non-empty update in the first round: adapters lack the
 embeddings' larger steps. It and the learning rate were tuned with this momentum.

@@ -85,7 +85,7 @@ class _Request:
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.2 / hidden size; 0.01 with --lora-rank]",
+    "rest.  [default: 0.2 / hidden size; 0.003 with --lora-rank]",
 )
 @click.option(
     "--sequence-length",

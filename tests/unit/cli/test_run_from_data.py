@@ -74,6 +74,13 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
 
 
+def test_lora_has_its_own_default_learning_rate(tmp_path: Path, model: Path) -> None:
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    result = create(model, chats, tmp_path / "run", "--lora-rank", "4")
+    assert result.exit_code == 0, result.output + repr(result.exception)
+    assert load_run_config(tmp_path / "run" / "run.toml").schedule.learning_rate == 3e-3
+
+
 def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     options = "--lora-rank 4 --passes 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
