@@ -366,7 +366,7 @@ def convict(state: State, peer: PeerId) -> State:
     others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
     state = replace(state, audits=tuple(others))
     if account.failed_round is not None:
-        return eject(state, peer)
+        return order_rollback(eject(state, peer), list_keys(state, account.peer))
     failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
     state = _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
     return order_rollback(state, list_keys(state, account.peer))

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.coordinator.blocks import AnyCommand
-from psyche_p2p.coordinator.rollbacks import order_rollback
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
@@ -156,7 +155,7 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
 
 
 def eject(state: State, peer: PeerId) -> State:
-    """Ban a convicted peer permanently, forfeit its unvested points, and roll its work back.
+    """Ban a misbehaving peer permanently and forfeit its unvested points. Its updates stay.
 
     A member answers for its delegates, or it could misbehave with one key after another. Unknown
     keys are not banned: their statements count for nothing, and their bans would fill the ledger.
@@ -165,8 +164,7 @@ def eject(state: State, peer: PeerId) -> State:
     if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
     require_other_voter(state, peer)
-    keys = list_keys(state, state.principal_of(peer))
-    return order_rollback(_ban_keys(state, keys), keys)
+    return _ban_keys(state, list_keys(state, state.principal_of(peer)))
 
 
 def ban(state: State, peer: PeerId) -> State:

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p import events
-from psyche_p2p.coordinator import Mempool, apply, committee_at
+from psyche_p2p.coordinator import Mempool, apply, audits, committee_at
+from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.rollbacks import (
     STEP_ROUNDS,
     find_audited_round,
@@ -16,11 +17,12 @@ from psyche_p2p.coordinator.rollbacks import (
     mark_audited,
     order_rollback,
 )
+from psyche_p2p.coordinator.state.require import require_account
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.ids import BlockHash, PeerId, RoundIndex, View
 from psyche_p2p.member.history import RoundHistory, list_reverted
 from psyche_p2p.node.reporting import report_step
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import ConfirmRollback, PeerSignature
 from psyche_p2p.wire.messages import OwnerAction
 from tests.support.coordinator.world import World, identity, make_config
@@ -97,6 +99,28 @@ def test_a_plain_ban_takes_nothing_back_until_the_owner_asks() -> None:
     world = Run(rounds=2).world
     assert not order(world, OwnerAction.BAN, FIRST).rollbacks
     assert order(world, OwnerAction.BAN_AND_ROLL_BACK, FIRST).rollbacks
+
+
+def test_double_vote_bans_and_takes_nothing_back_until_the_owner_asks() -> None:
+    world = Run(rounds=2).world
+    votes = (
+        Vote(world.state.height, View(0), VoteStep.PREVOTE, BlockHash(bytes([fill]) * 32))
+        for fill in (1, 2)
+    )
+    ejection = make_ejection(*(world.sign(FIRST, vote) for vote in votes))
+    assert ejection is not None
+    world.decide(ejection)
+    assert [account.peer for account in world.state.accounts if account.is_banned] == [FIRST]
+    assert not world.state.rollbacks
+    assert order(world, OwnerAction.BAN_AND_ROLL_BACK, FIRST).rollbacks
+
+
+def test_second_conviction_bans_and_takes_the_work_back() -> None:
+    state = Run(rounds=2).world.state
+    failed = replace(require_account(state, FIRST), failed_round=RoundIndex(0))
+    state = audits.convict(replace(state, accounts=state.accounts.updated({FIRST: failed})), FIRST)
+    assert [account.peer for account in state.accounts if account.is_banned] == [FIRST]
+    assert [(entry.first_round, entry.end_round) for entry in state.rollbacks] == [(0, 2)]
 
 
 def test_first_conviction_also_voids_the_rest_of_the_window() -> None:

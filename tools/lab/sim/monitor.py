@@ -243,11 +243,20 @@ class Monitor:
                 self._check_judged(before, command)
         for peer in filter(partial(is_suspect, after), self.honest):
             self.report("no honest peer is a suspect", f"{peer} at height {block.height}")
+        self._check_rollback_cause(before, block, after)
         self._check_rollbacks(before, after)
         self._check_evidence(block, after)
         self._check_points(after)
         if self.is_calm:
             self._check_fairness(before, after)
+
+    def _check_rollback_cause(self, before: State, block: Block, after: State) -> None:
+        """Check that equivocation, which says nothing about updates, orders no rollback."""
+        queued = {rollback.peer for rollback in before.rollbacks}
+        added = {rollback.peer for rollback in after.rollbacks} - queued
+        causes, commands = (JuryVerdict, OwnerCommand), map(decode_command, block.commands)
+        if added and not any(isinstance(command, causes) for command in commands):
+            self.report("only a jury or the owner orders a rollback", min(added))
 
     def _check_rollbacks(self, before: State, after: State) -> None:
         """Check that a run ends with all liable updates taken back, or named as not."""
