@@ -33,40 +33,6 @@ MAX_CONFIG_BYTES = 1 << 20
 _MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
 _COMMENT_COLUMNS = 98
 SomeSection = TypeVar("SomeSection", bound=Section)
-RENAMED_KEYS = {
-    "beginning": "resume",
-    "resume.smaller_roots": "resume.tier_roots",
-    "run.total_rounds": "run.total_tokens",
-    "schedule.warmup_rounds": "schedule.warmup_tokens",
-    "schedule.decay_rounds": "schedule.decay_tokens",
-    "members.allow": "members.allowlist",
-    "members.block": "members.denylist",
-    "committee.audit_share": "committee.audit_fraction",
-    "model.imported": "model.pretrained",
-    "model.adapter": "model.lora",
-    "data.first_token": "data.bos_token_id",
-    "data.from_peers": "data.serve_to_peers",
-    "optimizer.vote_size": "optimizer.sign_step_scale",
-    "optimizer.memory_rounds": "optimizer.reset_interval_rounds",
-    "optimizer.momentum_decay": "optimizer.momentum",
-    "network.record_life_s": "network.dht_ttl_s",
-    "distillation.answers": "distillation.on_policy",
-    "distillation.on_policy.thinking": "distillation.on_policy.reasoning_effort",
-    "distillation.on_policy.thinking_tokens": "distillation.on_policy.reasoning_effort_tokens",
-    "distillation.on_policy.reasoning_effort.replies": (
-        "distillation.on_policy.reasoning_effort.rollouts_per_prompt"
-    ),
-    # the plan of `psyche-peer distill`
-    "conversations_at_once": "micro_batch_size",
-    "rescored.softness": "rescored.temperature",
-    "rescored.least": "rescored.min_weight",
-    "rescored.most": "rescored.max_weight",
-    "on_policy.longest_reply": "on_policy.max_new_tokens",
-    "on_policy.renew_weights": "on_policy.weight_sync_interval",
-    "on_policy.phases.replies": "on_policy.phases.rollouts_per_prompt",
-}
-"""Former key names and their current ones, without list indices. A former name is an error."""
-_ROUNDS_TO_TOKENS = " (multiply the rounds by the global batch size and by data.sequence_length)"
 _FIXED_WORDING = {
     "missing": "is required",
     "finite_number": "must be a finite number",
@@ -256,11 +222,7 @@ def _problem(detail: ErrorDetails, kind: type[Section]) -> Problem:
 
 
 def _unknown_key(key: str, kind: type[Section]) -> Problem:
-    renamed = RENAMED_KEYS.get(re.sub(r"\.\d+(?=\.)", "", key))
-    if renamed is None:
-        return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
-    is_converted = key.endswith("_rounds") and renamed.endswith("_tokens")
-    return Problem(key, None, f"was renamed to {renamed}{_ROUNDS_TO_TOKENS * is_converted}")
+    return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
 
 
 def _wording(detail: ErrorDetails) -> str:

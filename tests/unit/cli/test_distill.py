@@ -102,11 +102,6 @@ def require_events(folder: Path) -> None:
     ("plan", "expected"),
     [
         ("on_policy.anker = 0.1", "anker: is not a known key; did you mean on_policy.anchor?"),
-        ("on_policy.longest_reply = 9", "longest_reply: was renamed to on_policy.max_new_tokens"),
-        (
-            "on_policy.phases = [{ until = 1, low = 1, medium = 0, high = 0, replies = 2 }]",
-            "phases.0.replies: was renamed to on_policy.phases.rollouts_per_prompt",
-        ),
         (
             'on_policy.objective = "likeliest"',
             "objective = \"likeliest\": must be 'topk_reverse_kl'",

@@ -9,9 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.config import load_run_config, parse_run_config
-from psyche_p2p.config.load import RENAMED_KEYS, known_keys
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.config.schema import RunConfig
 from psyche_p2p.errors import ConfigError, ExitCode
 from tests.support.paths import ROOT
 
@@ -82,26 +80,6 @@ def test_unknown_key_is_reported_before_the_missing_key() -> None:
 )
 def test_malformed_file_is_refused_with_its_reason(text: str, expected: str) -> None:
     assert any(problem.startswith(expected) for problem in problems_of(text))
-
-
-def test_former_key_is_refused_in_one_line_with_its_new_name() -> None:
-    with pytest.raises(ConfigError) as caught:
-        parse_run_config(f"{NANO}[optimizer]\nvote_size = 2.0".encode(), "my.toml")
-    expected = "my.toml: optimizer.vote_size: was renamed to optimizer.sign_step_scale"
-    assert str(caught.value) == expected
-
-
-def test_length_in_rounds_is_refused_with_its_conversion() -> None:
-    with pytest.raises(ConfigError, match=r"renamed to run\.total_tokens \(multiply the rounds by"):
-        parse_run_config(b"[run]\ntotal_rounds = 300", "my.toml")
-
-
-def test_renamed_keys_lead_from_unknown_to_known_keys() -> None:
-    keys = set(known_keys(RunConfig))
-    assert not keys & RENAMED_KEYS.keys()
-    for new in RENAMED_KEYS.values():
-        if new.partition(".")[0] in keys:  # the others belong to the distillation plan
-            assert ".".join(new.split(".")[:3]) in keys  # `known_keys` stops at lists
 
 
 def test_text_that_is_not_utf8_is_refused() -> None:
