@@ -38,7 +38,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.orders import resolve_run_file
+from psyche_p2p.node.sync.stopped_run import require_unedited
 from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
 from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient
@@ -104,7 +104,7 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
         trainer = await stack.enter_async_context(client)
     config = find_own_config(options) if run_file is None else load_config(run_file, options.run)
     if run_file is not None and config is not None:
-        config = await asyncio.to_thread(resolve_run_file, config, run_file, local.home)
+        await asyncio.to_thread(require_unedited, config, run_file, local.home)
     emit, trust = local.dispatcher.emit, MemberTrust(local.clock)
     if config is None:
         network = await enter_network(stack, options, local.identity, emit)

@@ -9,9 +9,7 @@ from contextlib import suppress
 from psyche_p2p import events
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
-from psyche_p2p.coordinator import State, apply_owner_command
-from psyche_p2p.coordinator.state.signed import trust
-from psyche_p2p.errors import Rejected
+from psyche_p2p.coordinator import State
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -53,18 +51,15 @@ from psyche_p2p.node.reporting import (
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.sync.catch_up import BlockPuller, watch_anchors
 from psyche_p2p.node.sync.forks import compare_later
-from psyche_p2p.node.sync.orders import list_queued
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.node.training.local_model import ModelWorker
 from psyche_p2p.node.training.shards import ShardWorker
-from psyche_p2p.wire import Envelope, Phase
-from psyche_p2p.wire.commands import OwnerCommand
+from psyche_p2p.wire import Phase
 
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
 _LEAVE_TIMEOUT_S = 2.0
-_RESEND_ORDER_S = 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
 _log = get_logger(__name__)
 
@@ -147,24 +142,7 @@ class Driver:
         tree.start("anchor-watch", watch_anchors(self._synced.log, client, services.directory))
         if not services.directory.join_endpoints():
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
-        if orders := list_queued(services.run.folder, state):
-            services.inbox.on_envelope(orders[0])  # ahead of any block that could finish the run
-            tree.start("orders", self._submit_orders(orders))
         services.inbox.attach(self._member)
-
-    async def _submit_orders(self, orders: list[Envelope]) -> None:
-        """Gossip the owner's queued orders one after another, each until the log has it."""
-        for envelope in orders:
-            command = OwnerCommand(envelope.message, envelope.signature)
-            while self._member.state.owner_nonce < command.order.nonce:
-                try:
-                    apply_owner_command(self._member.state, command, trust)
-                except Rejected as rejected:
-                    _log.warning("a queued order of the owner is void", cause=str(rejected))
-                    break
-                self._services.outbox.send(envelope)
-                self._services.inbox.on_envelope(envelope)
-                await asyncio.sleep(_RESEND_ORDER_S)
 
     async def run(self, finished: asyncio.Event) -> None:
         """Handle inputs until cancelled, and set `finished` once the run is."""

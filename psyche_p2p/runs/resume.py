@@ -31,7 +31,7 @@ from psyche_p2p.node.options import (
 )
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.orders import apply_queued
+from psyche_p2p.node.sync.stopped_run import apply_receipts
 from psyche_p2p.runs.folder import link_beside, make_run_folder, write_run_file
 
 
@@ -137,7 +137,7 @@ def _replay_earlier_run(
             states = verify_entries(state, log.entries())
             for state in states:
                 history.on_state(state)
-        state = apply_queued(place, state)
+        state = apply_receipts(place, state)
         if state.run_id == origin.run_id:
             paid = history.count_vested(state, get_paid_epoch(state))
             return state, tuple(

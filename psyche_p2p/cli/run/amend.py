@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 from dataclasses import asdict
@@ -17,11 +18,9 @@ from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.orders import (
-    advise_continuing,
-)
+from psyche_p2p.node.sync.stopped_run import advise_continuing
 from psyche_p2p.version import PROTOCOL_VERSION
-from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder, Phase
+from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
 
@@ -57,31 +56,29 @@ def amend(**args: Any) -> None:
     learning rate then follows the schedule of the new budget. RUN_DIR is the directory that `run
     create` wrote; the default is the run of this machine's peer.
 
-    If that peer is stopped, the order is queued in --home, and its next start submits it. A
-    finished run cannot be amended: use `psyche-peer run continue`.
+    The run must be up. A finished run cannot be amended: use `psyche-peer run continue`.
 
-    Exit codes: 3: the budget cannot be computed. 6: no such run, or the order was not committed in
-    time. 7: the key is not the owner's, the change lies in the past, or the run is finished.
+    Exit codes: 3: the budget cannot be computed. 6: the run is not up, or the order was not
+    committed in time. 7: the key is not the owner's, the change lies in the past, or the run is
+    finished.
     """
     _check_options(args)
+    target = RunTarget(args)
+    if finished := target.find_finished():
+        _, config, state = finished
+        home, tokens = Home(args["home"].expanduser()), _compute_budget(args, config, state)
+        advice = advise_continuing(state, home, tokens)
+        raise Rejected("the run is finished, and cannot be amended", advice)
 
     def make_order(config: RunConfig, state: State) -> OwnerOrder:
         tokens, version = _compute_budget(args, config, state), args["min_protocol_version"]
-        if state.phase is Phase.FINISHED:
-            advice = advise_continuing(state, Home(args["home"].expanduser()), tokens)
-            raise Rejected("the run is finished, and cannot be amended", advice)
         amendment = Amendment(args["epoch"], tokens, args["learning_rate"], version)
         return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
-    signed, is_queued = RunTarget(args).submit(make_order)
-    values = asdict(signed.message.amendment)
-    values |= {"run_id": signed.run_id.hex(), "is_queued": is_queued}
-    if args["as_json"]:
-        click.echo(json.dumps(values))
-        return
-    click.echo(f"{'queued' if is_queued else 'in the log'}: {describe_amendment(values)}")
-    if is_queued:
-        click.echo("start the peer again to go on; if other peers still train, use --bootstrap")
+    signed = asyncio.run(target.submit(make_order))
+    values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
+    text = f"in the log: {describe_amendment(values)}"
+    click.echo(json.dumps(values) if args["as_json"] else text)
 
 
 def _check_options(args: dict[str, Any]) -> None:

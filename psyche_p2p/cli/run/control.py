@@ -61,6 +61,7 @@ from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire.messages import InviteCode, OwnerAction, OwnerOrder, Phase
 
+START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
 _POLL_S = 0.1
 _DAY_MS = 86_400_000
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -405,7 +406,7 @@ def _submit_command(
     as_json: bool,
 ) -> None:
     """Submit an owner command, wait until it is committed, and print the result."""
-    key, (addresses, run) = load_owner_key(key_path), find_run(bootstrap, run, home)
+    key, (addresses, run) = load_owner_key(key_path), find_live_run(bootstrap, run, home)
 
     async def submit() -> dict[str, Any]:
         clock = SystemClock()
@@ -423,6 +424,17 @@ def _submit_command(
 
     values = asyncio.run(submit())
     click.echo(json.dumps(values) if as_json else _format_result(values))
+
+
+def find_live_run(
+    bootstrap: tuple[str, ...], run: str | None, home: Path
+) -> tuple[tuple[Multiaddr, ...], str | None]:
+    """Find a run's peers as `find_run` does, with the owner's remedy if there are none."""
+    try:
+        return find_run(bootstrap, run, home)
+    except Unavailable as error:
+        cause = f"no peer is running in {str(home)!r}, and {error.cause}"
+        raise Unavailable(cause, START_FIRST) from error
 
 
 def load_owner_key(path: Path) -> Identity:

@@ -24,9 +24,9 @@ from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.sync.catch_up import OnState
-from psyche_p2p.node.sync.light_client import require_begun
-from psyche_p2p.node.sync.orders import apply_queued
-from psyche_p2p.wire import open_envelope
+from psyche_p2p.node.sync.light_client import require_begun, require_owner, sign_order
+from psyche_p2p.node.sync.stopped_run import apply_receipts, keep_receipt, open_receipt
+from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 _RECEIPT = "receipt"
@@ -74,12 +74,8 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     else:
         statement, status = _verify(path, state, history)
     if paid is not None:
-        order = OwnerOrder(
-            OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout()
-        )
-        signed, is_queued = target.submit(lambda _config, _state: order)
+        signed, status = _mark_paid(target, statement)
         _write(paid, asdict(statement) | {_RECEIPT: signed.raw.hex()})
-        status = "signed as paid, in this file and home only" if is_queued else "logged as paid"
     if args["as_json"]:
         click.echo(json.dumps({"statement": asdict(statement), "status": status}))
         return
@@ -93,8 +89,20 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     )
 
 
+def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
+    """Sign a statement as paid; return the order, and where it is recorded."""
+    order = OwnerOrder(OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout())
+    if (finished := target.find_finished()) is None:
+        return asyncio.run(target.submit(lambda _config, _state: order)), "logged as paid"
+    (folder, config, state), key = finished, target.load_key()
+    require_owner(config, key)
+    signed = sign_order(state, key, order)
+    keep_receipt(folder, signed)
+    return signed, "signed as paid, in this file and home only"
+
+
 def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
-    """Verify the run's log from genesis. In a home, its queued orders count too."""
+    """Verify the run's log from genesis. In a home, its receipts count too."""
 
     async def fetch() -> State:
         async with target.visit(None) as client:
@@ -105,7 +113,7 @@ def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
     if (folder := target.find_folder()) is None:
         return asyncio.run(fetch())
     with copied_log(folder.log) as copy:
-        return apply_queued(folder, verify_log(copy.path, on_state)[1])
+        return apply_receipts(folder, verify_log(copy.path, on_state)[1])
 
 
 def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statement, str]:
@@ -149,11 +157,9 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
 
 def _is_owners_receipt(receipt: bytes, statement: Statement, state: State) -> bool:
     try:
-        signed = open_envelope(receipt, state.run_id)
-    except WireError:
+        return open_receipt(receipt, state) == statement.to_payout()
+    except (WireError, Rejected):
         return False
-    is_order = signed.sender == state.rules.owner and isinstance(signed.message, OwnerOrder)
-    return is_order and signed.message.payout == statement.to_payout()
 
 
 def _write(path: Path, values: dict[str, Any]) -> None:

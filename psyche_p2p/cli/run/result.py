@@ -83,7 +83,7 @@ def _describe(
         again = _quote(Path(f"{out}-longer"))
         yield "Train longer", f"psyche-peer run continue {source} {more} --out {again}"
     else:
-        yield "Train longer", f"psyche-peer run amend {_quote(out)} {more}"
+        yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
 
 
 def _describe_change(curve: Curve) -> str:

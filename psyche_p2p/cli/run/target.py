@@ -10,9 +10,11 @@ from typing import Any
 
 import click
 
-from psyche_p2p.cli.network import bootstrap_option, find_run, run_option
+from psyche_p2p.cli.network import bootstrap_option, run_option
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.control import (
+    START_FIRST,
+    find_live_run,
     json_option,
     load_owner_key,
     open_bookmarks,
@@ -32,16 +34,10 @@ from psyche_p2p.node.sync.light_client import (
     LightClient,
     give_order,
     require_begun,
-    require_owner,
     visit,
 )
-from psyche_p2p.node.sync.orders import (
-    find_original,
-    queue_order,
-    read_local_state,
-    sign_order,
-)
-from psyche_p2p.wire import Envelope
+from psyche_p2p.node.sync.stopped_run import find_original, read_local_state
+from psyche_p2p.wire import Envelope, Phase
 from psyche_p2p.wire.messages import OwnerOrder
 
 run_target_options = with_options(
@@ -86,40 +82,32 @@ class RunTarget:
         known = self._home.known_runs()
         return next((folder for folder in known if run.startswith(folder.root.name)), None)
 
-    def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> tuple[Envelope, bool]:
-        """Sign an order, and have the log decide it; queue it if the run's peer here is stopped.
+    def find_finished(self) -> tuple[RunFolder, RunConfig, State] | None:
+        """Return the run if it is finished in this home, and None if it may be up.
 
-        Returns:
-            The signed order, and True if it is only queued.
+        Raises:
+            Unavailable: The run is not finished, and its peer here is stopped.
         """
-        key, folder, home = self.load_key(), self.find_folder(), self._home
+        folder, home = self.find_folder(), self._home
         if folder is None or (home.runner() is not None and folder == home.newest_run()):
-            return asyncio.run(self._gossip(key, make)), False
+            return None
         config, state = read_log_head(folder.log).config, read_local_state(folder)
-        require_owner(config, key)
-        envelope = sign_order(state, key, make(config, state))
-        queue_order(folder, envelope)
-        return envelope, True
+        if state.phase is not Phase.FINISHED:
+            cause = f"run {config.run.name} is stopped here, and only running peers take an order"
+            raise Unavailable(cause, START_FIRST)
+        return folder, config, state
 
     @asynccontextmanager
     async def visit(self, bookmarks: Bookmarks | None) -> AsyncIterator[LightClient]:
         """Open a light client for the run; without bookmarks it verifies the log from genesis."""
-        home = self._args["home"]
-        try:
-            found = await asyncio.to_thread(
-                find_run, self._args["bootstrap"], self._name_run(), home
-            )
-        except Unavailable as error:
-            raise Unavailable(
-                f"this run has not begun in {str(home)!r}, and {error.cause}",
-                "give its peer's --home, or --bootstrap; until it begins, run.toml can be edited",
-            ) from error
+        bootstrap, home = self._args["bootstrap"], self._args["home"]
+        found = await asyncio.to_thread(find_live_run, bootstrap, self._name_run(), home)
         async with visit(*found, SystemClock(), bookmarks) as client:
             yield client
 
-    async def _gossip(
-        self, key: Identity, make: Callable[[RunConfig, State], OwnerOrder]
-    ) -> Envelope:
+    async def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+        """Sign an order, and return it once the run's peers have put it into the log."""
+        key = self.load_key()
         async with self.visit(open_bookmarks(self._args["home"])) as client:
             order = make(client.config, await require_begun(client))
             return (await give_order(client, key, order, self._args["wait_s"])).envelope

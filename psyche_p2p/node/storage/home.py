@@ -4,7 +4,7 @@ peer.key          the identity (generated at the first start)
 certificate       first valid day of the TLS certificate, which is derived from it and the key
 lock              locked while a peer runs here; holds its pid
 runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), commitments, store/,
-                  checkpoints/, consent, speed.json, orders/, and the downloads: data/ and base/
+                  checkpoints/, consent, speed.json, *.receipt, and the downloads: data/ and base/
 events.jsonl      the event log
 page-port         the dashboard's last port
 port              the libp2p daemon's last port
@@ -77,11 +77,6 @@ class RunFolder:
     def consent(self) -> Path:
         """The terms that the operator accepted for this run."""
         return self.root / "consent"
-
-    @property
-    def orders(self) -> Path:
-        """The directory of the owner's orders that were signed while no peer ran here."""
-        return self.root / "orders"
 
     @property
     def speed(self) -> Path:

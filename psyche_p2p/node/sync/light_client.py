@@ -43,7 +43,6 @@ from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
-from psyche_p2p.node.sync.orders import sign_order
 from psyche_p2p.wire import Envelope, FrameDecoder, Vote, encode_frame, open_envelope, seal
 from psyche_p2p.wire.commands import OwnerCommand, Revoke
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
@@ -192,6 +191,14 @@ def require_owner(config: RunConfig, key: Identity) -> None:
             f"the key is of {key.peer_id}, run {config.run.name} obeys {owner} alone",
             "give the owner's key with --key",
         )
+
+
+def sign_order(state: State, key: Identity, order: OwnerOrder) -> Envelope:
+    """Sign an order with a nonce above the last. Raises Rejected if the log would refuse it."""
+    order = replace(order, nonce=max(order.nonce, state.owner_nonce + 1))
+    envelope = open_envelope(seal(order, state.run_id, key, state.genesis), state.run_id)
+    apply_owner_command(state, OwnerCommand(order, envelope.signature), trust)
+    return envelope
 
 
 async def give_order(

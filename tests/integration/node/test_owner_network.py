@@ -36,7 +36,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_founding, visit
-from psyche_p2p.node.sync.orders import read_local_state
+from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from tests.support.node.living import SMALL_MODEL, LivingPeer, living, make_config, write_run_file
@@ -103,7 +103,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(
         await _roll_back(tmp_path, first, address)
         first.stop.set()
         await first.task  # type: ignore[misc]
-    await _amend_while_stopped(tmp_path, config)
+    await _shorten_and_finish(tmp_path, config)
 
 
 async def _call(*arguments: object) -> Any:
@@ -133,7 +133,7 @@ async def _amend_while_training(
 ) -> None:
     """Change the rate: both peers train with it, and agree on the weights that follow."""
     remote = ("--key", folder / "elsewhere.key", "--bootstrap", address, "--home", folder / "a")
-    assert not (await _call("run", "amend", "--learning-rate", RATE, *remote))["is_queued"]
+    await _call("run", "amend", "--learning-rate", RATE, *remote)
     closed = await peers[0].until(RoundClosed, lambda event: 0 < event.learning_rate <= RATE)
     for peer in peers:
         await peer.until(Amended, lambda event: event.learning_rate == RATE)
@@ -141,17 +141,21 @@ async def _amend_while_training(
         assert peer.find(Diverged) is None
 
 
-async def _amend_while_stopped(folder: Path, config: RunConfig) -> None:
-    """Edit the budget in the run file, which starts only after `run amend`, and finish the run."""
+async def _shorten_and_finish(folder: Path, config: RunConfig) -> None:
+    """Start the stopped run again, cut its budget during a pause, and finish it."""
     home = folder / "a"
-    state = read_local_state(Home(home).locate_run(run_id(config)))
-    trained = count_committed(state) * config.data.sequence_length
-    tokens = trained + 2 * config.round_tokens
-    edited = config.run.model_copy(update={"total_tokens": tokens})
-    run_file = write_run_file(config.model_copy(update={"run": edited}), folder / "run.toml")
-    options = ("--tokens", tokens, "--key", folder / "elsewhere.key", "--home", home)
-    assert (await _call("run", "amend", run_file, *options))["is_queued"]
-    async with living(home, run_file=run_file, tier=Tier(0)) as peer:
+    async with living(
+        home, run_file=folder / "run.toml", tier=Tier(0), trainer_command=PACED
+    ) as peer:
+        await peer.until(RoundClosed)
+        address = await peer.address()
+        remote = ("--key", folder / "elsewhere.key", "--bootstrap", address, "--home", home)
+        await _call("run", "pause", *remote)
+        await peer.until(PhaseEntered, lambda event: event.phase == "PAUSED")
+        state = read_local_state(Home(home).locate_run(run_id(config)))
+        tokens = count_committed(state) * config.data.sequence_length + 8 * config.round_tokens
+        await _call("run", "amend", "--tokens", tokens, *remote)
+        await _call("run", "resume", *remote)
         await peer.until(Finished)
     final = await _call("log", "verify", home)
     assert (final["run_id"], final["phase"]) == (run_id(config).hex(), "FINISHED")

@@ -1,23 +1,27 @@
-"""`psyche-peer run amend` on a stopped run, and the start of a run file that was edited."""
+"""`run amend` and other orders without a network, and the start of an edited run file."""
 
 from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from psyche_p2p.config import run_id
+from psyche_p2p.cli.run.target import RunTarget
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ConfigError, ExitCode
-from psyche_p2p.identity import save_key
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.orders import read_local_state
-from psyche_p2p.wire import Phase
+from psyche_p2p.node.sync.light_client import sign_order
+from psyche_p2p.node.sync.stopped_run import read_local_state
+from psyche_p2p.wire import Envelope, Phase
+from psyche_p2p.wire.messages import Amendment, OwnerOrder
 from tests.support.cli import shell
 from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
-from tests.support.coordinator.world import identity
 
 
 @pytest.fixture
@@ -25,17 +29,49 @@ def stopped(tmp_path: Path) -> StoppedRun:
     return StoppedRun.create(tmp_path, Phase.TRAIN, 2)
 
 
+@pytest.fixture
+def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Amendment]]:
+    """The amendments that reach the run, whose peer is up again. Only the gossip is left out."""
+    home, amendments = Home(stopped.home), []
+
+    async def submit(target: RunTarget, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+        state = read_local_state(home.locate_run(run_id(CONFIG)))
+        signed = sign_order(state, target.load_key(), make(CONFIG, state))
+        amendments.append(signed.message.amendment)
+        return signed
+
+    monkeypatch.setattr(RunTarget, "submit", submit)
+    with home.locked():
+        yield amendments
+
+
+def test_order_to_a_run_that_is_not_up_is_one_line_with_the_remedy(
+    stopped: StoppedRun, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psyche_p2p.cli.network.discover_on_lan", AsyncMock(return_value=[]))
+    before = set(stopped.home.rglob("*"))
+    for command in (
+        ("amend", stopped.folder, "--passes", 3, "--home", stopped.home),
+        ("amend", stopped.folder, "--passes", 3, "--home", stopped.home / "other"),
+        ("pause", "--key", stopped.folder / "owner.key", "--home", stopped.home),
+    ):
+        assert shell.run("--log-level", "warning", "run", *command) == ExitCode.NETWORK
+        (line,) = capsys.readouterr().err.splitlines()
+        assert "start the run's peer and repeat this" in line
+    assert set(stopped.home.rglob("*")) == before
+
+
 @pytest.mark.parametrize(
     ("section", "changes"),
     [("run", {"total_tokens": 9 * ROUND}), ("schedule", {"learning_rate": 1e-5})],
 )
-def test_edited_run_file_is_refused_until_the_printed_command_is_run(
-    stopped: StoppedRun, section: str, changes: dict[str, Any]
+def test_edited_run_file_is_refused_with_the_command_that_has_its_effect(
+    stopped: StoppedRun, logged: list[Amendment], section: str, changes: dict[str, Any]
 ) -> None:
     with pytest.raises(ConfigError, match=f"changes {section}.{next(iter(changes))} from") as error:
         stopped.start_edited(section, **changes)
     assert shell.run(*shlex.split(error.value.cure.partition("psyche-peer ")[2])) == ExitCode.OK
-    assert stopped.start_edited(section, **changes) == CONFIG
+    assert [{key: getattr(entry, key) for key in changes} for entry in logged] == [changes]
 
 
 def test_other_edits_must_be_undone_or_get_a_new_name(stopped: StoppedRun) -> None:
@@ -49,15 +85,15 @@ def test_run_file_may_change_until_a_round_is_trained(tmp_path: Path) -> None:
     assert StoppedRun.create(tmp_path, Phase.TRAIN, 0).start_edited("run", seed=7).run.seed == 7
 
 
-def test_passes_and_minutes_become_tokens_and_orders_queue_up(
-    stopped: StoppedRun, capsys: pytest.CaptureFixture[str]
+def test_passes_and_minutes_become_tokens(
+    stopped: StoppedRun, logged: list[Amendment], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert stopped.call("amend", "--passes", 2.5, "--json") == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["total_tokens"] == 24_750
     assert stopped.call("amend", "--minutes", 1) == ExitCode.OK
     state = read_local_state(Home(stopped.home).locate_run(run_id(CONFIG)))
     rounds = 2 + 60_000 // state.usual_round_ms
-    assert [entry.total_tokens for entry in state.amendments] == [24_750, rounds * ROUND]
+    assert [entry.total_tokens for entry in logged] == [24_750, rounds * ROUND]
 
 
 @pytest.mark.parametrize(
@@ -65,24 +101,21 @@ def test_passes_and_minutes_become_tokens_and_orders_queue_up(
     [
         (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose"),
         (("--tokens", 9 * ROUND, "--epoch", 0), ExitCode.REJECTED, "choose epoch 1"),
-        (("--passes", 3, "--key", "other.key"), ExitCode.REJECTED, "give the owner's key"),
         (("--min-protocol-version", 999), ExitCode.CONFIG, "update it first"),
     ],
 )
-def test_bad_amendment_is_one_line_and_queues_nothing(
+def test_bad_amendment_is_one_line(
     stopped: StoppedRun,
+    logged: list[Amendment],
     capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
     options: tuple[object, ...],
     code: int,
     message: str,
 ) -> None:
-    monkeypatch.chdir(stopped.folder)
-    save_key(identity(1), Path("other.key"))
     assert stopped.call("amend", *options) == code
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
-    assert not list(stopped.home.rglob("*.order"))
+    assert not logged
 
 
 def test_finished_run_points_to_run_continue(

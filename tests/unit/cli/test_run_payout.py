@@ -13,11 +13,12 @@ import pytest
 
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import ExitCode
+from psyche_p2p.identity import save_key
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Phase, open_envelope, seal
 from tests.support.cli import shell
 from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
-from tests.support.coordinator.world import param_roots
+from tests.support.coordinator.world import identity, param_roots
 from tests.unit.cli.test_run_continue import write_taken
 
 
@@ -80,7 +81,24 @@ def test_forged_statement_is_refused_in_one_line(
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert finished.call("payout", "--paid", "statement.json") == ExitCode.INVALID
-    assert not list(finished.home.rglob("*.order"))
+    assert not list(finished.home.rglob("*.receipt"))
+
+
+def test_only_a_receipt_of_the_owner_counts(
+    finished: StoppedRun, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save_key(identity(1), Path("other.key"))
+    paid = ("payout", "--paid", "statement.json")
+    assert finished.call(*paid, "--key", "other.key") == ExitCode.REJECTED
+    assert "give the owner's key" in capsys.readouterr().err
+    assert finished.call(*paid) == ExitCode.OK
+    (receipt,) = finished.home.rglob("*.receipt")
+    signed = open_envelope(receipt.read_bytes(), run_id(CONFIG))
+    forged = seal(signed.message, signed.run_id, identity(1), signed.genesis)
+    for content in (forged, signed.raw[:-1]):
+        receipt.write_bytes(content)
+        assert finished.call("payout", "--amount", 7) == ExitCode.STORAGE
+        assert "is damaged; delete it" in capsys.readouterr().err
 
 
 def test_points_and_what_was_paid_survive_run_continue(

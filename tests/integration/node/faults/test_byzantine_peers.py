@@ -20,7 +20,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Audited, RollbackOrdered, RolledBack, UpdateExcluded
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.orders import read_local_state
+from psyche_p2p.node.sync.stopped_run import read_local_state
 from tests.integration.node.faults.test_faults import SHORT_EPOCHS, TIERS
 from tests.support.node.faults.faulty_peer import FLIP_SERVED
 from tests.support.node.faults.network import Network, faulty_peer, suspended

@@ -1,0 +1,131 @@
+"""A run as a stopped peer's home has it: its state, its receipts, and edits of its run file.
+
+The log of a finished run takes no more blocks. The owner's orders that mark it as paid therefore
+stay beside the log as receipts, where `run payout` and `run continue` read them.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.canonical import list_differences
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.credit.payouts import mark_paid
+from psyche_p2p.coordinator.log_format import BrokenLog
+from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
+from psyche_p2p.files import write_atomically
+from psyche_p2p.node.options import RUN_FILE
+from psyche_p2p.node.storage.block_log import copied_log, read_log_head
+from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
+from psyche_p2p.node.sync.catch_up import OnState, replay_own
+from psyche_p2p.wire import Envelope, Phase, open_envelope
+from psyche_p2p.wire.messages import OwnerOrder, Payout
+
+_AMEND_OPTIONS = {"run.total_tokens": "--tokens", "schedule.learning_rate": "--learning-rate"}
+_MAX_NAMED_CHANGES = 4
+_RECEIPT = ".receipt"
+
+
+def read_local_state(folder: RunFolder, on_state: OnState = lambda _: None) -> State:
+    """Replay a run's local block log and its receipts."""
+    with copied_log(folder.log) as log:
+        return apply_receipts(folder, replay_own(log, on_state))
+
+
+def keep_receipt(folder: RunFolder, signed: Envelope) -> None:
+    """Store the owner's order that marks a statement of a finished run as paid."""
+    write_atomically(folder.root / f"{signed.message.payout.until_epoch:010}{_RECEIPT}", signed.raw)
+
+
+def apply_receipts(folder: RunFolder, state: State) -> State:
+    """Return the last state of a log, with the statements that were paid after the run's end."""
+    paths = sorted(folder.root.glob(f"*{_RECEIPT}"))
+    try:
+        for path in paths:
+            state = mark_paid(state, open_receipt(path.read_bytes(), state))
+    except (OSError, WireError, Rejected) as error:
+        cure = "delete it, and repeat: psyche-peer run payout --paid"
+        raise StorageError(f"the receipt {str(path)!r} is damaged", cure) from error
+    return state
+
+
+def open_receipt(receipt: bytes, state: State) -> Payout:
+    """Return the payout that the run's owner has signed, or raise WireError or Rejected."""
+    signed = open_envelope(receipt, state.run_id)
+    order, is_owners = signed.message, signed.sender == state.rules.owner
+    if not (is_owners and signed.is_of(state.genesis) and isinstance(order, OwnerOrder)):
+        raise Rejected("this is not an order of the run's owner")
+    if order.payout is None:
+        raise Rejected("this order marks nothing as paid")
+    return order.payout
+
+
+def find_original(config: RunConfig, home: Home) -> RunConfig:
+    """Return the configuration with which a run file's run began in this home, else `config`.
+
+    An edited file has another run id. Its run is recognized by name, owner and first round; the
+    last tells it from a run that `run continue` made.
+    """
+
+    def identify(of: RunConfig) -> tuple[str, str, int]:
+        return of.run.name, of.run.owner, of.resume.round
+
+    folders = [] if home.knows(run_id(config)) else home.known_runs()
+    for folder in sorted(folders, key=lambda run: -run.log.stat().st_mtime):
+        with suppress(BrokenLog, VersionError):
+            original = read_log_head(folder.log).config
+            if identify(original) == identify(config):
+                return original
+    return config
+
+
+def require_unedited(config: RunConfig, run_file: Path, home: Home) -> None:
+    """Raise ConfigError if a run file was edited, and starting it would abandon trained rounds."""
+    original = find_original(config, home)
+    if original is config:
+        return
+    state = read_local_state(home.locate_run(run_id(original)))
+    if state.closed_count == state.rules.first_round:
+        return
+    edits = list_differences(original, config)
+    changes = (f"{key} from {old!r:.40} to {new!r:.40}" for key, (old, new) in edits.items())
+    raise ConfigError(
+        f"{run_file} was edited after round {state.closed_count}, and would start from the "
+        f"beginning: it changes {_list_some(changes)}",
+        _advise(state, {key: new for key, (_, new) in edits.items()}, run_file, home),
+    )
+
+
+def advise_continuing(state: State, home: Home, tokens: int | None) -> str:
+    """Return the remedy for a finished run that should have been longer."""
+    last = max(home.locate_run(state.run_id).checkpoints.glob("round-*"), default="CHECKPOINT")
+    command = f"psyche-peer run continue {shlex.quote(str(last))} --tokens {tokens or 'N'}"
+    return f"train on in a new run: {command} --out DIR"
+
+
+def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> str:
+    anew = "to start anew, change run.name too"
+    if state.phase is Phase.FINISHED:
+        advice = advise_continuing(state, home, edits.get("run.total_tokens"))
+        return f"{anew}; that run is finished, so {advice}"
+    if state.rules.owner is None:
+        return f"undo that, since only a run with an owner can be amended; {anew}"
+    if fixed := [key for key in edits if key not in _AMEND_OPTIONS]:
+        return f"undo the change of {_list_some(fixed)}, which no amendment can make; {anew}"
+    place = run_file.parent if run_file.name == RUN_FILE else run_file
+    options = " ".join(f"{_AMEND_OPTIONS[key]} {value}" for key, value in edits.items())
+    if (root := home.key_path.parent) != DEFAULT_HOME.expanduser():
+        options += f" --home {shlex.quote(str(root))}"
+    amend = f"psyche-peer run amend {shlex.quote(str(place))} {options}"
+    return f"{anew}; to go on, undo that, start the peer, and then run: {amend}"
+
+
+def _list_some(items: Iterable[str]) -> str:
+    listed = list(items)
+    more = len(listed) - _MAX_NAMED_CHANGES
+    return ", ".join(listed[:_MAX_NAMED_CHANGES]) + (f" and {more} more" if more > 0 else "")
