@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -12,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.config import DataConfig, load_run_config
+from psyche_p2p.config import DataConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import (
@@ -22,7 +23,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_tokenizer,
 )
 from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
-from psyche_p2p.errors import DataError, ModelError
+from psyche_p2p.errors import ConfigError, DataError, ModelError, VersionError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.base_model import (
     find_base_of,
@@ -55,8 +56,10 @@ from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
     MODEL_FOLDER,
+    RUN_FILE,
     TOKENS_FOLDER,
 )
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.train.devices.select import choose_device
 
@@ -89,12 +92,22 @@ class FoundModel:
 
     folder: Path
     base: Path | None = None
+    adapted: Path | None = None
+    """The `base` of `load_checkpoint`, for an adapter that is not beside its base model."""
 
 
-def find_checkpoint(source: str, *, prefers_adapter: bool = False) -> FoundModel:
+def find_checkpoint(
+    source: str, *, prefers_adapter: bool = False, home: Path | None = None
+) -> FoundModel:
     """Resolve a run's directory, a checkpoint, or a Hugging Face hub name, which is downloaded.
 
     A run's directory stands for its result, and for its initial model until it has one.
+
+    Args:
+        source: The directory or name.
+        prefers_adapter: Of a LoRA run's result, take the adapter and not the merged model.
+        home: A peer's home. Its latest checkpoint of the run is taken if that is newer than the
+            result, as in a run in progress. `source` may then be a home too, for its last run.
 
     Raises:
         ModelError: There is no such model.
@@ -102,12 +115,28 @@ def find_checkpoint(source: str, *, prefers_adapter: bool = False) -> FoundModel
     folder = find_model(source)
     if is_adapter(folder):
         return FoundModel(folder, find_base_of(folder))
+    latest = None if home is None else _find_latest(folder, Home(home.expanduser()))
     results = (ADAPTER_FOLDER, MODEL_FOLDER) if prefers_adapter else (MODEL_FOLDER, ADAPTER_FOLDER)
     result, initial = (
         next((folder / name for name in names if (folder / name).is_dir()), None)
         for names in (results, (CHECKPOINT_FOLDER, BASE_FOLDER))
     )
+    if latest and (result is None or result.stat().st_mtime < latest.stat().st_mtime):
+        if not is_adapter(latest):
+            return FoundModel(latest, initial)
+        base = folder / BASE_FOLDER
+        base = base if base.is_dir() else find_base_of(latest)
+        return FoundModel(latest, base, adapted=base)
     return FoundModel(initial or folder) if result is None else FoundModel(result, initial)
+
+
+def _find_latest(folder: Path, home: Home) -> Path | None:
+    """Return a peer's latest agreed checkpoint, given the run's directory or the peer's home."""
+    run = Home(folder).newest_run()
+    with suppress(ConfigError, VersionError):  # the result outlasts the run file's format
+        if (folder / RUN_FILE).exists():
+            run = home.locate_run(run_id(load_run_config(folder / RUN_FILE)))
+    return None if run is None else run.find_latest_checkpoint()
 
 
 def load_checkpoint(
@@ -129,7 +158,7 @@ def load_checkpoint(
         device: auto, cpu, cuda, cuda:N or mps.
         precision: The precision in which the weights, or an adapter's base model, are held.
         on_plan: Receives the resolved tier and FFN width before loading a model that has tiers.
-        base: The base model of an adapter in float32. Default: the one that it names.
+        base: The base model of an adapter. Default: the one that it names.
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
@@ -139,7 +168,7 @@ def load_checkpoint(
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
     if is_quantized:
-        return LoadedModel(load_quantized(folder, precision, place), folder)
+        return LoadedModel(load_quantized(folder, precision, place, base), base or folder)
     if is_adapter(folder):
         return LoadedModel(load_merged(folder, base).to(place), base or folder)
     plan = plan_load(open_checkpoint(folder), None if tier is None else Tier(tier), strategy)

@@ -8,11 +8,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from psyche_p2p.cli.activity import show_activity
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
@@ -24,6 +25,7 @@ from psyche_p2p.runs import infer
 from psyche_p2p.runs.benchmarks import Harness
 from psyche_p2p.runs.progress import Progress
 
+T = TypeVar("T")
 _LABEL_WIDTH = 19
 _MIN_BOX_WIDTH = 66
 _NOT_EQUAL = "\N{NOT EQUAL TO}"
@@ -76,6 +78,7 @@ _model_options = with_options(
     help="The local directory of the run's data.  [default: tokens/ beside the run file]",
 )
 @allow_host_option
+@home_option("The home directory of the peer that trains in the run.")
 @click.option(
     "--samples",
     "max_samples",
@@ -104,6 +107,7 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
     """Measure the loss (nats per token) and perplexity of MODEL, beside those of its base model.
 
     MODEL is a run's directory, a checkpoint, a LoRA adapter or a Hugging Face hub name.
+    For the latest checkpoint of a run in progress, give the run's directory or a peer's home.
     With --tasks, such as arc_easy,piqa, the command scores benchmarks instead.
     """
     if args["tasks"] is not None:
@@ -116,10 +120,9 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
         raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
     options = {key: args[key] for key in ("data_dir", "allowed_hosts", "max_samples", "all_tiers")}
     progress = Progress(lambda line: click.echo(line, err=True), track_steps=_count_steps)
-    losses = {
-        role: infer.evaluate(_load(folder, args), data or run_file, progress=progress, **options)
-        for role, folder in _find_models(args).items()
-    }
+    losses = _measure_models(
+        args, lambda loaded: infer.evaluate(loaded, data or run_file, progress=progress, **options)
+    )
     if as_json:
         click.echo(json.dumps({role: list(map(_values, rows)) for role, rows in losses.items()}))
         return
@@ -132,14 +135,28 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
             )
 
 
+def _measure_models(
+    args: dict[str, Any], measure: Callable[[infer.LoadedModel], T]
+) -> dict[str, T]:
+    """Measure the model and then its base model: a running peer soon prunes a checkpoint."""
+    models, results = _find_models(args), {}
+    if args["model"] != str(chosen := models["model"].folder):
+        click.echo(f"the model is {chosen}", err=True)
+    for role in reversed(models):
+        results[role] = measure(_load(models[role], args))
+    return {role: results[role] for role in models}
+
+
 def _score_tasks(args: dict[str, Any], *, as_json: bool) -> None:
-    models, scores = _find_models(args), {}
     with show_activity("loading the tasks"):
         harness = Harness(args["tasks"].split(","), args["task_dir"])
-    for role, folder in models.items():
-        model = infer.as_harness_model(_load(folder, args))
-        with show_activity(f"scoring the {role}"):
-            scores[role] = harness.evaluate(model, args["limit"], args["num_fewshot"])
+
+    def score(loaded: infer.LoadedModel) -> dict[str, dict[str, Any]]:
+        model = infer.as_harness_model(loaded)
+        with show_activity("scoring"):
+            return harness.evaluate(model, args["limit"], args["num_fewshot"])
+
+    scores = _measure_models(args, score)
     if as_json:
         click.echo(json.dumps(scores))
         return
@@ -214,7 +231,7 @@ def generate_text(prompt: str | None, chat: bool, compare: bool, **args: Any) ->
         raise ModelError(f"the base model of {args['model']!r} is unknown", "name it with --base")
     for role in models if compare else ["model"]:
         if compare:
-            click.echo(f"--- {role}: {models[role]}")
+            click.echo(f"--- {role}: {models[role].folder}")
         _talk(_load(models[role], args), prompt, options, is_chat=chat)
 
 
@@ -270,21 +287,24 @@ def _count_steps(label: str, steps: int) -> Iterator[Callable[[int], None]]:
         yield advance
 
 
-def _find_models(args: dict[str, Any]) -> dict[str, Path]:
-    """Return the directories of the base model, if it is known, and of the model."""
+def _find_models(args: dict[str, Any]) -> dict[str, infer.FoundModel]:
+    """Return the base model, if it is known, and the model."""
     with show_activity(f"looking for {args['model']}"):
         is_quantized = args["base_precision"] != BasePrecision.FLOAT32.value
-        found = infer.find_checkpoint(args["model"], prefers_adapter=is_quantized)
+        found = infer.find_checkpoint(
+            args["model"], prefers_adapter=is_quantized, home=args.get("home")
+        )
         base = infer.find_checkpoint(args["base"]).folder if args["base"] else found.base
-    return ({} if base is None else {"base": base}) | {"model": found.folder}
+    return ({} if base is None else {"base": infer.FoundModel(base)}) | {"model": found}
 
 
-def _load(folder: Path, args: dict[str, Any]) -> infer.LoadedModel:
+def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
     """Load a checkpoint, and summarize its tier on stderr unless it is plainly the full model."""
     plans: list[LoadPlan] = []
-    with show_activity(f"loading {folder.name}"):
+    with show_activity(f"loading {found.folder.name}"):
         loaded = infer.load_checkpoint(
-            folder,
+            found.folder,
+            base=found.adapted,
             tier=args["tier"],
             strategy=LoadStrategy(args["strategy"]),
             device=args["device"],

@@ -102,9 +102,11 @@ def load_merged(folder: Path, base_folder: Path | None = None) -> Transformer:
     return model_from_state(*merge_adapter(folder, base))
 
 
-def load_quantized(folder: Path, precision: BasePrecision, device: torch.device) -> Transformer:
+def load_quantized(
+    folder: Path, precision: BasePrecision, device: torch.device, base_folder: Path | None = None
+) -> Transformer:
     """Load a model, or an adapter on its base model, quantizing one tensor at a time."""
-    base = open_checkpoint(find_base_of(folder) if is_adapter(folder) else folder)
+    base = open_checkpoint((base_folder or find_base_of(folder)) if is_adapter(folder) else folder)
     if base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)):
         cause = f"{str(base.folder)!r} cannot be quantized: it is not a whole Llama-style model"
         raise ModelError(cause, "omit --base-precision")

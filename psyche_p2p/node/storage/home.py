@@ -87,6 +87,10 @@ class RunFolder:
     def checkpoints(self) -> Path:
         return self.root / "checkpoints"
 
+    def find_latest_checkpoint(self) -> Path | None:
+        """Return the newest checkpoint whose root the log has agreed on."""
+        return max(self.checkpoints.glob("round-*"), default=None)
+
 
 class Home:
     """A peer's home directory, used by at most one process."""

@@ -103,7 +103,7 @@ def require_unedited(config: RunConfig, run_file: Path, home: Home) -> None:
 
 def advise_continuing(state: State, home: Home, tokens: int | None) -> str:
     """Return the remedy for a finished run that should have been longer."""
-    last = max(home.locate_run(state.run_id).checkpoints.glob("round-*"), default="CHECKPOINT")
+    last = home.locate_run(state.run_id).find_latest_checkpoint() or "CHECKPOINT"
     command = f"psyche-peer run continue {shlex.quote(str(last))} --tokens {tokens or 'N'}"
     return f"train on in a new run: {command} --out DIR"
 
