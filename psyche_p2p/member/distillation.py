@@ -101,7 +101,7 @@ class Distillation:
         if batch in self._waiting:
             self._late.pop(signed.sender, None)
         if self._me in self._config.teachers:
-            self._actions.do(CompareTargets(signed))
+            self._actions.do(CompareTargets(signed.sender, signed.message))
         self._release(batch, signed)
 
     def on_missing(self, signed: Signed) -> None:

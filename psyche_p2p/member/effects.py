@@ -161,7 +161,8 @@ class MakeTargets:
 class CompareTargets:
     """Spot-check another teacher's targets against this peer's own teacher model."""
 
-    signed: Signed
+    teacher: PeerId
+    commitment: Commitment
 
 
 @dataclass(frozen=True, slots=True)

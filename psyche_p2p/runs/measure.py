@@ -21,6 +21,7 @@ from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.identity import Identity
+from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.gradients import best_precision
@@ -43,6 +44,8 @@ from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound
 
 _MAX_PARAMETERS = 200_000_000
 """A larger model is measured on its first layers, and the times are scaled up."""
@@ -158,8 +161,11 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[flo
     rate, size = learning_rate_to_bits(state.config.schedule.learning_rate), state.micro_batch
     count = min(size, state.samples.heldout_count)
     evaluate_s = _time(lambda: trainer.evaluate(Evaluate(count)))[1] / count if count else 0.0
-    made, train_s = _time(lambda: trainer.train(Train(0, index, 0, size, rate)))
-    _, apply_s = _time(lambda: trainer.apply(Apply(index, (made.blob,), rate)))
+    command = Train(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
+    made, train_s = _time(lambda: trainer.train(command))
+    own = made.commitment
+    update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
+    _, apply_s = _time(lambda: trainer.apply(Apply(ClosedRound(own.round, rate, 1, (update,)))))
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
     return evaluate_s, sample_s, (train_s - size * sample_s) / state.optimizer.local_steps, apply_s
 

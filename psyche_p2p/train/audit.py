@@ -27,7 +27,7 @@ from psyche_p2p.blobs import BlobStore, Update, read_dense, read_layout
 from psyche_p2p.codec import SignUpdate, join_signs
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.errors import LocalError, ResourceError
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId
+from psyche_p2p.ids import BlobHash, PeerId
 from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import as_tier, slice_state, tier_width
@@ -48,7 +48,7 @@ from psyche_p2p.train.slices import SlicedCall
 from psyche_p2p.train.state import TrainingState, open_beside
 from psyche_p2p.train.targets_io import load_student_batch
 from psyche_p2p.train.trainer import Trainer, apply_round, undo_round
-from psyche_p2p.wire import BlobHeader
+from psyche_p2p.wire import BlobHeader, SignedCommitment
 
 SAME = 0.01
 """An audited round passes if at most this fraction of its signs differ."""
@@ -109,7 +109,7 @@ class AuditExecutor:
         result = self._auditor.reexecute(command.work)
         if not result.is_same:
             producer = read_header(store, command.work).producer
-            culprit = command.work.settled.principal_of(producer)
+            culprit = command.work.settled.closed.principal_of(producer)
             assert culprit is not None, "the log has no update without its trainer"
             self._state.optimizer.reputation.on_failed_audit(culprit)
         if command.is_last or not result.is_same:
@@ -171,7 +171,7 @@ class Auditor:
         optimizer.reset_state()
         self._bf16_state, self._doubt = None, 0.0
         self._unapplied.clear()
-        arrays = read_dense(read_layout(self._state.store.read(_hash(replay_start.parameters))))
+        arrays = read_dense(read_layout(self._state.store.read(replay_start.parameters)))
         tensors = {name: torch.from_numpy(array.copy()) for name, array in arrays.items()}
         cut = slice_state(tensors, tier_width(self._state.config.model, self._state.tier))
         for name, master in optimizer.masters.items():
@@ -180,16 +180,18 @@ class Auditor:
             self._pause()
             apply_round(self._state, settled)
         if before is not None:
-            rate = learning_rate_from_bits(before.learning_rate_bits)
+            rate = learning_rate_from_bits(before.closed.learning_rate_bits)
             undo_round(self._state, before)
             self._unapplied.append(before)
             if replay_start.update and self._is_of_our_tier(replay_start.update):
-                optimizer.begin_round(_EARLIER_EPOCH, before.round, rate, before.stretch)
-                optimizer.commit_update(before.round, self._read(replay_start.update).signs)
+                optimizer.begin_round(
+                    _EARLIER_EPOCH, before.closed.round, rate, before.closed.stretch
+                )
+                optimizer.commit_update(before.closed.round, self._read(replay_start.update).signs)
 
     def reexecute(self, work: Work) -> Reexecuted:
         """Re-execute a round, and continue from the published update; not valid after a failure."""
-        if not self._is_of_our_tier(work.update):  # the log fixes a trainer's tier for the window
+        if not self._is_of_our_tier(work.update.blob_hash):  # the log fixes it for the window
             return Reexecuted(work.round, 0, 1.0, is_fresh=False, is_same=False, seconds=0.0)
         base = _find_base(self._state.store, work)
         if base is not self._base:
@@ -197,10 +199,10 @@ class Auditor:
             self._state = self._open(base)
             self._trainers = _open_trainers(self._state, self._pause)
             self._state.optimizer.load_state_dict(saved)
-        update = self._read(work.update)
+        update = self._read(work.update.blob_hash)
         self._unapplied.extend(work.missed)
         earliest = work.round - self._state.config.rounds.pipeline_depth
-        while self._unapplied and self._unapplied[0].round < max(
+        while self._unapplied and self._unapplied[0].closed.round < max(
             earliest, update.header.param_round
         ):
             self._pause()
@@ -218,7 +220,7 @@ class Auditor:
         steps amplify rounding errors, so with them even a float32 model is judged in this way.
         """
         optimizer, published = self._state.optimizer, update.signs
-        steps = self._state.config.optimizer.local_steps * work.settled.stretch
+        steps = self._state.config.optimizer.local_steps * work.settled.closed.stretch
         begun = optimizer.state_dict() if self._may_be_bf16 or steps > 1 else None
         count = max(1, len(published))
         unseen = _BY_CHANCE / count if self._may_be_bf16 else 0.0
@@ -250,38 +252,36 @@ class Auditor:
 
     def _train(self, work: Work, precision: Precision) -> SignUpdate:
         """Compute the work's sign update, with the teacher targets that the trainer used."""
-        state, batch = self._state, BatchInterval(work.batch_start, work.batch_end)
+        state, batch, closed = self._state, work.update.batch, work.settled.closed
         data_bt = torch.as_tensor(state.samples.train_samples(batch)).to(state.device)
-        teacher, targets = self._find_targets(work)
+        teacher, signed = self._find_targets(work)
         command = Train(
-            epoch=work.epoch,
-            round=work.round,
-            batch_start=work.batch_start,
-            batch_end=work.batch_end,
-            learning_rate_bits=work.settled.learning_rate_bits,
-            teacher=teacher,
-            targets=targets,
-            stretch=work.settled.stretch,
+            work.epoch,
+            work.round,
+            batch,
+            closed.learning_rate_bits,
+            teacher,
+            signed,
+            closed.stretch,
         )
         state.optimizer.dtype = precision.dtype
         tokens_bt, student_loss = load_student_batch(state, command, data_bt)
         self._trainers[precision].take_steps(tokens_bt, command, student_loss)
         return state.optimizer.choose_signs()
 
-    def _find_targets(self, work: Work) -> tuple[str, str]:
-        """Return the teacher and targets blob that the update names, as verified by witnesses."""
-        signed = read_layout(self._state.store.read(_hash(work.update))).header.targets_commitment
+    def _find_targets(self, work: Work) -> tuple[PeerId | None, SignedCommitment | None]:
+        """Return the teacher and its commitment that the update names, as verified by witnesses."""
+        store = self._state.store
+        signed = read_header(store, work).targets_commitment
         if signed is None:
-            return "", ""
-        targets = signed.commitment.blob_hash
-        teacher = read_layout(self._state.store.read(targets)).header.producer
-        return teacher or "", targets.hex()
+            return None, None
+        return read_layout(store.read(signed.commitment.blob_hash)).header.producer, signed
 
-    def _is_of_our_tier(self, blob: str) -> bool:
-        header = read_layout(self._state.store.read(_hash(blob))).header
+    def _is_of_our_tier(self, blob: BlobHash) -> bool:
+        header = read_layout(self._state.store.read(blob)).header
         return (header.tier, header.helper) == (self._state.tier, self._state.helper)
 
-    def _read(self, blob: str) -> Update:
+    def _read(self, blob: BlobHash) -> Update:
         update = open_signs(self._state.store, self._state.aggregator, blob)
         return Update(update.header, update.layout, join_signs(list(update.signs.segments())))
 
@@ -300,7 +300,7 @@ def _open_trainers(state: TrainingState, pause: Callable[[], None]) -> dict[Prec
 
 def read_header(store: BlobStore, work: Work) -> BlobHeader:
     """Return the header of the work's update; its trainer may have changed its tier since."""
-    return read_layout(store.read(_hash(work.update))).header
+    return read_layout(store.read(work.update.blob_hash)).header
 
 
 def _find_base(store: BlobStore, work: Work) -> BasePrecision:
@@ -321,10 +321,6 @@ def add_doubt(doubt: float, differing: float, distance: float | None, steps: int
         return math.inf
     factor = float(np.interp(steps, _AMPLIFYING_STEPS, (1, AMPLIFICATION)))
     return max(0.0, doubt + distance / factor - HONEST_DISTANCE)
-
-
-def _hash(blob: str) -> BlobHash:
-    return BlobHash(bytes.fromhex(blob))
 
 
 def _count_differing(ours: SignUpdate, theirs: SignUpdate) -> int:

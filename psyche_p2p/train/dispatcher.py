@@ -17,14 +17,13 @@ from typing import Any
 import torch
 
 from psyche_p2p.errors import LocalError, PsycheError
+from psyche_p2p.member.effects import CompareTargets, MakeTargets
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Apply,
-    Compare,
     Evaluate,
     Failed,
     Load,
-    MakeTargets,
     Measure,
     Reexecute,
     Save,
@@ -75,7 +74,7 @@ class CommandDispatcher:
                 return self._trainer.train(command)
             case MakeTargets():
                 return self._trainer.make_targets(command)
-            case Compare():
+            case CompareTargets():
                 return self._trainer.compare_targets(command)
             case Apply():
                 return self._trainer.apply(command)

@@ -29,11 +29,13 @@ from psyche_p2p.distill.on_policy import (
 )
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import ExitCode, RemoteError, StorageError, Unavailable
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
+from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, Tier
+from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.loss import IGNORED, split_tokens
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.train.ipc.messages import Compare, MakeTargets, Train
+from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
+from psyche_p2p.wire import Commitment
 
 _MAX_CHECKED_TOKENS, _POSITIONS_AT_ONCE = 1024, 128
 
@@ -72,7 +74,8 @@ def seal_targets(
     """Serialize this trainer's targets for a student's batch as a blob."""
     top = TopLogits(*targets.to_arrays())
     rollouts = None if rollouts_bt is None else rollouts_bt.cpu().numpy()
-    return seal_run_targets(state.config, _origin(state, command, state.peer), top, rollouts)
+    origin = make_origin(state, command, state.peer, UNIVERSAL)
+    return seal_run_targets(state.config, origin, top, rollouts)
 
 
 def load_student_batch(
@@ -86,23 +89,32 @@ def load_student_batch(
         MissingTargets: Required targets have not arrived; the student skips the round.
         InvalidTargets: The targets fail validation.
     """
-    config = state.config.distillation
-    is_student = bool(command.targets) if config.teachers else state.tier != UNIVERSAL
+    config, teacher, signed = state.config.distillation, command.teacher, command.targets_commitment
+    is_student = signed is not None if config.teachers else state.tier != UNIVERSAL
     if not is_student or not needs_targets(config, command.round):
         return tokens_bt, None
-    tokens_bt, targets = read_scored_batch(state, command, tokens_bt)
+    if teacher is None:
+        raise MissingTargets(command.batch, None, "no tier 0 peer trains in this round")
+    if signed is None:
+        raise MissingTargets(command.batch, teacher, "they did not come in time")
+    blob = signed.commitment.blob_hash
+    tokens_bt, targets = read_scored_batch(state, command, teacher, blob, tokens_bt)
     plan = plan_round(config, command.round, targets.mean_top_mass())
     return tokens_bt, StudentLoss(plan, targets)
 
 
 def read_scored_batch(
-    state: TrainingState, command: Train | Compare, tokens_bt: Tensor
+    state: TrainingState,
+    work: Train | Commitment,
+    teacher: PeerId,
+    blob: BlobHash,
+    tokens_bt: Tensor,
 ) -> tuple[Tensor, TeacherTargets]:
     """Return the tokens that the teacher scored (the data, or rollouts) and its targets."""
-    config, view = state.config.distillation, _read_targets(state, command)
-    if is_on_policy_round(config, command.round):
+    config, view = state.config.distillation, _read_targets(state, work, teacher, blob)
+    if is_on_policy_round(config, work.round):
         rollouts_bt = torch.from_numpy(read_rollouts(view)).to(tokens_bt.device)
-        round_index, batch = RoundIndex(command.round), _batch(command)
+        round_index, batch = work.round, work.batch
         tokens_bt = prepare_prompts(tokens_bt, state.run_id, round_index, batch, config.on_policy)
         tokens_bt = join_rollouts(tokens_bt, rollouts_bt, config.on_policy)
     top = read_teacher_targets(view)
@@ -119,11 +131,9 @@ def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> f
     row = secrets.randbelow(len(tokens_bt))
     inputs_bt, labels_bt = split_tokens(tokens_bt[row : row + 1])
     mask_t = labels_bt[0] != IGNORED
-    sample = BatchInterval(command.batch_start + row, command.batch_start + row + 1)
+    sample = BatchInterval(command.batch.start + row, command.batch.start + row + 1)
     count = min(_MAX_CHECKED_TOKENS, int(mask_t.sum()))
-    uniforms_t = torch.from_numpy(
-        derive_uniforms(state.run_id, RoundIndex(command.round), sample, count)[0]
-    )
+    uniforms_t = torch.from_numpy(derive_uniforms(state.run_id, command.round, sample, count)[0])
     hidden_td = state.model.hidden(inputs_bt)[0, mask_t][:count]
     labels_t, check = labels_bt[0, mask_t][:count], RolloutCheck()
     for first in range(0, count, _POSITIONS_AT_ONCE):
@@ -133,37 +143,30 @@ def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> f
     return check.mismatch
 
 
-def _read_targets(state: TrainingState, command: Train | Compare) -> BlobView:
-    batch, teacher = _batch(command), PeerId(command.teacher)
-    if not command.teacher:
-        raise MissingTargets(batch, None, "no tier 0 peer trains in this round")
-    if not command.targets:
-        raise MissingTargets(batch, teacher, "they did not come in time")
-    try:
-        data = state.store.read(BlobHash(bytes.fromhex(command.targets)))
-    except StorageError as error:
-        raise MissingTargets(batch, teacher, error.cause) from error
-    reasons = validate_blob(
-        data, expect_run_targets(state.config, _origin(state, command, teacher))
-    )
-    if reasons:
-        raise InvalidTargets(batch, teacher, str(reasons[0]))
-    return read_layout(data)
-
-
-def _origin(
-    state: TrainingState, command: Train | MakeTargets | Compare, teacher: PeerId
+def make_origin(
+    state: TrainingState, work: Train | MakeTargets | Commitment, producer: PeerId, tier: Tier
 ) -> Origin:
+    """Return the origin that a blob for this batch must state."""
     return Origin(
         run_id=state.run_id,
-        epoch=EpochIndex(command.epoch),
-        round=RoundIndex(command.round),
-        tier=Tier(UNIVERSAL),
+        epoch=work.epoch,
+        round=work.round,
+        tier=tier,
         schema_hash=state.schema_hash,
-        batch=_batch(command),
-        producer=teacher,
+        batch=work.batch,
+        producer=producer,
     )
 
 
-def _batch(command: Train | MakeTargets | Compare) -> BatchInterval:
-    return BatchInterval(command.batch_start, command.batch_end)
+def _read_targets(
+    state: TrainingState, work: Train | Commitment, teacher: PeerId, blob: BlobHash
+) -> BlobView:
+    try:
+        data = state.store.read(blob)
+    except StorageError as error:
+        raise MissingTargets(work.batch, teacher, error.cause) from error
+    origin = make_origin(state, work, teacher, UNIVERSAL)
+    reasons = validate_blob(data, expect_run_targets(state.config, origin))
+    if reasons:
+        raise InvalidTargets(work.batch, teacher, str(reasons[0]))
+    return read_layout(data)

@@ -19,9 +19,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.blobs import (
-    Origin,
     SealedBlob,
-    read_layout,
     seal_update,
 )
 from psyche_p2p.codec import SignSource, SignUpdate, StripeSum, VectorLayout
@@ -30,7 +28,9 @@ from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
+from psyche_p2p.ids import BlobHash, RoundIndex, Tier
+from psyche_p2p.member.effects import CompareTargets, MakeTargets
+from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.gradients import BatchLoss
@@ -48,13 +48,11 @@ from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Applied,
     Apply,
-    Compare,
     Compared,
     Evaluate,
     Evaluated,
     Load,
     Loaded,
-    MakeTargets,
     Measured,
     Progress,
     Ready,
@@ -67,6 +65,7 @@ from psyche_p2p.train.ipc.messages import (
     Trained,
 )
 from psyche_p2p.train.ipc.rounds import (
+    make_commitment,
     open_contributions,
     open_held,
     open_signs,
@@ -81,10 +80,12 @@ from psyche_p2p.train.state import TrainingState, load_parameters, seal_paramete
 from psyche_p2p.train.targets_io import (
     check_rollouts,
     load_student_batch,
+    make_origin,
     read_scored_batch,
     seal_targets,
 )
-from psyche_p2p.wire import SignedCommitment, decode
+from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.requests import ParameterOffer
 
 
 class Trainer:
@@ -124,15 +125,15 @@ class Trainer:
             device=describe_devices(state.devices),
             precision=self._precision.value,
             parameters=sum(master.numel() for master in state.optimizer.masters.values()),
-            schema_hash=state.schema_hash.hex(),
-            data_manifest=state.samples.manifest.digest.hex(),
+            schema_hash=state.schema_hash,
+            data_manifest=BlobHash(state.samples.manifest.digest),
             roots=self._roots(),
             memory_bytes=self._memory_bytes(),
             micro_batch=self._gradients.micro_batch,
             recomputes=state.recomputes,
             seconds=seconds,
             data_files=encode_manifest(state.samples.manifest).decode(),
-            first_roots=tuple(root.hex() for root in state.first_roots),
+            first_roots=state.first_roots,
             base="" if state.base is None else str(state.base.checkpoint.folder),
         )
 
@@ -150,8 +151,7 @@ class Trainer:
         # a round that closed without us may have been applied before we made its update
         state.optimizer.forget_before(self._param_round)
         param_round = self._param_round  # a round may be applied while we train
-        batch = BatchInterval(command.batch_start, command.batch_end)
-        data_bt = self._tensor(state.samples.train_samples(batch))
+        data_bt = self._tensor(state.samples.train_samples(command.batch))
         tokens_bt, student_loss = load_student_batch(state, command, data_bt)
         is_on_policy = student_loss is not None and student_loss.plan.is_on_policy
         rollout_mismatch: float | None = None
@@ -166,12 +166,10 @@ class Trainer:
         sealed = self.seal(command, signs, tokens, loss, param_round)
         self._is_fresh = False
         fixed_s = time.monotonic() - steps_began - self._gradient_s
-        planned_tokens = batch.size * state.config.data.sequence_length
+        planned_tokens = command.batch.size * state.config.data.sequence_length
+        state.store.add(sealed)
         return Trained(
-            round=command.round,
-            blob=state.store.add(sealed).hex(),
-            payload=sealed.header.payload_hash.hex(),
-            size_bytes=sealed.manifest.size_bytes,
+            commitment=make_commitment(sealed),
             loss=loss,
             tokens=tokens,
             seconds=time.monotonic() - began,
@@ -190,16 +188,7 @@ class Trainer:
     ) -> SealedBlob:
         """Serialize a sign update for the command's batch; its pieces, if any, are stored."""
         state = self._state
-        targets_commitment = bytes.fromhex(command.targets_commitment)
-        origin = Origin(
-            run_id=state.run_id,
-            epoch=EpochIndex(command.epoch),
-            round=RoundIndex(command.round),
-            tier=state.tier,
-            schema_hash=state.schema_hash,
-            batch=BatchInterval(command.batch_start, command.batch_end),
-            producer=state.peer,
-        )
+        origin = make_origin(state, command, state.peer, state.tier)
         pieces = store_pieces(state.store, state.aggregator, origin, signs, command.shard_count)
         return seal_update(
             replace(origin, helper=state.helper),
@@ -208,9 +197,7 @@ class Trainer:
             tokens=tokens,
             loss=loss,
             distrusted=state.optimizer.reputation.peers,
-            targets_commitment=decode(SignedCommitment, targets_commitment)
-            if targets_commitment
-            else None,
+            targets_commitment=command.targets_commitment,
             base_precision="" if state.base is None else state.base.form.precision.value,
             param_round=param_round,
             is_fresh=self._is_fresh,
@@ -219,9 +206,8 @@ class Trainer:
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""
         began, state = time.monotonic(), self._state
-        batch = BatchInterval(command.batch_start, command.batch_end)
         if state.teacher is None:
-            tokens_bt = self._tensor(state.samples.train_samples(batch))
+            tokens_bt = self._tensor(state.samples.train_samples(command.batch))
             state.model.load_weights(state.optimizer.masters)
             self.has_begun.set()
             state.model.suffix_gate = self._gate_of(command.round)
@@ -236,50 +222,41 @@ class Trainer:
         else:
             state.teacher.sync_weights(state.optimizer.masters, state.device)
             self.has_begun.set()
-            round_batches = tuple(BatchInterval(*bounds) for bounds in command.round_batches)
-            round_index = RoundIndex(command.round)
             targets, rollouts_bt, rollouts = state.teacher.make_targets(
-                round_index, batch, round_batches, state.samples
+                command.round, command.batch, command.student_batches, state.samples
             )
         sealed = seal_targets(state, command, targets, rollouts_bt)
+        state.store.add(sealed)
         return TargetsMade(
-            round=command.round,
-            batch_start=batch.start,
-            batch_end=batch.end,
-            blob=state.store.add(sealed).hex(),
-            payload=sealed.header.payload_hash.hex(),
-            size_bytes=sealed.manifest.size_bytes,
+            commitment=make_commitment(sealed),
             top_mass=targets.mean_top_mass(),
             seconds=time.monotonic() - began,
             rollouts=rollouts,
         )
 
-    def compare_targets(self, command: Compare) -> Compared:
+    def compare_targets(self, command: CompareTargets) -> Compared:
         """Measure how far another teacher's targets are from those of our teacher model."""
         self.has_begun.set()
-        state, batch = self._state, BatchInterval(command.batch_start, command.batch_end)
+        state, named = self._state, command.commitment
         assert state.teacher is not None, "only teachers compare"
-        data_bt = torch.from_numpy(state.samples.train_samples(batch))
-        return Compared(state.teacher.compare(*read_scored_batch(state, command, data_bt)))
+        data_bt = torch.from_numpy(state.samples.train_samples(named.batch))
+        scored = read_scored_batch(state, named, command.teacher, named.blob_hash, data_bt)
+        return Compared(state.teacher.compare(*scored))
 
     def apply(self, command: Apply) -> Applied:
         """Aggregate a round's accepted updates into the master weights."""
-        began, state = time.monotonic(), self._state
-        if command.sums:
-            held = open_held(state.config, state.store, state.aggregator, command)
-            state.optimizer.observe_pieces(
-                command.round, held, command.shard_count, command.stretch
-            )
+        began, state, closed = time.monotonic(), self._state, command.closed
+        if closed.sums:
+            held = open_held(state.config, state.store, state.aggregator, closed)
+            state.optimizer.observe_pieces(closed.round, held, closed.shard_count, closed.stretch)
         counted = apply_round(state, command)
         self._tree.update(self._state.optimizer.masters)
-        self._param_round = command.round + 1
+        self._param_round = closed.round + 1
         return Applied(
-            round=command.round,
+            round=closed.round,
             roots=self._roots(),
             seconds=time.monotonic() - began,
-            uncounted=tuple(
-                blob for blob, counts in zip(command.blobs, counted, strict=False) if not counts
-            ),
+            uncounted=tuple(place for place, counts in enumerate(counted) if not counts),
         )
 
     def evaluate(self, command: Evaluate) -> Evaluated:
@@ -316,23 +293,18 @@ class Trainer:
     def snapshot(self, command: Snapshot) -> Snapshotted:
         """Put the weights at a tier into the store, as a blob that is identical on all peers."""
         began = time.monotonic()
-        sealed = seal_parameters(self._state, RoundIndex(command.param_round), Tier(command.tier))
+        tier, rounds = Tier(command.tier), RoundIndex(command.param_round)
+        sealed = seal_parameters(self._state, rounds, tier)
         blob = self._state.store.add(sealed)
-        return Snapshotted(
-            param_round=command.param_round,
-            tier=command.tier,
-            blob=blob.hex(),
-            size_bytes=sealed.manifest.size_bytes,
-            seconds=time.monotonic() - began,
-        )
+        offer = ParameterOffer(tier, rounds, blob, sealed.manifest.size_bytes)
+        return Snapshotted(offer, time.monotonic() - began)
 
     def load(self, command: Load) -> Loaded:
         """Load the weights from a blob; the error-feedback residual is kept."""
-        blob = BlobHash(bytes.fromhex(command.blob))
-        self._param_round = load_parameters(self._state, blob)
+        self._param_round = load_parameters(self._state, command.blob)
         self._state.optimizer.forget_before(self._param_round)
         self._tree.update(self._state.optimizer.masters)
-        return Loaded(self._param_round, self._roots())
+        return Loaded(RoundIndex(self._param_round), self._roots())
 
     def take_steps(
         self, tokens_bt: Tensor, command: Train, student_loss: StudentLoss | None = None
@@ -401,10 +373,10 @@ class Trainer:
         config = self._state.config
         return compute_gate(config.distillation, config.model, round_index)
 
-    def _roots(self) -> tuple[str, ...]:
+    def _roots(self) -> Roots:
         """Return the parameter roots from the smallest tier, which all peers hold, to ours."""
         tiers = range(self._state.config.model.max_tier, self._state.tier - 1, -1)
-        return tuple(self._tree.root(Tier(tier)).hex() for tier in tiers)
+        return tuple(self._tree.root(Tier(tier)) for tier in tiers)
 
     def _tensor(self, samples: object) -> Tensor:
         return torch.as_tensor(samples).to(self._state.device)
@@ -413,10 +385,11 @@ class Trainer:
 def apply_round(state: TrainingState, settled: Apply) -> tuple[bool, ...]:
     """Apply a closed round and its rollback to the masters; return which updates were included."""
     reverts = _open_reverts(state, settled)  # a missing blob must leave the weights unchanged
-    if settled.sums:
-        included = state.optimizer.apply_sums(settled.round, *_open_sums(state, settled))
+    closed = settled.closed
+    if closed.sums:
+        included = state.optimizer.apply_sums(closed.round, *_open_sums(state, closed))
     else:
-        included = state.optimizer.apply(settled.round, *_open_round(state, settled))
+        included = state.optimizer.apply(closed.round, *_open_round(state, closed))
     for revert in reverts:
         revert(sign=-1)
     return included
@@ -426,21 +399,20 @@ def undo_round(state: TrainingState, settled: Apply) -> None:
     """Revert the last applied round on the master weights, up to rounding error."""
     for revert in _open_reverts(state, settled):
         revert(sign=1)
-    if settled.sums:
-        state.optimizer.undo_sums(*_open_sums(state, settled))
+    if settled.closed.sums:
+        state.optimizer.undo_sums(*_open_sums(state, settled.closed))
     else:
-        state.optimizer.undo(*_open_round(state, settled))
+        state.optimizer.undo(*_open_round(state, settled.closed))
 
 
 def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
     """Bind `SignMuon.add_share` to each past update that a round takes back, or to its pieces."""
     reverts, store, aggregator = [], state.store, state.aggregator
     for revert in settled.reverts:
-        past = revert.settled
+        past = revert.closed
         if past.shard_count > 1 and not past.sums:
             continue
-        headers = (read_layout(store.read(BlobHash(bytes.fromhex(b)))).header for b in past.blobs)
-        place = [header.producer for header in headers].index(PeerId(revert.trainer))
+        place = [update.trainer for update in past.accepted].index(revert.trainer)
         rates = [learning_rate_from_bits(bits) for bits in revert.later_rate_bits]
         take_back = partial(state.optimizer.add_share, place, rates)
         updates, *settings = _open_round(state, past)
@@ -449,29 +421,27 @@ def _open_reverts(state: TrainingState, settled: Apply) -> list[partial[None]]:
             continue
         updates = open_contributions(state.config, store, aggregator, past, ())
         for shard, sums in open_sums(store, aggregator, past).items():
-            piece = open_signs(store, aggregator, past.blobs[place], (shard,)).signs
+            piece = open_signs(store, aggregator, past.accepted[place].blob_hash, (shard,)).signs
             updates[place] = replace(updates[place], signs=piece)
             reverts.append(partial(take_back, list(updates), *settings, sums=sums))
     return reverts
 
 
 def _open_round(
-    state: TrainingState, settled: Apply
+    state: TrainingState, closed: ClosedRound
 ) -> tuple[list[Contribution[SignSource]], float, int, int, int]:
     """Return the arguments with which the optimizer aggregates a round; void shards add nothing."""
-    is_whole = settled.shard_count == 1
+    is_whole = closed.shard_count == 1
     return (
-        open_contributions(state.config, state.store, state.aggregator, settled)
-        if is_whole
-        else [],
-        learning_rate_from_bits(settled.learning_rate_bits),
-        settled.stretch,
-        settled.fault_bound,
-        settled.missing_samples,
+        open_contributions(state.config, state.store, state.aggregator, closed) if is_whole else [],
+        learning_rate_from_bits(closed.learning_rate_bits),
+        closed.stretch,
+        closed.fault_bound,
+        closed.missing_samples,
     )
 
 
-def _open_sums(state: TrainingState, settled: Apply) -> tuple[Iterator[StripeSum], float, int]:
-    rate = learning_rate_from_bits(settled.learning_rate_bits)
-    sums = open_sums(state.store, state.aggregator, settled)
-    return chain.from_iterable(sums.values()), rate, settled.stretch
+def _open_sums(state: TrainingState, closed: ClosedRound) -> tuple[Iterator[StripeSum], float, int]:
+    rate = learning_rate_from_bits(closed.learning_rate_bits)
+    sums = open_sums(state.store, state.aggregator, closed)
+    return chain.from_iterable(sums.values()), rate, closed.stretch

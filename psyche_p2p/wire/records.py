@@ -255,6 +255,11 @@ class ClosedRound:
         """The updates that their trainers may build on, and may be audited for."""
         return (*self.accepted, *self.copies, *self.probation)
 
+    def principal_of(self, trainer: PeerId | None) -> PeerId | None:
+        """Return the name under which a trainer is reported, so a new delegate clears no record."""
+        principals = (pair.principal for pair in self.delegations if pair.delegate == trainer)
+        return next(principals, trainer)
+
 
 @dataclass(frozen=True, slots=True)
 class SealedRound:

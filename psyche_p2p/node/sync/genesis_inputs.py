@@ -26,7 +26,7 @@ from psyche_p2p.net.sync.run_description import most_common_head
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.network.find_run import describe
 from psyche_p2p.node.network.peer_directory import PeerDirectory
-from psyche_p2p.train.ipc.messages import Ready, decode_roots
+from psyche_p2p.train.ipc.messages import Ready
 
 _MAX_REFUSED = 1024
 _POLLED = 4
@@ -59,7 +59,7 @@ async def compute_genesis_inputs(
     roots = await _first_roots(config, ready)
     if roots is None:
         return None
-    manifest = BlobHash(bytes.fromhex(ready.data_manifest))
+    manifest = ready.data_manifest
     is_held = not config.resume.param_root or len(ready.first_roots) > config.model.max_tier
     return GenesisInputs(run_id(config), schema, roots, manifest, is_held)
 
@@ -85,16 +85,16 @@ async def require_matching_genesis(
         )
     if ready is None:
         return
-    if genesis.data_manifest.hex() != ready.data_manifest:
+    if genesis.data_manifest != ready.data_manifest:
         file = await others.describe_data(genesis.data_manifest)
         raise DataError(
-            f"the training data here ({ready.data_manifest[:16]}) is not the run's "
+            f"the training data here ({ready.data_manifest.hex()[:16]}) is not the run's "
             f"({genesis.data_manifest.hex()[:16]})" + (file and f": {file}"),
             _data_cure(config),
         )
     if config.resume.param_root and not ready.first_roots:
         return  # the weights are fetched from peers
-    roots = decode_roots(ready.roots)
+    roots = ready.roots
     if genesis.param_roots[: len(roots)] != roots:
         raise ModelError(
             "this software's initial weights differ from the run's",
@@ -112,9 +112,9 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
             f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
             "create a run that resumes from it: psyche-peer run continue CHECKPOINT --out DIR",
         )
-    if len(roots) > config.model.max_tier and roots[-1] != wanted:
+    if len(roots) > config.model.max_tier and roots[-1].hex() != wanted:
         raise ModelError(
-            f"the checkpoint's param root is {roots[-1]}, run {config.run.name} begins with "
+            f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
             f"{wanted}",
             "give the checkpoint that the run was made of",
         )
@@ -122,15 +122,16 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
 
 async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...] | None:
     if not config.resume.param_root:
-        roots = decode_roots(ready.roots)
+        roots = ready.roots
         if len(roots) > config.model.max_tier:
             return roots
         # the trainer holds only a sub-model
         return await asyncio.to_thread(initial_roots, config.model, config.run.seed)
     if len(ready.first_roots) > config.model.max_tier:
-        return decode_roots(ready.first_roots)
+        return ready.first_roots
     named = (*config.resume.tier_roots, config.resume.param_root)
-    return decode_roots(named) if len(named) > config.model.max_tier else None
+    roots = tuple(ParamRoot(bytes.fromhex(root)) for root in named)
+    return roots if len(named) > config.model.max_tier else None
 
 
 def _data_cure(config: RunConfig) -> str:

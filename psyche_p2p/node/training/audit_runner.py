@@ -22,7 +22,7 @@ from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, WorkRepeated
 from psyche_p2p.node.training.audit_turns import AuditTurns
-from psyche_p2p.node.training.trainer_client import TrainerFailed, make_apply
+from psyche_p2p.node.training.trainer_client import TrainerFailed
 from psyche_p2p.train.ipc.messages import Apply, Reexecute, Reexecuted, ReplayStart, Work
 from psyche_p2p.wire import AttestedBlob, AuditOutcome, Verdict
 from psyche_p2p.wire.records import Audit, ClosedRound
@@ -41,19 +41,11 @@ def list_work(history: RoundHistory, peer: PeerId, first: RoundIndex, most: int)
         is_over = len(works) == most or (index > first and history.is_new_window(index))
         if is_over or closed is None or epoch is None:
             break
-        own, settled = _find_update(closed, peer), make_apply(closed)
+        own, settled = _find_update(closed, peer), Apply.of(closed)
         if own is None:
             missed.append(settled)
             continue
-        work = Work(
-            epoch=epoch,
-            settled=settled,
-            batch_start=own.batch.start,
-            batch_end=own.batch.end,
-            update=own.blob_hash.hex(),
-            missed=tuple(missed),
-        )
-        works.append(work)
+        works.append(Work(epoch, settled, own, tuple(missed)))
         missed.clear()
     return works
 
@@ -63,15 +55,15 @@ def make_replay_start(
 ) -> ReplayStart:
     """Describe how to rebuild a trainer's state before round `first` from a snapshot."""
     rounds = map(history.round, map(RoundIndex, range(offer.param_round, first)))
-    settled = tuple(make_apply(closed) for closed in rounds if closed is not None)
+    settled = tuple(Apply.of(closed) for closed in rounds if closed is not None)
     if history.is_new_epoch(first):
-        return ReplayStart(offer.blob_hash.hex(), settled)
+        return ReplayStart(offer.blob_hash, settled)
     before = history.round(RoundIndex(first - 1))
     if before is None:
         raise StorageError(f"round {first - 1} is no longer in the local history")
     own = _find_update(before, peer)
-    update = "" if own is None else own.blob_hash.hex()
-    return ReplayStart(offer.blob_hash.hex(), settled, make_apply(before), update)
+    update = None if own is None else own.blob_hash
+    return ReplayStart(offer.blob_hash, settled, Apply.of(before), update)
 
 
 def _find_update(closed: ClosedRound, peer: PeerId) -> AttestedBlob | None:

@@ -18,9 +18,8 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.scheduler import Source
-from psyche_p2p.node.training.trainer_client import TrainerClient, make_apply
+from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.messages import decode_roots
 from psyche_p2p.wire.requests import ParameterOffer
 
 _log = get_logger(__name__)
@@ -73,15 +72,15 @@ class Recounter:
         offer = await self._find_parameters(request.tier)
         async with TrainerClient(replace(self._setup, tier=request.tier)) as trainer:
             await trainer.started()
-            done = await trainer.ask(messages.Load(offer.blob_hash.hex()))
+            done = await trainer.ask(messages.Load(offer.blob_hash))
             for index in range(offer.param_round, request.rounds):
                 closed = self._history.round(RoundIndex(index))
                 if closed is None:
                     raise Unavailable(f"round {index} is no longer in the local history")
                 await self._contributions.fetch_accepted(closed)
-                done = await trainer.ask(make_apply(closed))
+                done = await trainer.ask(messages.Apply.of(closed))
         assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
-        return decode_roots(done.roots)
+        return done.roots
 
     async def _find_parameters(self, tier: Tier) -> ParameterOffer:
         """Return the newest snapshot with an agreed root: a local one, else a peer's."""

@@ -25,9 +25,6 @@ from psyche_p2p.blobs import BlobError
 from psyche_p2p.coordinator.audits import find_audit
 from psyche_p2p.errors import StorageError, Unavailable
 from psyche_p2p.ids import (
-    BatchInterval,
-    BlobHash,
-    EpochIndex,
     PeerId,
     RoundIndex,
     Tier,
@@ -66,11 +63,8 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerClient,
     TrainerFailed,
     TrainerLost,
-    make_apply,
 )
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.messages import decode_roots
-from psyche_p2p.wire import Commitment, encode
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
@@ -199,42 +193,41 @@ class TrainerScheduler:
         command = messages.Train(
             epoch=train.epoch,
             round=opened.round,
-            batch_start=batch.start,
-            batch_end=batch.end,
+            batch=batch,
             learning_rate_bits=opened.learning_rate_bits,
-            teacher=train.slot.teacher or "",
-            targets="" if train.targets is None else train.targets.hex(),
-            targets_commitment=""
-            if train.targets_commitment is None
-            else encode(train.targets_commitment).hex(),
+            teacher=train.slot.teacher,
+            targets_commitment=train.targets_commitment,
             stretch=opened.stretch,
             shard_count=opened.shard_count,
             is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
         if made.distillation is not None:
-            self._dispatch(events.DistillStatsMeasured(made.round, **asdict(made.distillation)))
+            self._dispatch(events.DistillStatsMeasured(opened.round, **asdict(made.distillation)))
         self._dispatch(
-            events.Trained(made.round, batch.start, batch.end, made.loss, made.tokens, made.seconds)
+            events.Trained(
+                opened.round, batch.start, batch.end, made.loss, made.tokens, made.seconds
+            )
         )
-        if made.rollout_mismatch is not None:
-            fault = f"round {made.round}: its rollouts were not sampled from the run's model"
+        if made.rollout_mismatch is not None and command.teacher is not None:
+            fault = f"round {opened.round}: its rollouts were not sampled from the run's model"
             self._score_teacher(
-                PeerId(command.teacher),
+                command.teacher,
                 made.rollout_mismatch,
                 _ROLLOUT_CHECKS,
                 _MAX_ROLLOUT_MISMATCH,
                 fault,
             )
         if made.expert_loads:
-            self._dispatch(events.ExpertLoadMeasured(made.round, made.expert_loads))
+            self._dispatch(events.ExpertLoadMeasured(opened.round, made.expert_loads))
         if made.free_bytes:
             self._dispatch(
-                events.DeviceMemoryMeasured(made.round, made.free_bytes, made.utilization)
+                events.DeviceMemoryMeasured(opened.round, made.free_bytes, made.utilization)
             )
         speed = self._speed.on_round(made.speed)
         self._dispatch(speed)
-        commitment = self._commit(made, train.epoch, batch, speed.tokens_per_s)
+        commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
+        self._contributions.keep_own(commitment)
         needs_previous = self._remembered.finish(opened.round)
         self._dispatch(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
 
@@ -268,48 +261,21 @@ class TrainerScheduler:
         """Compute a student's targets, if the round is still open."""
         if not self._member.is_open(request.round):
             return
-        batch = request.batch
-        intervals = tuple((interval.start, interval.end) for interval in request.student_batches)
-        command = messages.MakeTargets(
-            request.epoch, request.round, batch.start, batch.end, intervals
-        )
-        made = await self._ask(command, messages.TargetsMade)
+        made = await self._ask(request, messages.TargetsMade)
         if made.rollouts is not None:
-            self._dispatch(events.RolloutStatsMeasured(made.round, **asdict(made.rollouts)))
-        self._dispatch(TargetsMade(self._commit(made, request.epoch, batch, 0)))
+            self._dispatch(events.RolloutStatsMeasured(request.round, **asdict(made.rollouts)))
+        self._contributions.keep_own(made.commitment)
+        self._dispatch(TargetsMade(made.commitment))
 
     async def _compare(self, compare: CompareTargets) -> None:
         """Compare another teacher's targets with our teacher model's, if they are still stored."""
-        teacher, commitment = compare.signed.sender, compare.signed.message
-        blob, index, batch = commitment.blob_hash, commitment.round, commitment.batch
+        teacher, commitment = compare.teacher, compare.commitment
+        blob, index = commitment.blob_hash, commitment.round
         if not self._member.is_open(index) or not self._contributions.keep(blob, index):
             return
-        command = messages.Compare(
-            commitment.epoch, index, batch.start, batch.end, teacher, blob.hex()
-        )
-        compared = await self._ask(command, messages.Compared)
+        compared = await self._ask(compare, messages.Compared)
         fault = f"round {index}: its targets differ from another teacher's"
         self._score_teacher(teacher, compared.distance, _COMPARISONS, _MAX_TARGET_DISTANCE, fault)
-
-    def _commit(
-        self,
-        made: messages.Trained | messages.TargetsMade,
-        epoch: EpochIndex,
-        batch: BatchInterval,
-        tokens_per_s: int,
-    ) -> Commitment:
-        """Build the commitment to a blob of this peer, and pin the blob."""
-        commitment = Commitment(
-            epoch=epoch,
-            round=RoundIndex(made.round),
-            batch=batch,
-            blob_hash=BlobHash(bytes.fromhex(made.blob)),
-            size_bytes=made.size_bytes,
-            payload_hash=BlobHash(bytes.fromhex(made.payload)),
-            tokens_per_s=tokens_per_s,
-        )
-        self._contributions.keep_own(commitment)
-        return commitment
 
     async def _queue_audit(self, request: RepeatWork) -> None:
         """Queue an audit once its rounds are applied, because then their updates are here."""
@@ -388,7 +354,7 @@ class TrainerScheduler:
             _log.warning("the newest weights were not saved", cause=str(error))
             return None
         # a round may have been applied meanwhile
-        rounds = (index for index, roots in self._roots.items() if roots[-1].hex() == saved.root)
+        rounds = (index for index, roots in self._roots.items() if roots[-1] == saved.root)
         return next(((index, place) for index in sorted(rounds, reverse=True)), None)
 
     async def drain(self) -> None:
@@ -535,7 +501,7 @@ class TrainerScheduler:
                 return True
             _log.warning("invalid snapshot skipped", rounds=offer.param_round, cause=fault)
         if self._is_fresh and self._trainer.ready is not None and self._has_all_rounds():
-            roots = decode_roots(self._trainer.ready.roots)
+            roots = self._trainer.ready.roots
             first = self._history.start_round
             self._roots, self._applied = {first: roots}, first
             return self._history.agreed_roots.get(first, roots)[: len(roots)] == roots
@@ -554,9 +520,9 @@ class TrainerScheduler:
 
     async def _load(self, offer: ParameterOffer) -> None:
         self._is_fresh = False
-        loaded = await self._ask(messages.Load(offer.blob_hash.hex()), messages.Loaded)
-        self._applied = RoundIndex(loaded.param_round)
-        self._roots = {self._applied: decode_roots(loaded.roots)}
+        loaded = await self._ask(messages.Load(offer.blob_hash), messages.Loaded)
+        self._applied = loaded.param_round
+        self._roots = {self._applied: loaded.roots}
 
     async def _apply_settled(self) -> None:
         if self._applied < self._history.usable_round:
@@ -571,18 +537,17 @@ class TrainerScheduler:
         """Fetch and apply all accepted updates of a round."""
         await self._contributions.fetch_accepted(closed)
         self._is_fresh = False
-        applied = await self._ask(make_apply(closed), messages.Applied)
+        applied = await self._ask(messages.Apply.of(closed), messages.Applied)
         if applied.uncounted:
-            hashes = (update.blob_hash.hex() for update in closed.accepted)
-            places = tuple(i for i, name in enumerate(hashes) if name in applied.uncounted)
-            trainers = tuple(closed.accepted[place].trainer for place in places)
+            trainers = tuple(closed.accepted[place].trainer for place in applied.uncounted)
             self._dispatch(events.UpdateExcluded(closed.round, trainers))
-            self._dispatch(UpdatesExcluded(closed.round, places))
+            self._dispatch(UpdatesExcluded(closed.round, applied.uncounted))
         self._applied = RoundIndex(closed.round + 1)
-        self._roots[self._applied] = decode_roots(applied.roots)
+        self._roots[self._applied] = applied.roots
         while len(self._roots) > _KEPT_ROOTS:
             del self._roots[next(iter(self._roots))]
-        self._dispatch(events.Applied(self._applied, applied.roots, applied.seconds))
+        roots = tuple(root.hex() for root in applied.roots)
+        self._dispatch(events.Applied(self._applied, roots, applied.seconds))
         self._report_roots()
 
     async def _snapshot_if_due(self) -> None:
@@ -620,7 +585,7 @@ class TrainerScheduler:
         if self._snapshots.has(self._applied, tier) or not self._may_replace_last(tier):
             return 0.0
         made = await self._ask(messages.Snapshot(self._applied, tier), messages.Snapshotted)
-        self._snapshots.add(made)
+        self._snapshots.add(made.offer)
         now = asyncio.get_running_loop().time()
         self._next_snapshot_at = now + _SNAPSHOT_SHARE * made.seconds
         oldest = self._snapshots.oldest_round

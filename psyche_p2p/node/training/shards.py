@@ -41,7 +41,6 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.node.training.contributions import Contributions, Members, require_size
-from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator, is_too_sharp
 from psyche_p2p.optim.tips import draw_tips
 from psyche_p2p.train.ipc.rounds import list_shards, open_contributions
@@ -243,9 +242,7 @@ class ShardWorker:
         raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
 
     def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[Contribution[SignSource]]:
-        return open_contributions(
-            self._config, self._store, self._aggregator, make_apply(closed), shards
-        )
+        return open_contributions(self._config, self._store, self._aggregator, closed, shards)
 
     def _reduce(
         self,

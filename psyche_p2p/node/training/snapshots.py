@@ -28,7 +28,6 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
 from psyche_p2p.train.ipc.formats import expect_parameters
-from psyche_p2p.train.ipc.messages import Snapshotted
 from psyche_p2p.wire.requests import ParameterOffer
 
 _AUDIT_SHARE = 4
@@ -84,14 +83,8 @@ class Snapshots:
             for offer in self._offers.current()
         )
 
-    def add(self, made: Snapshotted) -> None:
+    def add(self, offer: ParameterOffer) -> None:
         """Offer a new snapshot, and record it for restarts if it is of this peer's tier."""
-        offer = ParameterOffer(
-            Tier(made.tier),
-            RoundIndex(made.param_round),
-            BlobHash(bytes.fromhex(made.blob)),
-            made.size_bytes,
-        )
         self._store.pin(offer.blob_hash, offer.param_round)
         replaced = list(self._offers.offer(offer))
         if offer.tier == self.tier:

@@ -8,7 +8,6 @@ from asyncio.subprocess import Process
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
 from typing import Any
 
 from typing_extensions import Self
@@ -23,22 +22,18 @@ from psyche_p2p.errors import (
     local_error,
 )
 from psyche_p2p.log import Activity, activity, get_logger
-from psyche_p2p.member.history import list_reverted
 from psyche_p2p.train.ipc.messages import (
     COMMAND_OF_RESPONSE,
-    Apply,
     Command,
     Event,
     Failed,
     Progress,
     Ready,
-    Revert,
     Setup,
     Train,
     Warned,
 )
 from psyche_p2p.train.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
-from psyche_p2p.wire.records import ClosedRound
 
 TRAINER = module_command("psyche_p2p.train")
 """The trainer's command line; its input and output file descriptors are appended."""
@@ -276,7 +271,7 @@ class TrainerClient:
                 await self._process.send(command)
         with activity(_ACTIVITIES.get(name, "computing"), unit="samples") as running:
             if isinstance(command, Train):
-                running.total, self._training = command.batch_end - command.batch_start, running
+                running.total, self._training = command.batch.size, running
             return await response
 
     async def _listen(self) -> None:
@@ -377,27 +372,3 @@ class TrainerClient:
                 f"the trainer died {self._deaths} times: {cause}",
                 "free memory, use a larger --tier, or see the log above",
             )
-
-
-def make_apply(closed: ClosedRound) -> Apply:
-    """Build the `Apply` command for a closed round, whose updates must be in the store."""
-    reverts = tuple(
-        Revert(_describe_round(past.closed), past.trainer, past.later_rate_bits)
-        for past in list_reverted(closed)
-    )
-    return replace(_describe_round(closed), reverts=reverts)
-
-
-def _describe_round(closed: ClosedRound) -> Apply:
-    return Apply(
-        closed.round,
-        tuple(update.blob_hash.hex() for update in closed.accepted),
-        closed.learning_rate_bits,
-        closed.stretch,
-        closed.fault_bound,
-        closed.unproven,
-        tuple((pair.delegate, pair.principal) for pair in closed.delegations),
-        closed.missing_samples,
-        shard_count=closed.shard_count,
-        sums=tuple(named.blob_hash.hex() for named in closed.sums),
-    )

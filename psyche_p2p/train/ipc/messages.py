@@ -1,7 +1,8 @@
 """The messages between the node, its trainer process and that trainer's ranks. Imports no torch.
 
 Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
-share, and messages carry their hashes.
+share, and messages carry their hashes, mostly within the log's own records. `MakeTargets` and
+`CompareTargets` are the member's effects, which the node passes on as they are.
 """
 
 from __future__ import annotations
@@ -14,7 +15,22 @@ from typing_extensions import Self
 
 from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import Helper, ParamRoot, PeerId
+from psyche_p2p.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    Helper,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+    SchemaHash,
+)
+from psyche_p2p.member.effects import CompareTargets, MakeTargets
+from psyche_p2p.member.history import RevertedUpdate, list_reverted
+from psyche_p2p.member.inputs import Roots
+from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
+from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.requests import ParameterOffer
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +90,14 @@ class Setup:
 class Train:
     """Compute this peer's contribution for a batch and put it into the store."""
 
-    epoch: int
-    round: int
-    batch_start: int
-    batch_end: int
+    epoch: EpochIndex
+    round: RoundIndex
+    batch: BatchInterval
     learning_rate_bits: int
-    teacher: str = ""
-    """The peer whose targets a student trains on; empty if the round has no teacher."""
-    targets: str = ""
-    """The hash of the targets blob; empty if it has not arrived."""
-    targets_commitment: str = ""
-    """The teacher's encoded `SignedCommitment` to the targets, in hex; the update carries it."""
+    teacher: PeerId | None = None
+    """The peer whose targets a student trains on; None if the round has no teacher."""
+    targets_commitment: SignedCommitment | None = None
+    """The teacher's commitment, which the update carries; None if the targets have not arrived."""
     stretch: int = 1
     """The round's multiplier of samples and local steps."""
     is_fresh: bool = False
@@ -94,96 +107,47 @@ class Train:
 
 
 @dataclass(frozen=True, slots=True)
-class MakeTargets:
-    """Compute the targets for a student's batch of a round and put them into the store."""
-
-    epoch: int
-    round: int
-    batch_start: int
-    batch_end: int
-    round_batches: tuple[tuple[int, int], ...] = ()
-    """The (start, end) of every batch that this trainer teaches in the round, this one included."""
-
-
-@dataclass(frozen=True, slots=True)
-class Compare:
-    """Rescore a random sample of a batch, to check another teacher's targets."""
-
-    epoch: int
-    round: int
-    batch_start: int
-    batch_end: int
-    teacher: str
-    targets: str
-    """The hash of that teacher's targets blob."""
-
-
-@dataclass(frozen=True, slots=True)
 class Apply:
     """Apply a closed round's accepted contributions, all of which are in the store."""
 
-    round: int
-    blobs: tuple[str, ...]
-    learning_rate_bits: int
-    stretch: int = 1
-    fault_bound: int = 0
-    """How many of the updates may be Byzantine, as the log recorded it for the round."""
-    unproven: tuple[str, ...] = ()
-    """The trainers of these updates that the run does not trust."""
-    principals: tuple[tuple[str, str], ...] = ()
-    """Each delegate among the trainers, with its principal."""
-    missing_samples: int = 0
-    """The samples of trusted slots without an accepted update, which stay in the total weight."""
-    reverts: tuple[Revert, ...] = ()
+    closed: ClosedRound
+    """With several shards its sums are applied, and its updates need not be in the store."""
+    reverts: tuple[RevertedUpdate, ...] = ()
     """Past updates to subtract afterwards, in this order; their rounds are in the store too."""
-    shard_count: int = 1
-    sums: tuple[str, ...] = ()
-    """With several shards, these blobs are applied, and `blobs` need not be in the store."""
 
-    def principal_of(self, trainer: PeerId | None) -> PeerId | None:
-        """Return the name under which a trainer is reported, so a new delegate clears no record."""
-        return next((PeerId(member) for key, member in self.principals if key == trainer), trainer)
-
-
-@dataclass(frozen=True, slots=True)
-class Revert:
-    """A trainer's update in a past round, and the learning rates that have decayed it since."""
-
-    settled: Apply
-    trainer: str
-    later_rate_bits: tuple[int, ...]
+    @classmethod
+    def of(cls, closed: ClosedRound) -> Self:
+        """Build the command for a round of a `RoundHistory`."""
+        return cls(closed, list_reverted(closed))
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A settled round, with the audited trainer's batch and update in it."""
+    """A settled round, with the audited trainer's update in it."""
 
-    epoch: int
+    epoch: EpochIndex
     settled: Apply
     """The round as every trainer applied it."""
-    batch_start: int
-    batch_end: int
-    update: str
-    """The hash of the trainer's update blob."""
+    update: AttestedBlob
     missed: tuple[Apply, ...] = ()
     """The rounds of this window just before it, in which the log has no work of this trainer."""
 
     @property
-    def round(self) -> int:
-        return self.settled.round
+    def round(self) -> RoundIndex:
+        return self.settled.closed.round
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayStart:
     """The state from which an audit replays a trainer's rounds."""
 
-    parameters: str
+    parameters: BlobHash
     """The hash of a weight blob in the store."""
     settled: tuple[Apply, ...]
     """The rounds still to apply to these weights."""
     before: Apply | None = None
     """The preceding round, which the trainer may not have applied; None at an epoch's start."""
-    update: str = ""
+    update: BlobHash | None = None
     """The hash of the trainer's update in `before`, if the log has one."""
 
 
@@ -239,7 +203,7 @@ class Snapshot:
 class Load:
     """Load the weights from a blob in the store, which must be of this trainer's tier."""
 
-    blob: str
+    blob: BlobHash
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,14 +213,14 @@ class Ready:
     device: str
     precision: str
     parameters: int
-    schema_hash: str
-    data_manifest: str
-    roots: tuple[str, ...]
+    schema_hash: SchemaHash
+    data_manifest: BlobHash
+    roots: Roots
     memory_bytes: int
     seconds: float
     data_files: str = ""
     """The manifest itself, encoded, for peers whose data differs."""
-    first_roots: tuple[str, ...] = ()
+    first_roots: Roots = ()
     """The initial checkpoint's parameter roots at all tiers; empty without a checkpoint."""
     base: str = ""
     """The directory of the LoRA base model."""
@@ -288,10 +252,7 @@ class Measured:
 class Trained:
     """The contribution is in the store."""
 
-    round: int
-    blob: str
-    payload: str
-    size_bytes: int
+    commitment: Commitment
     loss: float
     tokens: int
     seconds: float
@@ -313,12 +274,7 @@ class Trained:
 class TargetsMade:
     """The targets for a student's batch are in the store."""
 
-    round: int
-    batch_start: int
-    batch_end: int
-    blob: str
-    payload: str
-    size_bytes: int
+    commitment: Commitment
     top_mass: float
     seconds: float
     rollouts: RolloutStats | None = None
@@ -337,10 +293,10 @@ class Applied:
     """A round has been applied; `roots` run from the smallest tier to this trainer's."""
 
     round: int
-    roots: tuple[str, ...]
+    roots: Roots
     seconds: float
-    uncounted: tuple[str, ...] = ()
-    """Accepted blobs that an outlier filter excluded from aggregation."""
+    uncounted: tuple[int, ...] = ()
+    """The positions of the accepted updates that an outlier filter excluded from aggregation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,17 +347,14 @@ class Saved:
     """The checkpoint has been written completely."""
 
     folder: str
-    root: str
+    root: ParamRoot
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshotted:
     """The parameters are in the store."""
 
-    param_round: int
-    tier: int
-    blob: str
-    size_bytes: int
+    offer: ParameterOffer
     seconds: float
 
 
@@ -409,8 +362,8 @@ class Snapshotted:
 class Loaded:
     """The weights were loaded from a blob; `roots` are ordered as in `Applied`."""
 
-    param_round: int
-    roots: tuple[str, ...]
+    param_round: RoundIndex
+    roots: Roots
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,7 +417,7 @@ Command: TypeAlias = (
     Setup
     | Train
     | MakeTargets
-    | Compare
+    | CompareTargets
     | Apply
     | Reexecute
     | Measure
@@ -493,7 +446,7 @@ Event: TypeAlias = (
 COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Trained: "Train",
     TargetsMade: "MakeTargets",
-    Compared: "Compare",
+    Compared: "CompareTargets",
     Applied: "Apply",
     Suspended: "Reexecute",
     Reexecuted: "Reexecute",
@@ -507,8 +460,3 @@ COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
 `Apply`, `Save` and `Snapshot` may overtake training.
 """
 RankMessage: TypeAlias = RankSetup | RankReady
-
-
-def decode_roots(roots: tuple[str, ...]) -> tuple[ParamRoot, ...]:
-    """Decode a trainer's hex parameter roots, keeping their order."""
-    return tuple(ParamRoot(bytes.fromhex(root)) for root in roots)

@@ -11,16 +11,17 @@ import json
 import signal
 import sys
 import threading
-from dataclasses import asdict, fields
+from dataclasses import fields
 from functools import lru_cache
+from types import GenericAlias
 from typing import Any, BinaryIO, get_args
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from psyche_p2p.errors import LocalError
 from psyche_p2p.train.ipc import messages
 
-MAX_LINE_BYTES = 16 << 20
+MAX_LINE_BYTES = 128 << 20  # an audit lists every round since its snapshot
 _PR_SET_PDEATHSIG = 1
 _TYPES = {
     kind.__name__: kind
@@ -41,10 +42,12 @@ def encode_message(message: Any) -> bytes:
     name = type(message).__name__
     if isinstance(message, type) or _TYPES.get(name) is not type(message):
         raise PipeError(f"{name} is not a message of the trainer's pipe")
+    (values,) = _adapter(name).dump_python([message], warnings=False)  # the receiver validates
     try:
-        return json.dumps({"type": name, **asdict(message)}, allow_nan=False).encode() + b"\n"
+        line = json.dumps({"type": name, **values}, allow_nan=False, default=bytes.hex)
     except ValueError as error:
         raise PipeError(f"{name} holds a non-finite number") from error
+    return line.encode() + b"\n"
 
 
 def decode_message(line: bytes) -> Any:
@@ -55,7 +58,7 @@ def decode_message(line: bytes) -> Any:
         if values.keys() != {field.name for field in fields(_TYPES[kind])}:
             raise PipeError(f"not the fields of {kind}")
         # as JSON again, because only there a list may strictly become a tuple
-        return _adapter(kind).validate_json(json.dumps(values, allow_nan=False), strict=True)
+        return _adapter(kind).validate_json(json.dumps([values], allow_nan=False), strict=True)[0]
     except (ValueError, KeyError, TypeError, AttributeError, ValidationError) as error:
         raise PipeError(f"not a message of the trainer's pipe: {line[:200]!r}") from error
 
@@ -92,4 +95,6 @@ def die_with_parent() -> None:
 
 @lru_cache(maxsize=64)
 def _adapter(name: str) -> TypeAdapter[Any]:
-    return TypeAdapter(_TYPES[name])
+    """Return the adapter for lists of a message: pydantic configures no bare dataclass."""
+    listed: Any = GenericAlias(list, _TYPES[name])
+    return TypeAdapter(listed, config=ConfigDict(val_json_bytes="hex"))

@@ -21,8 +21,8 @@ from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
-from psyche_p2p.train.ipc.messages import Apply
-from psyche_p2p.wire import BlobHeader, BlobKind
+from psyche_p2p.wire import BlobHeader, BlobKind, Commitment
+from psyche_p2p.wire.records import ClosedRound
 
 
 def list_shards(aggregator: SignAggregator, count: int) -> list[Shard]:
@@ -41,11 +41,29 @@ def store_pieces(
     return pieces
 
 
+def make_commitment(sealed: SealedBlob) -> Commitment:
+    """Build the commitment to an update or to targets, as yet without its trainer's speed."""
+    header, size_bytes = sealed.header, sealed.manifest.size_bytes
+    assert header.batch is not None, "only weights and sums have none"
+    return Commitment(
+        header.epoch,
+        header.round,
+        header.batch,
+        sealed.blob_hash,
+        size_bytes,
+        header.payload_hash,
+        0,
+    )
+
+
 def open_signs(
-    store: BlobStore, aggregator: SignAggregator, blob: str, shards: Collection[int] | None = None
+    store: BlobStore,
+    aggregator: SignAggregator,
+    blob: BlobHash,
+    shards: Collection[int] | None = None,
 ) -> Update[SignSource]:
     """Open a valid update lazily; of a sharded one, only the pieces of `shards` if it is given."""
-    view = read_layout(store.read(BlobHash(bytes.fromhex(blob))))
+    view = read_layout(store.read(blob))
     update, header = open_update(view), view.header
     if not header.shard_count:
         return update
@@ -63,38 +81,38 @@ def open_contributions(
     config: RunConfig,
     store: BlobStore,
     aggregator: SignAggregator,
-    settled: Apply,
+    closed: ClosedRound,
     shards: Collection[int] | None = None,
 ) -> list[Contribution[SignSource]]:
     """Open a round's updates with `open_signs`; signs stay on disk until they are aggregated."""
-    updates = (open_signs(store, aggregator, blob, shards) for blob in settled.blobs)
-    return [_describe(config, update.header, update.signs, settled) for update in updates]
+    updates = (open_signs(store, aggregator, blob.blob_hash, shards) for blob in closed.accepted)
+    return [_describe(config, update.header, update.signs, closed) for update in updates]
 
 
 def open_held(
-    config: RunConfig, store: BlobStore, aggregator: SignAggregator, settled: Apply
+    config: RunConfig, store: BlobStore, aggregator: SignAggregator, closed: ClosedRound
 ) -> list[tuple[Contribution[SignSource], dict[int, SignSource]]]:
     """Open each update of a sharded round whose index is here, with its pinned pieces by shard."""
-    held, shards = [], list_shards(aggregator, settled.shard_count)
-    for blob in settled.blobs:
+    held, shards = [], list_shards(aggregator, closed.shard_count)
+    for blob in closed.accepted:
         with suppress(StorageError):
-            view = read_layout(store.read(BlobHash(bytes.fromhex(blob))))
+            view = read_layout(store.read(blob.blob_hash))
             header, pieces = view.header, dict[int, SignSource]()
             for shard, entry in zip(shards, read_index(view), strict=True):
                 if _is_validated(store, entry, header, shard):
                     stripes = _read_stripes(store, entry, shard)
                     pieces[shard.index] = StripedSigns(header.tier, stripes)
-            held.append((_describe(config, header, StripedSigns(header.tier, ()), settled), pieces))
+            held.append((_describe(config, header, StripedSigns(header.tier, ()), closed), pieces))
     return held
 
 
 def open_sums(
-    store: BlobStore, aggregator: SignAggregator, settled: Apply
+    store: BlobStore, aggregator: SignAggregator, closed: ClosedRound
 ) -> dict[int, Iterator[StripeSum]]:
     """Open a sharded round's sums now, by shard, and decode them as they are iterated."""
-    shards = list_shards(aggregator, settled.shard_count)
-    views = [read_layout(store.read(BlobHash(bytes.fromhex(blob)))) for blob in settled.sums]
-    updates = len(settled.blobs)
+    shards = list_shards(aggregator, closed.shard_count)
+    views = [read_layout(store.read(blob.blob_hash)) for blob in closed.sums]
+    updates = len(closed.accepted)
     return {v.header.shard: read_sum(v, shards[v.header.shard], updates) for v in views}
 
 
@@ -113,15 +131,15 @@ def _read_stripes(
 
 
 def _describe(
-    config: RunConfig, header: BlobHeader, signs: SignSource, settled: Apply
+    config: RunConfig, header: BlobHeader, signs: SignSource, closed: ClosedRound
 ) -> Contribution[SignSource]:
     assert header.batch is not None, "witnesses have compared it with the slot's"
     return Contribution(
         header.tier,
         signs,
-        settled.principal_of(header.producer),
+        closed.principal_of(header.producer),
         header.distrusted,
-        is_trusted=header.producer not in settled.unproven,
+        is_trusted=header.producer not in closed.unproven,
         weight=header.batch.size,
         neurons=find_neurons(config, header),
     )

@@ -6,12 +6,13 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
 from lab.trainer.recorder import read_notes
 
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.node.training.trainer_client import TrainerProcess
-from psyche_p2p.train.ipc.messages import Applied, Apply, Train, Trained
+from psyche_p2p.train.ipc.messages import Applied, Trained
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
@@ -28,11 +29,11 @@ def test_trainer_options_combine(tmp_path: Path, precision: Precision) -> None:
     async def train() -> None:
         async with TrainerProcess(setup_in(tmp_path, tier=2), options.command()) as trainer:
             assert (await trainer.ready()).precision == precision.value
-            await trainer.send(Train(0, 0, 0, 2, BITS))
+            await trainer.send(make_train(0, 0, 2, BITS))
             trained = await result_of(trainer)
             assert isinstance(trained, Trained)
             assert trained.seconds >= 2 * options.sample_s + options.step_s
-            await trainer.send(Apply(0, (trained.blob,), BITS))
+            await trainer.send(make_apply(0, (trained.commitment.blob_hash,), BITS))
             assert isinstance(await result_of(trainer), Applied)
 
     asyncio.run(train())

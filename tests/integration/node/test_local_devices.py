@@ -12,12 +12,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from lab.trainer.commands import make_train
 
 from psyche_p2p.events import Applied, RoundClosed
 from psyche_p2p.ids import Tier
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
-from psyche_p2p.train.ipc.messages import Train, Trained
+from psyche_p2p.train.ipc.messages import Trained
 from tests.support.node.living import living, make_config, write_run_file
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS
@@ -91,13 +92,13 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
         (worker,) = children_of(trainer.pid)
         assert listening_of(worker) | listening_of(trainer.pid) == {_LOOPBACK}
         with watched(worker, trainer.pid):
-            long = asyncio.create_task(trainer.ask(Train(0, 0, 0, 4000, BITS)))
+            long = asyncio.create_task(trainer.ask(make_train(0, 0, 4000, BITS)))
             await asyncio.sleep(0)
             os.kill(worker, signal.SIGKILL)
             with pytest.raises(TrainerLost, match=r"is gone \(exit code 1\)"):
                 await long
         assert any("the trainer's ranks" in warning for warning in warnings)
-        trained = await trainer.ask(Train(0, 0, 0, 3, BITS))
+        trained = await trainer.ask(make_train(0, 0, 3, BITS))
         assert isinstance(trained, Trained)
         (worker,) = children_of(trainer.pid)
         with watched(worker, trainer.pid):

@@ -11,28 +11,28 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
+from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.errors import ExitCode, Unavailable
+from psyche_p2p.ids import BlobHash
 from psyche_p2p.node.training.trainer_client import (
     TrainerFailed,
     TrainerProcess,
 )
 from psyche_p2p.train.ipc.messages import (
     Applied,
-    Apply,
     Evaluate,
     Evaluated,
     Event,
-    MakeTargets,
     Save,
     Saved,
     Setup,
     TargetsMade,
-    Train,
     Trained,
 )
+from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import PEER
 from tests.unit.node.test_trainer_client import BITS, CONFIG, result_of, setup_in
 
@@ -41,7 +41,7 @@ async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> li
     """Have each trainer train its own two samples of a round."""
     for number, trainer in enumerate(trainers):
         start = (round_index * len(trainers) + number) * 2
-        await trainer.send(Train(0, round_index, start, start + 2, BITS))
+        await trainer.send(make_train(round_index, start, start + 2, BITS))
     results = [await result_of(trainer) for trainer in trainers]
     assert all(isinstance(result, Trained) for result in results)
     return [result for result in results if isinstance(result, Trained)]
@@ -60,12 +60,12 @@ def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
             for round_index in range(2):
                 trained = await trained_by(trainers, round_index)
                 assert all(0 < result.loss < 7 for result in trained)
-                blobs = tuple(sorted(result.blob for result in trained))
+                blobs = tuple(sorted(result.commitment.blob_hash for result in trained))
                 roots = []
                 for number, trainer in enumerate(trainers):
                     # each peer applies them in an order of its own
                     turned = blobs[number:] + blobs[:number]
-                    await trainer.send(Apply(round_index, turned, BITS))
+                    await trainer.send(make_apply(round_index, turned, BITS))
                     applied = await result_of(trainer)
                     assert isinstance(applied, Applied)
                     roots.append(applied.roots)
@@ -91,7 +91,7 @@ def test_a_killed_trainer_is_noticed_at_once(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with TrainerProcess(setup_in(tmp_path)) as trainer:
             await trainer.ready()
-            await trainer.send(Train(0, 0, 0, 12, BITS))
+            await trainer.send(make_train(0, 0, 12, BITS))
             os.kill(trainer.pid, signal.SIGKILL)
             with pytest.raises(Unavailable, match=r"trainer process is gone \(signal 9\)"):
                 await result_of(trainer)
@@ -103,11 +103,11 @@ def test_failed_command_names_its_cause_and_the_trainer_continues(tmp_path: Path
     async def scenario() -> None:
         async with TrainerProcess(setup_in(tmp_path)) as trainer:
             before = (await trainer.ready()).roots
-            await trainer.send(Apply(0, ("00" * 32,), BITS))
+            await trainer.send(make_apply(0, (BlobHash(bytes(32)),), BITS))
             with pytest.raises(TrainerFailed) as caught:
                 await result_of(trainer)
             assert caught.value.command == "Apply"
-            await trainer.send(Apply(0, (), BITS))
+            await trainer.send(make_apply(0, (), BITS))
             applied = await result_of(trainer)
             assert isinstance(applied, Applied)
             assert applied.roots == before
@@ -121,13 +121,13 @@ def test_rounds_applied_during_training_do_not_change_the_update(
     async def train(trainer: TrainerProcess, *, at_once: bool) -> tuple[list[Event], list[Event]]:
         """Three rounds; the first is settled while the second trains, and that one closes early."""
         (first,) = await trained_by([trainer], 0)
-        settled = (Apply(0, (first.blob,), BITS), Apply(1, (), BITS))
-        await trainer.send(Train(0, 1, 2, 14, BITS))
+        settled = (make_apply(0, (first.commitment.blob_hash,), BITS), make_apply(1, (), BITS))
+        await trainer.send(make_train(1, 2, 14, BITS))
         answers = [] if at_once else [await result_of(trainer)]
         for apply in settled:
             await trainer.send(apply)
         answers += [await result_of(trainer) for _ in range(3 - len(answers))]
-        await trainer.send(Train(0, 2, 14, 16, BITS))
+        await trainer.send(make_train(2, 14, 16, BITS))
         return answers, [await result_of(trainer)]
 
     async def scenario() -> None:
@@ -174,14 +174,23 @@ def test_a_teachers_targets_reach_a_student_in_another_process(tmp_path: Path) -
             ]
             for trainer in (teacher, student):
                 await trainer.ready()
-            await teacher.send(MakeTargets(0, 0, 0, 2))
+            await teacher.send(ask_targets(0, 0, 2))
             made = await result_of(teacher)
             assert isinstance(made, TargetsMade)
-            await student.send(Train(0, 0, 0, 2, BITS, teacher=PEER, targets=made.blob))
+            await student.send(
+                make_train(
+                    0,
+                    0,
+                    2,
+                    BITS,
+                    teacher=PEER,
+                    targets_commitment=commit_targets(made.commitment.blob_hash),
+                )
+            )
             trained = await result_of(student)
             assert isinstance(trained, Trained)
             assert trained.distillation is not None
-            await student.send(Train(0, 1, 2, 4, BITS, teacher=PEER))
+            await student.send(make_train(1, 2, 4, BITS, teacher=PEER))
             with pytest.raises(TrainerFailed, match=rf"\[2, 4\) from teacher {PEER}"):
                 await result_of(student)
 

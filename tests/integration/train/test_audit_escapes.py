@@ -11,12 +11,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.coordinator.audits import list_judges, make_judgements
 from psyche_p2p.coordinator.state.require import require_account
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Tier
+from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, Tier
 from psyche_p2p.member.effects import RepeatWork
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import WorkRepeated
@@ -24,7 +25,7 @@ from psyche_p2p.model.nn import gradients
 from psyche_p2p.node.training.audit_runner import AuditRunner, list_work
 from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor
-from psyche_p2p.train.ipc.messages import Reexecute, Reexecuted, ReplayStart, Snapshot, Train
+from psyche_p2p.train.ipc.messages import Reexecute, Reexecuted, ReplayStart, Snapshot
 from psyche_p2p.train.state import TrainingState, open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -49,7 +50,7 @@ class Scene(RoundHistory):
         self._reset_interval_rounds = WINDOW
         self._epochs = {RoundIndex(index): EpochIndex(0) for index in range(WINDOW)}
         own = self.open_state(0)
-        self._weights = Trainer(own, lambda _: None).snapshot(Snapshot(0, 0)).blob
+        self._weights = Trainer(own, lambda _: None).snapshot(Snapshot(0, 0)).offer.blob_hash
         self._executor = AuditExecutor(own)
         self.restarts = 0
         self.results: list[Reexecuted] = []
@@ -62,7 +63,7 @@ class Scene(RoundHistory):
 
     def submit(self, state: TrainingState, index: int, signs: SignUpdate) -> None:
         batch = BatchInterval(SAMPLES * index, SAMPLES * (index + 1))
-        command = Train(0, index, batch.start, batch.end, BITS)
+        command = make_train(index, batch.start, batch.end, BITS)
         sealed = Trainer(state, lambda _: None).seal(command, signs, 1, 2.0)
         blob = state.store.add(sealed)
         work = AttestedBlob(batch, self._audit.peer, blob, sealed.header.payload_hash)
@@ -81,7 +82,7 @@ class Scene(RoundHistory):
         told: list[object] = []
 
         async def find(_first: RoundIndex) -> ParameterOffer:
-            return ParameterOffer(Tier(0), FIRST, BlobHash(bytes.fromhex(self._weights)), 1)
+            return ParameterOffer(Tier(0), FIRST, self._weights, 1)
 
         async def fetch(_closed: ClosedRound, _update: AttestedBlob) -> None:
             """Do nothing: there are no students."""
@@ -103,8 +104,8 @@ class Scene(RoundHistory):
 
 
 def train_first(state: TrainingState) -> SignUpdate:
-    made = Trainer(state, lambda _: None).train(Train(0, 0, 0, SAMPLES, BITS))
-    return read_update(read_layout(state.store.read(BlobHash(bytes.fromhex(made.blob))))).signs
+    made = Trainer(state, lambda _: None).train(make_train(0, 0, SAMPLES, BITS))
+    return read_update(read_layout(state.store.read(made.commitment.blob_hash))).signs
 
 
 def work_at_another_tier(scene: Scene) -> None:

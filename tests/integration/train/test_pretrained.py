@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from lab.trainer.commands import make_train
 
-from psyche_p2p.train.ipc.messages import Train
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.teams import trainer_on
 from tests.unit.train.test_pretrained import BITS
@@ -15,7 +15,7 @@ from tests.unit.train.test_pretrained import BITS
 def test_two_ranks_compute_the_same_loss(tmp_path: Path) -> None:
     """Weights are sent by rank 0; each rank builds the buffers of transformers' modules."""
     config, data = make_pretrained_run(tmp_path, "gemma3_text"), str(tmp_path / "tokens")
-    command = Train(0, 0, batch_start=0, batch_end=4, learning_rate_bits=BITS)
+    command = make_train(0, 0, 4, BITS)
     losses = []
     for device in ("cpu", "cpu,cpu"):
         with trainer_on(device, tmp_path, config, tier=1, data_dir=data) as trainer:

@@ -9,10 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.errors import ModelError
-from psyche_p2p.train.ipc.messages import Evaluate, MakeTargets, Train
+from psyche_p2p.train.ipc.messages import Evaluate
 from psyche_p2p.train.ranks import leader
+from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import compare_rounds, trainer_on
 from tests.unit.train.test_distillation import BITS, TEACHER, config_with, trainer_in
 
@@ -36,9 +38,9 @@ def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
     ):
         commands = []
         for index, size in enumerate((4, 1, 7, 2, 5, 3)):
-            targets = teacher.make_targets(MakeTargets(0, index, 8, 8 + size)).blob
-            fresh = index == 3
-            commands.append(Train(0, index, 8, 8 + size, BITS, TEACHER, targets, is_fresh=fresh))
+            targets = teacher.make_targets(ask_targets(index, 8, 8 + size)).commitment.blob_hash
+            taught = {"teacher": TEACHER, "targets_commitment": commit_targets(targets)}
+            commands.append(make_train(index, 8, 8 + size, BITS, is_fresh=index == 3, **taught))
         for trainer in (team, single):
             trainer.measure()
         *_, (ours, theirs) = compare_rounds(team, single, commands)

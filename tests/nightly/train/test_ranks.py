@@ -11,13 +11,14 @@ from pathlib import Path
 
 import psutil
 import pytest
+from lab.trainer.commands import make_train
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
 from psyche_p2p.train import state
-from psyche_p2p.train.ipc.messages import Train, Trained
+from psyche_p2p.train.ipc.messages import Trained
 from psyche_p2p.train.ranks import rank
 from tests.support.paths import ROOT
 from tests.support.train.audited_run import SMALLEST_BF16, make_config
@@ -39,7 +40,7 @@ def test_four_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
         trainer_on("cpu,cpu,cpu,cpu", tmp_path, NANO, tier=0) as team,
         trainer_on("cpu", tmp_path, NANO, tier=0) as single,
     ):
-        compare_rounds(team, single, [Train(0, n, 7 * n, 7 * n + 7, BITS) for n in range(6)])
+        compare_rounds(team, single, [make_train(n, 7 * n, 7 * n + 7, BITS) for n in range(6)])
 
 
 def test_bf16_ranks_with_local_steps_pass_an_audit(
@@ -59,7 +60,7 @@ def test_bf16_ranks_with_local_steps_pass_an_audit(
         trainer_on("cpu", tmp_path, config, tier=0) as auditor,
     ):
         assert team.ready(0).precision == "bfloat16"
-        command = Train(0, 0, 0, 8, BITS)
+        command = make_train(0, 0, 8, BITS)
         result = audit_round(auditor, command, team.train(command))
     print(result)  # noqa: T201
     assert result.is_same
@@ -71,7 +72,7 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two ranks on each of two machines. When the peer stops, torchrun ends with 0."""
-    command = Train(0, 0, 0, 7, BITS)
+    command = make_train(0, 0, 7, BITS)
     monkeypatch.setattr("psyche_p2p.node.training.trainer_client._GRACE_S", 60)
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)  # of an earlier test's group
     with Wan([PathProfile()] * 2, mtu=60000) as wan:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+from lab.trainer.commands import make_apply
 
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.train.ipc.messages import (
-    Apply,
-)
 from tests.unit.train.test_run_teacher import config_of, learn, open_trainer, teach, teacher_dir
 
 __all__ = ["teacher_dir"]  # fixtures
@@ -26,5 +24,5 @@ def test_on_policy_training_lowers_the_kl_to_the_teacher(tmp_path: Path, teacher
         assert trained.distillation is not None
         losses.append(trained.distillation.kd_raw)
         for trainer in (teacher, student):
-            trainer.apply(Apply(index, (trained.blob,), FAST))
+            trainer.apply(make_apply(index, (trained.commitment.blob_hash,), FAST))
     assert np.mean(losses[-10:]) < 0.9 * np.mean(losses[:5])

@@ -7,8 +7,9 @@ import sys
 from pathlib import Path
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.train.ipc.messages import Evaluated, Failed, Ready, Warned
+from psyche_p2p.train.ipc.messages import Evaluated, Failed, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe
+from tests.support.train.messages import make_ready
 
 
 def main() -> int:
@@ -24,7 +25,7 @@ def main() -> int:
             code = int(ExitCode.RESOURCES)
             pipe.send(Failed("Setup", "tier 0 needs about 2 GB", "use --tier 1", code))
             return 1
-        pipe.send(Ready("cpu", "float32", 1, "", "", (), 1, 0.0))
+        pipe.send(make_ready())
         if fate == "says why and dies":
             pipe.send(Warned("a process of it is gone"))
             return 5

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from lab.trainer.commands import make_train
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -31,7 +32,6 @@ from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.aggregation import Contribution, SignAggregator
 from psyche_p2p.optim.muon import muon_step_
-from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -126,7 +126,7 @@ def _train(directory: Path, replayed: Sequence[Any] | None) -> Iterator[dict[str
     trainers = [Trainer(state, lambda _: None) for state in states]
     pending: list[Contribution] = []
     for index, stretch in enumerate(_STRETCHES):
-        command = Train(0, index, 0, 8, learning_rate_to_bits(_LEARNING_RATE), stretch=stretch)
+        command = make_train(index, 0, 8, learning_rate_to_bits(_LEARNING_RATE), stretch=stretch)
         updates, published = [], []
         for peer, (state, trainer) in enumerate(zip(states, trainers, strict=True)):
             drawn = _draw(f"tokens {index} {peer}", _SAMPLES[peer] * 17)

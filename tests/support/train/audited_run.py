@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
+from lab.trainer.commands import make_apply, make_train, make_work
+
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, Helper
+from psyche_p2p.ids import BatchInterval, BlobHash, Helper
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
-    Apply,
     Reexecute,
     Reexecuted,
     ReplayStart,
     Snapshot,
-    Train,
     Work,
 )
 from psyche_p2p.train.state import TrainingState, open_training_state
@@ -92,14 +92,16 @@ class AuditedRun:
         results: dict[Participant, list[Reexecuted]] = {each: [] for each in self._participants}
         window = self._config.optimizer.reset_interval_rounds
         for first in range(0, rounds, window):
-            parameters = self._trainers[0].snapshot(Snapshot(max(0, first - 1), 0)).blob
+            parameters = self._trainers[0].snapshot(Snapshot(max(0, first - 1), 0)).offer.blob_hash
             before = self._last
             works = [self._train(index) for index in range(first, min(first + window, rounds))]
             for number, participant in enumerate(self._participants):
                 start = ReplayStart(parameters, ())
                 if before:
                     settled = before[number].settled
-                    start = ReplayStart(parameters, (settled,), settled, before[number].update)
+                    start = ReplayStart(
+                        parameters, (settled,), settled, before[number].update.blob_hash
+                    )
                 results[participant] += self._audit(start, [each[number] for each in works])
         return results
 
@@ -116,24 +118,24 @@ class AuditedRun:
             blobs = tuple(self._make_update(n, index, start) for n, start in enumerate(starts))
         for trainer in self._trainers if self._last else ():
             trainer.apply(self._last[0].settled)
-        settled = Apply(index, blobs, self._rate_bits)
+        settled = make_apply(index, blobs, self._rate_bits)
         self._last = [
-            Work(0, settled, start, start + SAMPLES, blob)
+            make_work(settled, start, start + SAMPLES, blob)
             for start, blob in zip(starts, blobs, strict=True)
         ]
         return self._last
 
-    def _make_update(self, number: int, index: int, start: int) -> str:
+    def _make_update(self, number: int, index: int, start: int) -> BlobHash:
         participant = self._participants[number]
         rate_bits = self._rate_bits + (0 if self._is_native else _DETUNED_ULPS)
-        command = Train(0, index, start, start + SAMPLES, rate_bits)
+        command = make_train(index, start, start + SAMPLES, rate_bits)
         if index not in participant.cheats_in:
-            return self._trainers[number].train(command).blob
+            return self._trainers[number].train(command).commitment.blob_hash
         samples = self._states[number].samples
         honest = samples.train_samples(BatchInterval(start, start + SAMPLES + participant.swapped))
         kept = [*range(SAMPLES - participant.swapped), *range(SAMPLES, len(honest))]
         with patch.object(type(samples), "train_samples", lambda *_: honest[kept]):
-            return self._trainers[number].train(command).blob
+            return self._trainers[number].train(command).commitment.blob_hash
 
     def _open_state(self, number: int) -> TrainingState:
         peer = Identity.from_seed(bytes([number]) * 32).peer_id

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 import torch
 from lab.gpu_check.bits import check_bits
 from lab.gpu_check.runs import TINY, Finding, Setting
+from lab.trainer.commands import make_train
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
@@ -34,7 +35,6 @@ from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.train import state
-from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.trainer import Trainer
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
@@ -225,7 +225,7 @@ def measure_peak(tier: int, helper: Helper | None = None) -> int:
         setup = make_setup(Path(folder), config, tier, device="gpu", helper=helper, micro_batch=1)
         trainer = Trainer(state.open_training_state(setup), lambda _: None)
         for index in (0, config.optimizer.reset_interval_rounds):
-            trainer.train(Train(0, index, 0, 1, learning_rate_to_bits(1e-2)))
+            trainer.train(make_train(index, 0, 1, learning_rate_to_bits(1e-2)))
     return int(gpu.peak_bytes)
 
 

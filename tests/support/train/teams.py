@@ -10,16 +10,16 @@ from typing import Any
 
 import numpy as np
 import pytest
+from lab.trainer.commands import make_apply, make_work
 
 from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash
+from psyche_p2p.ids import BatchInterval
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
-    Apply,
     Reexecute,
     Reexecuted,
     ReplayStart,
@@ -27,7 +27,6 @@ from psyche_p2p.train.ipc.messages import (
     Snapshot,
     Train,
     Trained,
-    Work,
 )
 from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import open_training_state
@@ -114,7 +113,11 @@ def compare_rounds(
         assert ours.loss == pytest.approx(theirs.loss, rel=1e-4)
         assert compare_signs(single, ours, theirs) >= SAME_SIGNS, command.round
         if results:
-            settled = Apply(command.round - 1, (results[-1][0].blob,), command.learning_rate_bits)
+            settled = make_apply(
+                command.round - 1,
+                (results[-1][0].commitment.blob_hash,),
+                command.learning_rate_bits,
+            )
             assert team.apply(settled).roots == single.apply(settled).roots
         else:
             assert audit_round(single, command, ours).is_same
@@ -124,15 +127,15 @@ def compare_rounds(
 
 def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecuted:
     """Re-execute a run's first round, which the auditor has not applied."""
-    start = ReplayStart(auditor.snapshot(Snapshot(0, auditor._state.tier)).blob, ())
-    settled = Apply(0, (trained.blob,), command.learning_rate_bits)
-    work = Work(0, settled, command.batch_start, command.batch_end, trained.blob)
+    start = ReplayStart(auditor.snapshot(Snapshot(0, auditor._state.tier)).offer.blob_hash, ())
+    settled = make_apply(0, (trained.commitment.blob_hash,), command.learning_rate_bits)
+    work = make_work(settled, command.batch.start, command.batch.end, trained.commitment.blob_hash)
     return AuditExecutor(auditor._state).reexecute(Reexecute(work, start))
 
 
 def compare_signs(reader: Trainer, *updates: Trained) -> float:
     """Return the signs that all updates have, as a fraction of those that any has."""
-    blobs = (reader._state.store.read(BlobHash(bytes.fromhex(each.blob))) for each in updates)
+    blobs = (reader._state.store.read(each.commitment.blob_hash) for each in updates)
     signs = (read_update(read_layout(blob)).signs for blob in blobs)
     sets = [set((2 * each.positions + each.down).tolist()) for each in signs]
     same, union = len(set.intersection(*sets)), len(set.union(*sets))

@@ -14,7 +14,6 @@ from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId
-from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, Slot
 from tests.support.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic
@@ -150,4 +149,4 @@ def test_fault_bound_follows_the_voters_and_reaches_the_trainer(
     world = World.start(make_config(), joins)
     world.run_until(Phase.TRAIN, rounds=1)
     assert world.state.open_rounds[0].fault_bound == bound
-    assert make_apply(world.state.closed_rounds[-1]).fault_bound == bound
+    assert world.state.closed_rounds[-1].fault_bound == bound

@@ -15,7 +15,6 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.events import MemberChanged
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.reporting import report_step
-from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.wire import AuditOutcome, Phase, Verdict
 from psyche_p2p.wire.commands import RecordVerdict
 from psyche_p2p.wire.records import Audit, ClosedRound, Trust
@@ -90,7 +89,7 @@ def test_a_passing_audit_of_a_whole_window_ends_probation() -> None:
     assert points_of(world, NEWCOMER) == 0
     last = train(world, 3)[-1]
     assert NEWCOMER in {update.trainer for update in last.accepted}
-    assert make_apply(last).unproven == (NEWCOMER,)
+    assert last.unproven == (NEWCOMER,)
     assert points_of(world, NEWCOMER) > 0
     assert not list_trials(world)
 

@@ -39,13 +39,13 @@ def test_training_audits_and_measurement_are_paced(tmp_path: Path, paced_s: list
     optimizer = {"reset_interval_rounds": WINDOW}
     run = Run(tmp_path, config_with(distillation={"enabled": False}, optimizer=optimizer))
     run.play(WINDOW + 1)
-    samples = sum(work.batch_end - work.batch_start for works in run.works for work in works)
-    steps = sum(work.settled.stretch for works in run.works for work in works)
+    samples = sum(work.update.batch.size for works in run.works for work in works)
+    steps = sum(work.settled.closed.stretch for works in run.works for work in works)
     assert sum(paced_s) == samples * SAMPLE_S + steps * STEP_S
     paced_s.clear()
     run.audit(0)
     audited = run.works[WINDOW][0]
-    samples, steps = audited.batch_end - audited.batch_start, audited.settled.stretch
+    samples, steps = audited.update.batch.size, audited.settled.closed.stretch
     assert sum(paced_s) == samples * SAMPLE_S + steps * STEP_S
     paced_s.clear()
     run.trainers[0].measure()

@@ -242,7 +242,8 @@ def test_only_named_teachers_compare_each_others_targets() -> None:
     teachers = tuple(identity(subject).peer_id for subject in (1, 2))
     scenario = Scenario(dict.fromkeys(range(1, 5), 0), distillation={"teachers": teachers})
     other = next(peer for peer in teachers if peer != scenario.teacher)
-    for subject, expected in ((other, [CompareTargets(scenario.targets)]), (scenario.student, [])):
+    compare = CompareTargets(scenario.targets.sender, scenario.targets.message)
+    for subject, expected in ((other, [compare]), (scenario.student, [])):
         peer = scenario.seen_by(subject)
         effects = [
             *peer.start(),

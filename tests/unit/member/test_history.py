@@ -105,4 +105,7 @@ def test_an_audit_takes_the_first_rounds_with_work_up_to_the_end_of_the_window()
     timeline = TrainerTimeline("skipped", "delivered", "skipped", "delivered", "delivered")
     assert timeline.list_audited(most=1) == [1]
     works = list_work(timeline.history, timeline.me, RoundIndex(0), WINDOW)
-    assert {work.round: [gap.round for gap in work.missed] for work in works} == {1: [0], 3: [2]}
+    assert {work.round: [gap.closed.round for gap in work.missed] for work in works} == {
+        1: [0],
+        3: [2],
+    }

@@ -123,7 +123,7 @@ def test_accusations_go_before_routine_audits() -> None:
     begun = [command.replay_start for command in harness.commands]
     assert [start is None for start in begun] == [False, False, True, False, True]
     assert begun[0] is not None
-    assert [apply.round for apply in begun[0].settled] == [1]
+    assert [apply.closed.round for apply in begun[0].settled] == [1]
     assert begun[0].before is not None
 
 

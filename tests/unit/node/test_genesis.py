@@ -42,9 +42,9 @@ from tests.support.coordinator.world import identity, make_config, make_join, pa
 from tests.support.net.builders import joiner_client, make_person, serve_joiners, serve_members
 from tests.support.node.fixed_directory import FixedDirectory, served_run
 
-FIRST = tuple(root.hex() for root in param_roots(7))
+FIRST = param_roots(7)
 NEW = make_config()
-RESUMED = make_config(resume={"param_root": FIRST[-1], "round": 7})
+RESUMED = make_config(resume={"param_root": FIRST[-1].hex(), "round": 7})
 OURS = model_schema(NEW.model)
 OUR_HASH = schema_hash(OURS)
 
@@ -54,8 +54,8 @@ def ready(**changes: Any) -> Ready:
         "device": "cpu",
         "precision": "float32",
         "parameters": 1,
-        "schema_hash": OUR_HASH.hex(),
-        "data_manifest": "dd" * 32,
+        "schema_hash": OUR_HASH,
+        "data_manifest": b"\xdd" * 32,
         "roots": FIRST[:1],
         "memory_bytes": 1,
         "seconds": 1.0,
@@ -85,7 +85,12 @@ def test_resumed_run_needs_a_founder_with_the_whole_checkpoint() -> None:
 
 
 def test_peer_without_the_checkpoint_can_found_if_the_config_names_all_roots() -> None:
-    named = make_config(resume={"param_root": FIRST[-1], "tier_roots": FIRST[:-1]})
+    named = make_config(
+        resume={
+            "param_root": FIRST[-1].hex(),
+            "tier_roots": tuple(root.hex() for root in FIRST[:-1]),
+        }
+    )
     result = [
         asyncio.run(compute_genesis_inputs(named, ready(first_roots=roots), OUR_HASH))
         for roots in (FIRST, ())
@@ -97,8 +102,10 @@ def test_peer_without_the_checkpoint_can_found_if_the_config_names_all_roots() -
 def test_another_checkpoint_is_refused_with_both_roots() -> None:
     require_checkpoint(RESUMED, ready(first_roots=FIRST))
     require_checkpoint(RESUMED, ready())
-    other = tuple(root.hex() for root in param_roots(8))
-    with pytest.raises(ModelError, match=f"root is {other[-1]}, run test begins with {FIRST[-1]}"):
+    other = param_roots(8)
+    with pytest.raises(
+        ModelError, match=f"root is {other[-1].hex()}, run test begins with {FIRST[-1].hex()}"
+    ):
         require_checkpoint(RESUMED, ready(first_roots=other))
 
 
@@ -603,9 +610,9 @@ def run_with(schema: SchemaHash = OUR_HASH, files: Manifest = OUR_FILES) -> LogH
 
 def ready_with(files: Manifest) -> Ready:
     return ready(
-        data_manifest=files.digest.hex(),
+        data_manifest=files.digest,
         data_files=encode_manifest(files).decode(),
-        roots=tuple(root.hex() for root in HEAD.genesis.param_roots),
+        roots=HEAD.genesis.param_roots,
     )
 
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from lab.trainer.commands import make_train
+
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.ids import BatchInterval, BlobHash, RoundIndex, Tier
+from psyche_p2p.ids import BatchInterval, RoundIndex, Tier
 from psyche_p2p.member.inputs import ParametersChanged, Roots
 from psyche_p2p.node.training.snapshots import find_parameters_fault
 from psyche_p2p.train.ipc import messages
@@ -44,15 +46,15 @@ def train_run(folder: Path) -> Log:
         accepted, missing = [], index % 2 * 5
         for number, (trainer, size) in enumerate(zip(trainers, SAMPLES, strict=True)):
             start = 100 * index + 10 * number
-            command = messages.Train(0, index, start, start + size, BITS, stretch=stretch)
-            blob = BlobHash(bytes.fromhex(trainer.train(command).blob))
+            command = make_train(index, start, start + size, BITS, stretch=stretch)
+            blob = trainer.train(command).commitment.blob_hash
             batch = BatchInterval(start, start + size)
             accepted.append(AttestedBlob(batch, identity(number).peer_id, blob, blob))
-        blobs = tuple(update.blob_hash.hex() for update in accepted)
-        settled = messages.Apply(index, blobs, BITS, stretch, missing_samples=missing)
-        (roots,) = {trainer.apply(settled).roots for trainer in trainers}
-        closed = ClosedRound(RoundIndex(index), BITS, stretch, tuple(accepted))
-        log.append((replace(closed, missing_samples=missing), messages.decode_roots(roots)))
+        closed = ClosedRound(
+            RoundIndex(index), BITS, stretch, tuple(accepted), missing_samples=missing
+        )
+        (roots,) = {trainer.apply(messages.Apply(closed)).roots for trainer in trainers}
+        log.append((closed, roots))
     return log
 
 
@@ -83,12 +85,6 @@ class Peer(Harness):
             return self._trainer.load(command)
         assert isinstance(command, messages.Snapshot)
         return self._trainer.snapshot(command)
-
-    def add(self, made: messages.Snapshotted) -> None:
-        blob = BlobHash(bytes.fromhex(made.blob))
-        self.snapshots.append(
-            ParameterOffer(Tier(made.tier), RoundIndex(made.param_round), blob, made.size_bytes)
-        )
 
     async def fetch(self) -> ParameterOffer:
         assert self._offered is not None

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.node.training.trainer_client import TrainerProcess
-from psyche_p2p.train.ipc.messages import Setup, Train, Trained
+from psyche_p2p.train.ipc.messages import Setup, Trained
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
@@ -29,7 +30,7 @@ def require_same_loss(folder: Path, devices: str) -> None:
     async def train(device: str) -> Trained:
         async with TrainerProcess(setup_with(folder, device)) as trainer:
             await trainer.ready()
-            await trainer.send(Train(0, 0, 0, 7, BITS))
+            await trainer.send(make_train(0, 0, 7, BITS))
             trained = await result_of(trainer)
             assert isinstance(trained, Trained)
             return trained

@@ -37,11 +37,12 @@ from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.wire import Commitment, SignedCommitment, encode
+from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import head, in_training
 from tests.support.coordinator.world import make_config, param_roots
+from tests.support.train.messages import make_ready
 
 CONFIG = make_config(run={"total_rounds": 100})
 BLOB, PAYLOAD = BlobHash(b"b" * 32), BlobHash(b"p" * 32)
@@ -52,8 +53,8 @@ FIXED_RESPONSES: dict[type, messages.Event] = {
 }
 
 
-def root_texts(rounds: int) -> tuple[str, ...]:
-    return tuple(root.hex() for root in param_roots(rounds))
+def commit(command: messages.Train | MakeTargets) -> Commitment:
+    return Commitment(command.epoch, command.round, command.batch, BLOB, 1000, PAYLOAD, 0)
 
 
 class Harness:
@@ -133,7 +134,7 @@ class Harness:
 
     @property
     def ready(self) -> messages.Ready:
-        return messages.Ready("cpu", "float32", 1, "", "", root_texts(0), 1, 1.0)
+        return make_ready(roots=param_roots(0))
 
     async def ask(self, command: messages.Command) -> messages.Event:
         self.commands.append(command)
@@ -144,33 +145,32 @@ class Harness:
         match command:
             case messages.Load():
                 self._applied = self._fetched
-                return messages.Loaded(self._applied, root_texts(self._applied))
-            case messages.Apply(round=index):
+                return messages.Loaded(RoundIndex(self._applied), param_roots(self._applied))
+            case messages.Apply(ClosedRound(round=index)):
                 self._applied = index + 1
                 self.has_applied.set()
-                return messages.Applied(index, root_texts(self._applied), 0.5)
-            case messages.Train(round=index):
+                return messages.Applied(index, param_roots(self._applied), 0.5)
+            case messages.Train():
                 self.trains.set()
                 if self.is_slow:
                     await self.has_applied.wait()
-                blobs = BLOB.hex(), PAYLOAD.hex()
                 speed = messages.Measured(400.0, 0.5)
-                return messages.Trained(index, *blobs, 1000, 2.5, 600, 2.0, speed, **self.seen)
-            case messages.MakeTargets(_, index, start, end):
-                blobs = BLOB.hex(), PAYLOAD.hex()
-                return messages.TargetsMade(index, start, end, *blobs, 1000, 0.9, 1.0, **self.seen)
+                return messages.Trained(commit(command), 2.5, 600, 2.0, speed, **self.seen)
+            case MakeTargets():
+                return messages.TargetsMade(commit(command), 0.9, 1.0, **self.seen)
             case messages.Reexecute():
                 self.replays.set()
                 await asyncio.sleep(0)
                 return messages.Suspended()
-            case messages.Compare():
+            case CompareTargets():
                 return messages.Compared(self.distances.pop(0))
             case messages.Evaluate() | messages.Measure():
                 return FIXED_RESPONSES[type(command)]
             case messages.Save(folder):
-                return messages.Saved(folder, root_texts(self._applied)[-1])
+                return messages.Saved(folder, param_roots(self._applied)[-1])
             case messages.Snapshot(param_round, tier):
-                return messages.Snapshotted(param_round, tier, "00", 1, self.snapshot_s)
+                offer = ParameterOffer(Tier(tier), RoundIndex(param_round), BLOB, 1)
+                return messages.Snapshotted(offer, self.snapshot_s)
             case _:
                 raise AssertionError(command)
 
@@ -217,8 +217,7 @@ class Harness:
     def has(self, *_: object) -> bool:
         return False
 
-    def add(self, made: messages.Snapshotted) -> None:
-        offer = ParameterOffer(Tier(made.tier), RoundIndex(made.param_round), BLOB, 1)
+    def add(self, offer: ParameterOffer) -> None:
         self.snapshots.append(offer)
 
     def find_last(self, tier: Tier) -> ParameterOffer | None:
@@ -277,7 +276,9 @@ def test_round_is_applied_with_the_logs_stretch(tmp_path: Path) -> None:
     harness.close_rounds(6)
     harness.work(ApplyRounds())
     applied = [
-        command.stretch for command in harness.commands if isinstance(command, messages.Apply)
+        command.closed.stretch
+        for command in harness.commands
+        if isinstance(command, messages.Apply)
     ]
     assert applied == [1, 1, 1, 1, 2, 2]
 
@@ -337,7 +338,7 @@ def test_round_is_not_applied_to_a_restarted_trainer_without_weights(
 
     harness.play(act)
     assert [
-        command.round for command in harness.commands if isinstance(command, messages.Apply)
+        command.closed.round for command in harness.commands if isinstance(command, messages.Apply)
     ] == [0, 1]
 
 
@@ -427,14 +428,12 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
     harness.work(asked)
     (command,) = harness.commands
     assert command == messages.Train(
-        epoch=0,
-        round=0,
-        batch_start=batch.start,
-        batch_end=batch.end,
+        epoch=asked.epoch,
+        round=asked.opened.round,
+        batch=batch,
         learning_rate_bits=asked.opened.learning_rate_bits,
-        teacher=asked.slot.teacher or "",
-        targets=PAYLOAD.hex(),
-        targets_commitment=encode(targets_commitment).hex(),
+        teacher=asked.slot.teacher,
+        targets_commitment=targets_commitment,
         stretch=4,
     )
     commitment = Commitment(asked.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 400)
@@ -490,8 +489,8 @@ def test_teacher_is_reported_only_after_a_full_window_of_mismatches(
     harness.distances = list(distances)
     batch, teacher = head(harness.world).slots[0].batch, harness.world.state.members[0].peer
     declared = Commitment(harness.world.state.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 0)
-    harness.work(*[CompareTargets(harness.world.sign(teacher, declared))] * len(distances))
-    asked = messages.Compare(0, 0, batch.start, batch.end, teacher, BLOB.hex())
+    asked = CompareTargets(teacher, declared)
+    harness.work(*[asked] * len(distances))
     assert harness.commands == [asked] * len(distances)
     named = [event.peer for event in harness.dispatched if isinstance(event, events.PeerFaulted)]
     assert named == [teacher] * times

@@ -17,8 +17,8 @@ from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.training.local_model import LocalModel
-from psyche_p2p.train.ipc.messages import Ready
 from tests.support.node.living import make_config, options_of
+from tests.support.train.messages import make_ready
 
 CONTENT = b"\x01\x00" * 100
 DATA = {"manifest.txt", "a.bin", "a.bin.blocks"}
@@ -51,7 +51,7 @@ def serve(root: Path, *, serve_to_peers: bool, **changes: Any) -> ServedRun:
     model = LocalModel(config, options, RunFolder(root), footprint, unused, None, None, unused)
     served = ServedRun(config, unused, unused, SystemClock())
     listed = encode_manifest(manifest).decode()
-    ready = Ready("", "", 0, "", "", (), 0, 0.0, data_files=listed, base=str(files))
+    ready = make_ready(data_files=listed, base=str(files))
     model._serve_files(served, ready)
     return served
 

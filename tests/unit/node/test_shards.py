@@ -26,7 +26,6 @@ from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.shards import ShardWork, ShardWorker
-from psyche_p2p.node.training.trainer_client import make_apply
 from psyche_p2p.optim.aggregation import SignAggregator
 from psyche_p2p.train.ipc.rounds import list_shards, open_held, open_signs, store_pieces
 from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
@@ -190,7 +189,7 @@ def flip_third(stripes: list[StripeSum]) -> list[StripeSum]:
 def test_pieces_join_to_the_update(published: Round) -> None:
     aggregator = SignAggregator(CONFIG.model, Tier(0))
     for slot, blob in zip(SLOTS, published.closed.accepted, strict=True):
-        update = open_signs(published.store, aggregator, blob.blob_hash.hex())
+        update = open_signs(published.store, aggregator, blob.blob_hash)
         joined, signs = join_signs(list(update.signs.segments())), draw_signs(slot)
         assert np.array_equal(joined.positions, signs.positions)
         assert np.array_equal(joined.down, signs.down)
@@ -241,7 +240,7 @@ def test_trainer_follows_a_tip_to_the_reporters_shard(published: Round) -> None:
     node.me = PEERS[0]
     node.perform(ReduceShard(EPOCH, published.closed, 0))
     assert node.list_held(published) == {(1, 1)}
-    settled = make_apply(published.closed)
+    settled = published.closed
     held = open_held(CONFIG, node.store, SignAggregator(CONFIG.model, Tier(0)), settled)
     assert [list(pieces) for _, pieces in held] == [[], [1], [], []]
 
@@ -250,7 +249,7 @@ def test_piece_of_another_shard_is_not_observed(published: Round) -> None:
     """Half of a group can get such an update accepted, and the piece is valid where it belongs."""
     blob = published.publish(SLOTS[0], lambda pieces: [pieces[1], pieces[1]])
     published.store.pin(published.list_pieces()[0][1].blob_hash, ROUND)
-    settled = make_apply(replace(published.closed, accepted=(blob,)))
+    settled = replace(published.closed, accepted=(blob,))
     held = open_held(CONFIG, published.store, SignAggregator(CONFIG.model, Tier(0)), settled)
     assert [list(pieces) for _, pieces in held] == [[1]]
 

@@ -37,7 +37,6 @@ from psyche_p2p.node.training.snapshots import (
     Snapshots,
     find_parameters_fault,
 )
-from psyche_p2p.train.ipc.messages import Snapshotted
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.blobs.builders import make_large, make_tiny_update
@@ -192,7 +191,7 @@ def test_one_in_sixteen_rounds_is_kept_for_audits(tmp_path: Path) -> None:
     )
     for param_round in range(0, 100, 4):
         blob = BlobHash(bytes([param_round]) * 32)
-        snapshots.add(Snapshotted(param_round, TIER, blob.hex(), 1, 0.1))
+        snapshots.add(ParameterOffer(TIER, RoundIndex(param_round), blob, 1))
     kept = [offer.param_round for offer in snapshots.own]
     assert kept == [96, 92, 80, 64, 48]
     pinned = [index for index in range(100) if store.holders(BlobHash(bytes([index]) * 32))]
@@ -206,7 +205,7 @@ def test_fewer_snapshots_of_a_large_model_are_kept(tmp_path: Path) -> None:
     )
     for param_round in range(0, 96, 16):
         blob = BlobHash(bytes([param_round]) * 32)
-        snapshots.add(Snapshotted(param_round, TIER, blob.hex(), 100, 0.1))
+        snapshots.add(ParameterOffer(TIER, RoundIndex(param_round), blob, 100))
     assert [offer.param_round for offer in snapshots.own] == [80, 64, 48, 32]
 
 
@@ -265,7 +264,7 @@ def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -
     for index in range(3 * SNAPSHOT_ROUNDS):
         if index % SNAPSHOT_ROUNDS == 0:
             blob = store.add(make_large(300_000, index))
-            snapshots.add(Snapshotted(index, TIER, blob.hex(), 300_000, 0.1))
+            snapshots.add(ParameterOffer(TIER, RoundIndex(index), blob, 300_000))
         assert store.pin(store.add(make_large(update_bytes, 100 + index)), RoundIndex(index))
     last = snapshots.own[0]
     assert last.param_round == 2 * SNAPSHOT_ROUNDS

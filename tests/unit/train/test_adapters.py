@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from click.testing import CliRunner
+from lab.trainer.commands import make_apply, make_train
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.cli.model.checkpoint import merge
@@ -16,11 +17,12 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.identity import Identity
+from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
-from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.train.ipc.messages import Evaluate, Save
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
 from tests.support.model.pretrained_models import make_pretrained_run
@@ -46,20 +48,20 @@ def make_trainer(
     return Trainer(open_training_state(setup), lambda _: None)
 
 
-def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[tuple[str, ...]]:
+def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[Roots]:
     """Train rounds of one sample per trainer, and return the set of final roots."""
-    roots: set[tuple[str, ...]] = set()
+    roots: set[Roots] = set()
     for number in range(rounds):
         tokens = range(number * config.round_tokens, (number + 1) * config.round_tokens)
         total = rounds * config.round_tokens
         rate = learning_rate_to_bits(compute_learning_rate(config.schedule, total, tokens))
         at = number * len(trainers)
         trained = [
-            trainer.train(Train(0, number, at + place, at + place + 1, learning_rate_bits=rate))
+            trainer.train(make_train(number, at + place, at + place + 1, rate))
             for place, trainer in enumerate(trainers)
         ]
-        blobs = tuple(result.blob for result in trained)
-        roots = {trainer.apply(Apply(number, blobs, rate)).roots for trainer in trainers}
+        blobs = tuple(result.commitment.blob_hash for result in trained)
+        roots = {trainer.apply(make_apply(number, blobs, rate)).roots for trainer in trainers}
     return roots
 
 
@@ -69,7 +71,7 @@ def test_peers_with_different_base_precisions_get_the_same_adapters(
 ) -> None:
     config = make_pretrained_run(tmp_path, family, lora=4)
     trainers = [make_trainer(tmp_path, config, precision.value) for precision in BasePrecision]
-    first = initial_roots(config.model, config.run.seed)[-1].hex()
+    first = initial_roots(config.model, config.run.seed)[-1]
     assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
     (roots,) = train(trainers, config, rounds=2)
     assert roots != (first,)

@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from lab.trainer.commands import make_apply, make_train, make_work
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import LocalError, ResourceError
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, Signature
+from psyche_p2p.ids import BatchInterval, BlobHash
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import audit
@@ -21,7 +23,6 @@ from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Apply,
     Load,
-    MakeTargets,
     Reexecute,
     Reexecuted,
     ReplayStart,
@@ -33,7 +34,8 @@ from psyche_p2p.train.ipc.messages import (
 )
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
-from psyche_p2p.wire import Commitment, SignedCommitment, encode
+from psyche_p2p.wire import SignedCommitment
+from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import make_setup
 from tests.unit.train.test_distillation import config_with
 
@@ -92,13 +94,15 @@ def open_trainer(
     return Trainer(state, lambda _: None, accumulator)
 
 
-def prove(index: int, batch: BatchInterval, targets: str) -> str:
-    """Encode a teacher's commitment to targets; only witnesses check its signature."""
-    if not targets:
-        return ""
-    blob = BlobHash(bytes.fromhex(targets))
-    commitment = Commitment(EpochIndex(0), RoundIndex(index), batch, blob, 1, blob, 0)
-    return encode(SignedCommitment(commitment, Signature(bytes(64)))).hex()
+def train_claiming(trainer: Trainer, command: Train, claimed: Train) -> BlobHash:
+    """Train as `command` says, and state `claimed` in the update's header."""
+    seal = trainer.seal
+    with patch.object(trainer, "seal", lambda _, *rest: seal(claimed, *rest)):
+        return trainer.train(command).commitment.blob_hash
+
+
+def is_accepted(work: Work) -> bool:
+    return any(blob.blob_hash == work.update.blob_hash for blob in work.settled.closed.accepted)
 
 
 class Run:
@@ -116,7 +120,7 @@ class Run:
         self.trainers = [self._open(peer, base) for peer, base in enumerate(BASES)]
         self.works: list[list[Work]] = []
         """By round, then by trainer."""
-        self.snapshots: dict[int, str] = {}
+        self.snapshots: dict[int, BlobHash] = {}
         self.lost: int | None = None
         """The round that is closed with nothing but the first trainer's work."""
         self._teacher = setup_of(folder, config, 0, 0).peer
@@ -150,35 +154,35 @@ class Run:
             batch = BatchInterval(start, start + SAMPLES - 3 * (peer == 2))
             moved = int(peer == cheater)
             trained = BatchInterval(batch.start + moved, batch.end + moved)
-            command = Train(
-                0,
+            command = make_train(
                 index,
                 trained.start,
                 trained.end,
                 BITS,
                 teacher=self._teacher,
-                targets=self._teach(index, peer, trained),
-                targets_commitment=prove(index, batch, self._teach(index, peer, batch)),
+                targets_commitment=self._teach(index, peer, trained),
                 stretch=STRETCH[index // WINDOW],
                 is_fresh=peer > 0 and index - 1 == self.lost,
             )
-            made.append((batch, trainer.train(command).blob))
+            claimed = replace(command, targets_commitment=self._teach(index, peer, batch))
+            made.append((batch, train_claiming(trainer, command, claimed)))
         accepted = tuple(blob for _, blob in (made[:1] if index == self.lost else made))
         stretch = STRETCH[index // WINDOW]
-        settled = Apply(index, accepted, BITS, stretch, missing_samples=index % 2 * SAMPLES)
-        return [Work(0, settled, batch.start, batch.end, blob) for batch, blob in made]
+        settled = make_apply(index, accepted, BITS, stretch, missing_samples=index % 2 * SAMPLES)
+        return [make_work(settled, batch.start, batch.end, blob) for batch, blob in made]
 
-    def _teach(self, index: int, peer: int, batch: BatchInterval) -> str:
-        """Return the first trainer's targets blob for a batch, if `peer` is a student."""
+    def _teach(self, index: int, peer: int, batch: BatchInterval) -> SignedCommitment | None:
+        """Return the first trainer's commitment to targets for a batch, if `peer` is a student."""
         if TIERS[peer] == 0 or not self._config.distillation.enabled:
-            return ""
-        return self.trainers[0].make_targets(MakeTargets(0, index, batch.start, batch.end)).blob
+            return None
+        made = self.trainers[0].make_targets(ask_targets(index, batch.start, batch.end))
+        return commit_targets(made.commitment.blob_hash)
 
     def _apply(self, index: int) -> None:
         for trainer in self.trainers:
             trainer.apply(self.settled(index))
         made = self.trainers[0].snapshot(Snapshot(index + 1, 0))
-        self.snapshots[index + 1] = made.blob
+        self.snapshots[index + 1] = made.offer.blob_hash
 
     def settled(self, index: int) -> Apply:
         return self.works[index][0].settled
@@ -187,7 +191,7 @@ class Run:
         """Replace a trainer by a new one with the current weights and an int8 base model."""
         made = self.trainers[peer].snapshot(Snapshot(index - 1, tier_of(self._config, peer)))
         self.trainers[peer] = self._open(peer, "int8")
-        self.trainers[peer].load(Load(made.blob))
+        self.trainers[peer].load(Load(made.offer.blob_hash))
 
     def audit(self, peer: int, snapshot: int = WINDOW) -> list[Reexecuted]:
         """Audit a peer's second window, with the full model and another micro-batch size."""
@@ -200,12 +204,12 @@ class Run:
             self.snapshots[snapshot],
             settled,
             self.settled(WINDOW - 1),
-            before.update if before.update in before.settled.blobs else "",
+            before.update.blob_hash if is_accepted(before) else None,
         )
         results, missed = [], list[Apply]()
         for works in self.works[WINDOW : 2 * WINDOW]:
             work = replace(works[peer], missed=tuple(missed))
-            if work.update not in work.settled.blobs:
+            if not is_accepted(work):
                 missed.append(self.settled(work.round))
                 continue
             missed.clear()
@@ -261,7 +265,9 @@ def test_slices_are_micro_batches_and_change_no_result(
     monkeypatch.setattr(audit, "SLICE_S", 0.0)
     run = Run(tmp_path, config, Precision.BFLOAT16)
     run.play(2)
-    start = ReplayStart(run.trainers[0].snapshot(Snapshot(1, 0)).blob, (), run.settled(0))
+    start = ReplayStart(
+        run.trainers[0].snapshot(Snapshot(1, 0)).offer.blob_hash, (), run.settled(0)
+    )
     command = Reexecute(run.works[0][0], start, micro_batch=2)
     state, twin_state = (open_training_state(setup_of(tmp_path, config, 0, 9)) for _ in range(2))
     trainer, twin = (Trainer(own, lambda _: None) for own in (state, twin_state))
@@ -274,8 +280,8 @@ def test_slices_are_micro_batches_and_change_no_result(
 
     result, slices = audits.run_slice(command), 1
     while isinstance(result, Suspended):
-        own = Train(0, slices, slices, slices + 1, BITS)
-        assert trainer.train(own).payload == twin.train(own).payload
+        own = make_train(slices, slices, slices + 1, BITS)
+        assert trainer.train(own).commitment.payload_hash == twin.train(own).commitment.payload_hash
         result, slices = audits.run_slice(replace(command, is_resumed=True)), slices + 1
     assert replace(result, seconds=0.0) == whole
     assert slices > 2 * SAMPLES // command.micro_batch

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.blobs import (
     Origin,
@@ -24,15 +25,13 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import (
-    Apply,
     Evaluate,
-    MakeTargets,
     Save,
     TargetsMade,
     Train,
@@ -42,6 +41,7 @@ from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.targets_io import InvalidTargets, MissingTargets
 from psyche_p2p.train.trainer import Trainer
 from tests.support.paths import ROOT
+from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import make_setup
 
 BITS = learning_rate_to_bits(2e-3)
@@ -101,16 +101,19 @@ def never_trains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradients, "accumulate_gradients", fail)
 
 
-def train(targets: str = "", teacher: str = TEACHER, round_index: int = ROUND) -> Train:
-    return Train(0, round_index, START, END, BITS, teacher=teacher, targets=targets)
+def train(
+    targets: BlobHash | None = None, teacher: PeerId | None = TEACHER, round_index: int = ROUND
+) -> Train:
+    signed = None if targets is None else commit_targets(targets)
+    return make_train(round_index, START, END, BITS, teacher=teacher, targets_commitment=signed)
 
 
 def made_by(teacher: Trainer, round_index: int = ROUND) -> TargetsMade:
-    return teacher.make_targets(MakeTargets(0, round_index, START, END))
+    return teacher.make_targets(ask_targets(round_index, START, END))
 
 
-def add(trainer: Trainer, sealed: SealedBlob) -> str:
-    return trainer._state.store.add(sealed).hex()
+def add(trainer: Trainer, sealed: SealedBlob) -> BlobHash:
+    return trainer._state.store.add(sealed)
 
 
 @pytest.mark.parametrize("form", ["compact", "plain"])
@@ -118,7 +121,7 @@ def test_student_trains_on_teacher_targets(tmp_path: Path, form: str) -> None:
     config = config_with(distillation={"targets_form": form})
     teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
     made = made_by(teacher)
-    trained = student.train(train(made.blob))
+    trained = student.train(train(made.commitment.blob_hash))
     stats = trained.distillation
     assert isinstance(stats, DistillationStats)
     assert stats.beta_requested == stats.beta == pytest.approx(0.1)
@@ -126,18 +129,18 @@ def test_student_trains_on_teacher_targets(tmp_path: Path, form: str) -> None:
     assert stats.kd == pytest.approx(stats.kd_raw * stats.kd_scale)
     assert all(getattr(stats, field.name) > 0 for field in fields(stats))
     assert trained.loss == stats.ce
-    assert made.size_bytes > 0
+    assert made.commitment.size_bytes > 0
 
 
 def test_distillation_changes_the_update(
     tmp_path: Path, teacher: Trainer, student: Trainer
 ) -> None:
-    distilled = student.train(train(made_by(teacher).blob))
+    distilled = student.train(train(made_by(teacher).commitment.blob_hash))
     alone = trainer_in(tmp_path, 2, config_with(distillation={"enabled": False}))
     plain = alone.train(train())
     assert plain.distillation is None
     assert distilled.loss == pytest.approx(plain.loss, rel=1e-5)
-    assert distilled.payload != plain.payload
+    assert distilled.commitment.payload_hash != plain.commitment.payload_hash
 
 
 def test_statistics_do_not_depend_on_micro_batch_size(
@@ -147,7 +150,7 @@ def test_statistics_do_not_depend_on_micro_batch_size(
     for micro_batch in (1, 4):
         student = trainer_in(tmp_path, 2, config)
         student._gradients.micro_batch = micro_batch
-        found.append(student.train(train(made_by(teacher).blob)).distillation)
+        found.append(student.train(train(made_by(teacher).commitment.blob_hash)).distillation)
     for field in fields(DistillationStats):
         left, right = (getattr(stats, field.name) for stats in found)
         assert left == pytest.approx(right, rel=1e-4), field.name
@@ -158,8 +161,11 @@ def test_statistics_do_not_depend_on_micro_batch_size(
     ("command", "reason"),
     [
         (train(), f"no targets for batch {BATCH} from teacher {TEACHER}: they did not come"),
-        (train(teacher=""), f"no targets for batch {BATCH} from teacher \\(none\\): no tier 0"),
-        (train("ab" * 32), f"no targets for batch {BATCH} from teacher {TEACHER}: blob abab"),
+        (train(teacher=None), f"no targets for batch {BATCH} from teacher \\(none\\): no tier 0"),
+        (
+            train(BlobHash(b"\xab" * 32)),
+            f"no targets for batch {BATCH} from teacher {TEACHER}: blob abab",
+        ),
     ],
     ids=["late", "no teacher", "lost"],
 )
@@ -169,7 +175,7 @@ def test_missing_targets_error_names_batch_and_teacher(
     with pytest.raises(MissingTargets, match=reason.replace("[8, 12)", r"\[8, 12\)")) as caught:
         student.train(command)
     assert caught.value.batch == BATCH
-    assert caught.value.teacher == (command.teacher or None)
+    assert caught.value.teacher == command.teacher
 
 
 def forged(change: Callable[[TopLogits], TopLogits]) -> Callable[[Trainer, TopLogits], SealedBlob]:
@@ -242,7 +248,7 @@ def test_invalid_targets_are_never_trained_on(tmp_path: Path, case: str) -> None
     config = config_with(distillation={"targets_form": "plain"})
     teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
     state = teacher._state
-    honest = BlobHash(bytes.fromhex(made_by(teacher).blob))
+    honest = made_by(teacher).commitment.blob_hash
     top = read_teacher_targets(read_layout(state.store.read(honest)))
     with pytest.raises(InvalidTargets, match=reason) as caught:
         student.train(train(add(teacher, seal(teacher, top))))
@@ -254,7 +260,7 @@ def test_invalid_targets_are_never_trained_on(tmp_path: Path, case: str) -> None
 
 @pytest.mark.usefixtures("never_trains")
 def test_compact_targets_of_too_much_mass_are_invalid(teacher: Trainer, student: Trainer) -> None:
-    honest = read_layout(teacher._state.store.read(BlobHash(bytes.fromhex(made_by(teacher).blob))))
+    honest = read_layout(teacher._state.store.read(made_by(teacher).commitment.blob_hash))
     top = read_teacher_targets(honest)
     bad = replace(top, logsumexp=top.logsumexp - np.float32(4))
     sealed = seal_run_targets(teacher._state.config, origin_of(teacher), bad)
@@ -268,10 +274,13 @@ def test_student_trains_again_after_a_failed_round(
     """The failed round leaves no trace in the optimizer state."""
     with pytest.raises(MissingTargets):
         student.train(train())
-    command = train(made_by(teacher, ROUND + 1).blob, round_index=ROUND + 1)
+    command = train(made_by(teacher, ROUND + 1).commitment.blob_hash, round_index=ROUND + 1)
     again = student.train(command)
     assert again.distillation is not None
-    assert again.payload == trainer_in(tmp_path, 2, config).train(command).payload
+    assert (
+        again.commitment.payload_hash
+        == trainer_in(tmp_path, 2, config).train(command).commitment.payload_hash
+    )
 
 
 def test_no_distillation_before_start_round_or_at_tier_0(
@@ -286,8 +295,8 @@ def test_targets_come_from_the_master_weights(
 ) -> None:
     """Lookahead moves the working copy, but equal master weights give equal targets."""
     teacher.train(train())
-    blob = made_by(teacher).payload
-    assert blob == made_by(trainer_in(tmp_path, 0, config)).payload
+    blob = made_by(teacher).commitment.payload_hash
+    assert blob == made_by(trainer_in(tmp_path, 0, config)).commitment.payload_hash
 
 
 def gated_config() -> RunConfig:
@@ -299,8 +308,8 @@ def gated_config() -> RunConfig:
 def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_path: Path) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config())
     for round_index in range(7):
-        trained = trainer.train(Train(0, round_index, 4 * round_index, 4 * round_index + 4, BITS))
-        trainer.apply(Apply(round_index, (trained.blob,), BITS))
+        trained = trainer.train(make_train(round_index, 4 * round_index, 4 * round_index + 4, BITS))
+        trainer.apply(make_apply(round_index, (trained.commitment.blob_hash,), BITS))
         full, half, *_ = trainer.evaluate(Evaluate(8)).losses
         assert (full == half) == (round_index + 1 <= 2), round_index
         trainer.save(Save(str(tmp_path / "checkpoint")))
@@ -313,9 +322,9 @@ def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_p
 
 def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config())
-    trained: Trained = trainer.train(Train(0, 0, 0, 4, BITS))
+    trained: Trained = trainer.train(make_train(0, 0, 4, BITS))
     before = {name: value.clone() for name, value in trainer._state.optimizer.masters.items()}
-    trainer.apply(Apply(0, (trained.blob,), BITS))
+    trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS))
     after = trainer._state.optimizer.masters
     name = "model.layers.0.mlp.gate_proj.weight"
     assert not torch.equal(after[name][:128], before[name][:128])
@@ -332,6 +341,6 @@ def test_student_loss_is_used_only_in_distillation_rounds(
         return accumulate_gradients(*arguments, **options)
 
     monkeypatch.setattr(gradients, "accumulate_gradients", noted)
-    student.train(train(made_by(teacher).blob))
+    student.train(train(made_by(teacher).commitment.blob_hash))
     student.train(train(round_index=2))
     assert [loss is None for loss in losses] == [False, True]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
@@ -32,7 +33,6 @@ from psyche_p2p.train.devices.memory import (
     require_memory,
     return_freed_memory,
 )
-from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
 from tests.support.model.configs import LLAMA_8B
@@ -278,9 +278,9 @@ def test_memory_limit_checkpoints_activations_and_changes_no_sign(
         state, calls = open_training_state(setup), list[int]()
         first_norm = state.model.get_submodule("model.layers.0.input_layernorm")
         first_norm.register_forward_hook(lambda *_, calls=calls: calls.append(1))
-        made = Trainer(state, print).train(Train(0, 0, 0, 1, learning_rate_to_bits(0.01)))
+        made = Trainer(state, print).train(make_train(0, 0, 1, learning_rate_to_bits(0.01)))
         assert (state.micro_batch, len(calls)) == (1, 1 + recomputes)
-        payloads.add(made.payload)
+        payloads.add(made.commitment.payload_hash)
     assert len(payloads) == 1
     with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
         memory.require_audit_memory(config, Tier(0), CPU, BasePrecision.FLOAT32)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import cache
 from typing import Any, get_args, get_type_hints
 
@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.ids import MAX_TIER, Helper
+from psyche_p2p.ids import MAX_TIER, BatchInterval, Helper, RoundIndex
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
+from psyche_p2p.wire.records import ClosedRound
 
 TYPES = get_args(messages.Command) + get_args(messages.Event)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -25,6 +26,8 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
     arguments = get_args(hint)
     if hint is float:
         return FLOATS
+    if hint is BatchInterval:
+        return st.builds(BatchInterval, st.integers(0, 9), st.integers(min_value=10))
     if hint is Helper:
         return st.builds(Helper, st.integers(1, MAX_TIER), st.integers(1, 100))
     if type(None) in arguments:
@@ -34,9 +37,7 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
         return st.lists(any_value_of(arguments[0]), max_size=most).map(tuple)
     if isinstance(hint, type) and is_dataclass(hint):
         fields = get_type_hints(hint).items()
-        return st.deferred(  # a field may contain its own type
-            lambda: st.builds(hint, **{name: any_value_of(field) for name, field in fields})
-        )
+        return st.builds(hint, **{name: any_value_of(field) for name, field in fields})
     return st.from_type(hint)
 
 
@@ -45,6 +46,17 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
 def test_messages_round_trip(kind: Any, data: st.DataObject) -> None:
     message = data.draw(any_value_of(kind))
     assert decode_message(encode_message(message)) == message
+
+
+def test_subclass_of_a_record_travels_as_that_record() -> None:
+    """The history's rounds refer to those that they roll back, and these to yet earlier ones."""
+
+    @dataclass(frozen=True, slots=True)
+    class Linked(ClosedRound):
+        earlier: object = print
+
+    line = encode_message(messages.Apply(Linked(RoundIndex(3), 1, 1, ())))
+    assert decode_message(line) == messages.Apply(ClosedRound(RoundIndex(3), 1, 1, ()))
 
 
 @given(st.binary(max_size=200))
@@ -59,6 +71,7 @@ def test_arbitrary_bytes_are_refused(line: bytes) -> None:
         b'{"type": "Save"}',
         b'{"type": "Save", "folder": 3}',
         b'{"type": "Save", "folder": "x", "more": 1}',
+        b'{"type": "Load", "blob": "not hex"}',
         b'{"type": "Nonsense"}',
         b'{"type": ["Save"]}',
         b"[]",

@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 import torch
 from click.testing import CliRunner
+from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.cli.model.inference import evaluate_checkpoint
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
+from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.training.snapshots import find_parameters_fault
 from psyche_p2p.runs.lora_defaults import add_lora
-from psyche_p2p.train.ipc.messages import Apply, Load, Save, Snapshot, Train
+from psyche_p2p.train.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
-from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.model.pretrained_models import FAMILIES, make_pretrained_run
 from tests.support.train.teams import make_setup
 
@@ -46,26 +46,25 @@ def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None
     config = make_pretrained_run(tmp_path, family)
     checkpoint = str(tmp_path / "run" / "checkpoint")
     trainers = [make_trainer(tmp_path, config, tier, checkpoint) for tier in (0, 1, 1)]
-    assert trainers[0].ready(0.0).roots[-1] == config.resume.param_root
+    assert trainers[0].ready(0.0).roots[-1].hex() == config.resume.param_root
     trained = [
-        trainer.train(Train(0, 0, batch_start=at, batch_end=at + 1, learning_rate_bits=BITS))
-        for at, trainer in enumerate(trainers)
+        trainer.train(make_train(0, at, at + 1, BITS)) for at, trainer in enumerate(trainers)
     ]
-    blobs = tuple(result.blob for result in trained)
-    whole, *halves = [trainer.apply(Apply(0, blobs, BITS)).roots for trainer in trainers]
+    blobs = tuple(result.commitment.blob_hash for result in trained)
+    whole, *halves = [trainer.apply(make_apply(0, blobs, BITS)).roots for trainer in trainers]
     assert halves == [whole[:1], whole[:1]]
-    assert whole[-1] != config.resume.param_root
+    assert whole[-1].hex() != config.resume.param_root
 
 
 def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "gpt2")
     trainer = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
-    assert trainer.ready(0.0).roots == (config.resume.param_root,)
-    trained = trainer.train(Train(0, 0, batch_start=0, batch_end=1, learning_rate_bits=BITS))
-    (root,) = trainer.apply(Apply(0, (trained.blob,), BITS)).roots
-    assert root != config.resume.param_root
+    assert [root.hex() for root in trainer.ready(0.0).roots] == [config.resume.param_root]
+    trained = trainer.train(make_train(0, 0, 1, BITS))
+    (root,) = trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS)).roots
+    assert root.hex() != config.resume.param_root
     trainer.save(Save(str(tmp_path / "taken")))
-    assert open_checkpoint(tmp_path / "taken").compute_roots(config.model)[-1].hex() == root
+    assert open_checkpoint(tmp_path / "taken").compute_roots(config.model)[-1] == root
     with pytest.raises(ModelError, match="LoRA is not supported for 'known'"):
         add_lora(config, open_checkpoint(tmp_path / "known"), 4)
 
@@ -76,13 +75,11 @@ def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> Non
     config = make_pretrained_run(tmp_path, "qwen3")
     founder = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
     snapshot = founder.snapshot(Snapshot(0, tier=0))
-    blob = BlobHash(bytes.fromhex(snapshot.blob))
-    offer = ParameterOffer(Tier(0), RoundIndex(0), blob, snapshot.size_bytes)
-    roots = tuple(ParamRoot(bytes.fromhex(root)) for root in founder.ready(0.0).roots)
+    offer, roots = snapshot.offer, founder.ready(0.0).roots
     store = founder._state.store
     assert find_parameters_fault(store, config, offer, {RoundIndex(0): roots}) is None
     joiner = make_trainer(tmp_path, config, 0)
-    joiner.load(Load(snapshot.blob))
+    joiner.load(Load(snapshot.offer.blob_hash))
     joiner.save(Save(str(tmp_path / "taken")))
     for name in ("tokenizer.json", "chat_template.jinja"):
         assert (tmp_path / "taken" / name).read_bytes() == (tmp_path / "known" / name).read_bytes()

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
@@ -17,7 +18,7 @@ from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.errors import DataError
-from psyche_p2p.train.ipc.messages import Apply, Evaluate, Train
+from psyche_p2p.train.ipc.messages import Evaluate
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.support.data.web_server import WebServer
@@ -99,11 +100,11 @@ def test_a_run_of_every_provider_trains_a_step(
     setup = replace(setup, config=canonical_bytes(config).decode())
     trainer = Trainer(open_training_state(setup), events.append)
     assert trainer.ready(0.0).data_manifest == manifest
-    command = Train(epoch=0, round=0, batch_start=0, batch_end=10, learning_rate_bits=BITS)
+    command = make_train(0, 0, 10, BITS)
     trained = trainer.train(command)
     assert 4 < trained.loss < 7
     assert trained.tokens == 10 * LENGTH
-    trainer.apply(Apply(0, (trained.blob,), BITS))
+    trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS))
     assert all(4 < loss < 7 for loss in trainer.evaluate(Evaluate(8)).losses)
 
 
@@ -121,5 +122,5 @@ def test_trainer_that_only_applies_needs_no_data(folder: Path, tmp_path: Path) -
     with pytest.raises(DataError, match="give their directory with --data-dir"):
         open_training_state(setup)
     trainer = Trainer(open_training_state(replace(setup, only_applies=True)), lambda _: None)
-    applied = trainer.apply(Apply(0, (), BITS))
+    applied = trainer.apply(make_apply(0, (), BITS))
     assert applied.roots == trainer.ready(0.0).roots

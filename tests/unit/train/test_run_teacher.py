@@ -8,26 +8,26 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.on_policy import RolloutCheck, derive_uniforms
 from psyche_p2p.distill.stats import RolloutStats
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, BlobHash, RoundIndex
+from psyche_p2p.ids import BatchInterval, RoundIndex
+from psyche_p2p.member.effects import CompareTargets
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train import teacher as teacher_module
 from psyche_p2p.train.ipc.messages import (
-    Compare,
-    MakeTargets,
     Save,
     TargetsMade,
-    Train,
     Trained,
 )
 from psyche_p2p.train.teacher import RolloutModel, RunTeacher
 from psyche_p2p.train.trainer import Trainer
 from tests.support.model.pretrained_models import make_pretrained_run
+from tests.support.train.messages import ask_targets, commit_targets
 from tests.unit.train.test_distillation import BITS, STUDENT, TEACHER, config_with, trainer_in
 
 ON_POLICY_SETTINGS = {"enabled": True, "start_round": 2, "anchor_every": 5, "prompt_tokens": 4}
@@ -62,16 +62,23 @@ def open_trainer(folder: Path, config: RunConfig, teacher_dir: Path | None = Non
 
 
 def teach(teacher: Trainer, round_index: int) -> TargetsMade:
-    return teacher.make_targets(MakeTargets(0, round_index, BATCH.start, BATCH.end))
+    return teacher.make_targets(ask_targets(round_index, BATCH.start, BATCH.end))
 
 
 def learn(student: Trainer, made: TargetsMade, bits: int = BITS) -> Trained:
-    command = Train(0, made.round, BATCH.start, BATCH.end, bits, teacher=TEACHER, targets=made.blob)
+    command = make_train(
+        made.commitment.round,
+        BATCH.start,
+        BATCH.end,
+        bits,
+        teacher=TEACHER,
+        targets_commitment=commit_targets(made.commitment.blob_hash),
+    )
     return student.train(command)
 
 
 def read(trainer: Trainer, made: TargetsMade) -> Any:
-    return read_layout(trainer._state.store.read(BlobHash(bytes.fromhex(made.blob))))
+    return read_layout(trainer._state.store.read(made.commitment.blob_hash))
 
 
 def test_targets_on_data_match_the_teacher_model(tmp_path: Path, teacher_dir: Path) -> None:
@@ -104,7 +111,7 @@ def test_rollouts_are_sampled_from_the_run_model_with_the_round_uniforms(
     data_bt = torch.from_numpy(teacher._state.samples.train_samples(BATCH))
     joined_bt = torch.cat([data_bt[:, :4], rollouts_bt[:, 4:]], dim=1)
     uniforms = derive_uniforms(
-        teacher._state.run_id, RoundIndex(made.round), BATCH, joined_bt.shape[1]
+        teacher._state.run_id, RoundIndex(made.commitment.round), BATCH, joined_bt.shape[1]
     )
     assert mismatch_of(student._state.model, joined_bt, uniforms) == 0
     assert mismatch_of(student._state.model, data_bt, uniforms) > 0.8
@@ -167,7 +174,7 @@ def test_compare_distinguishes_the_same_teacher_model_from_another(
     other = tmp_path / "other"
     trainer_in(tmp_path, 0, config_with()).save(Save(str(other)))
     made = teach(open_trainer(tmp_path, config_of(), teacher_dir), index)
-    command = Compare(0, index, BATCH.start, BATCH.end, TEACHER, made.blob)
+    command = CompareTargets(TEACHER, made.commitment)
     same, another = (open_trainer(tmp_path, config_of(), model) for model in (teacher_dir, other))
     assert isinstance(same._state.teacher, RunTeacher)
     same._state.teacher._teacher._model.bfloat16()  # type: ignore[attr-defined]
@@ -186,13 +193,13 @@ def mismatch_of(model: Transformer, tokens_bt: torch.Tensor, uniforms: Any) -> f
 
 def test_anchor_round_trains_on_the_data_alone(tmp_path: Path) -> None:
     student = open_trainer(tmp_path, config_of())
-    trained = student.train(Train(0, ANCHOR, BATCH.start, BATCH.end, BITS, teacher=TEACHER))
+    trained = student.train(make_train(ANCHOR, BATCH.start, BATCH.end, BITS, teacher=TEACHER))
     assert trained.distillation is None
 
 
 def test_student_without_a_teacher_trains_on_the_data(tmp_path: Path) -> None:
     student = open_trainer(tmp_path, config_of())
-    assert student.train(Train(0, ON_POLICY, BATCH.start, BATCH.end, BITS)).distillation is None
+    assert student.train(make_train(ON_POLICY, BATCH.start, BATCH.end, BITS)).distillation is None
 
 
 def test_a_teacher_of_another_vocabulary_is_refused(tmp_path: Path, teacher_dir: Path) -> None:

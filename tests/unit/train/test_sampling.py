@@ -8,12 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import sampling
-from psyche_p2p.train.ipc.messages import Evaluate, Progress, Train
+from psyche_p2p.train.ipc.messages import Evaluate, Progress
 from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -22,7 +23,7 @@ from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.teams import make_setup
 
 UNLIMITED_S = 1e6
-TRAIN = Train(0, 0, 0, 5, learning_rate_to_bits(0.01))
+TRAIN = make_train(0, 0, 5, learning_rate_to_bits(0.01))
 
 
 @pytest.fixture(scope="module")
@@ -85,4 +86,4 @@ def test_cached_generation_leaves_the_next_update_unchanged(
     assert sample is not None
     assert sample.prompt
     assert sample.text
-    assert writer.train(TRAIN).blob == auditor.train(TRAIN).blob
+    assert writer.train(TRAIN).commitment.blob_hash == auditor.train(TRAIN).commitment.blob_hash

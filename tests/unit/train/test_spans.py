@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
 from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.train import trainer as trainer_module
-from psyche_p2p.train.ipc.messages import Train
 from tests.unit.train.test_distillation import BITS, config_with, trainer_in
 
 TOKENS_BT = torch.tensor([[~5, 1, 2, 3, 4, 6, 9, 7], [~5, ~8, 1, 9, 2, ~0, ~0, ~0]])
@@ -47,4 +47,4 @@ def test_utilization_is_the_share_of_time_in_steps(
     trainer = trainer_in(tmp_path, 0, config_with())
     for index, (idle_s, expected) in enumerate(((1, 0.75), (9, 0.25))):
         now[0] += idle_s
-        assert trainer.train(Train(0, index, 0, 2, BITS)).utilization == expected
+        assert trainer.train(make_train(index, 0, 2, BITS)).utilization == expected

@@ -13,6 +13,7 @@ import pytest
 import torch
 from lab.attacks.catalogue import Attack
 from lab.attacks.poisoning import POISONING_ATTACKS
+from lab.trainer.commands import make_apply, make_train
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -24,15 +25,16 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlobHash, Tier
+from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root
 from psyche_p2p.train import gradients
-from psyche_p2p.train.ipc.messages import Apply, Load, Measured, Snapshot, Train, Trained, Warned
+from psyche_p2p.train.ipc.messages import Load, Measured, Snapshot, Trained, Warned
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.wire.records import Delegation
 from tests.support.codec.builders import make_signs
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
@@ -40,7 +42,7 @@ from tests.unit.train.test_distillation import config_with
 
 CONFIG = ROOT / "configs" / "nano.toml"
 BITS = learning_rate_to_bits(2e-3)
-COMMAND = Train(epoch=0, round=0, batch_start=0, batch_end=4, learning_rate_bits=BITS)
+COMMAND = make_train(0, 0, 4, BITS)
 
 
 @pytest.fixture
@@ -82,10 +84,10 @@ def test_batch_reads_the_master_weights_once_and_hashes_none(
     first = trainer.train(COMMAND)
     masters = trainer._state.optimizer.masters.values()
     with ReadingsOf(next(iter(masters))) as readings:
-        trainer.train(replace(COMMAND, round=1))
+        trainer.train(replace(COMMAND, round=RoundIndex(1)))
     assert readings.sizes == [sum(master.numel() for master in masters)]
     hashed.assert_not_called()
-    trainer.apply(Apply(0, (first.blob,), BITS))
+    trainer.apply(make_apply(0, (first.commitment.blob_hash,), BITS))
     assert hashed.call_count == len(masters), "they are hashed when they have moved"
 
 
@@ -145,7 +147,7 @@ def test_out_of_memory_halves_the_micro_batch(
     attempts.clear()
     monkeypatch.setattr(gradients, "accumulate_gradients", plenty)
     for later in (1, 99, 100):
-        trainer.train(replace(COMMAND, round=later))
+        trainer.train(replace(COMMAND, round=RoundIndex(later)))
     assert attempts == [1, 4, 4], "the original size is retried after a while"
 
 
@@ -177,7 +179,7 @@ def test_nan_loss_never_reaches_the_momentum(
         trainer.train(COMMAND)
     monkeypatch.setattr(gradients, "accumulate_gradients", accumulate_gradients)
     again = trainer.train(COMMAND)
-    applied = trainer.apply(Apply(0, (again.blob,), BITS))
+    applied = trainer.apply(make_apply(0, (again.commitment.blob_hash,), BITS))
     assert 0 < again.loss < 7
     assert len(applied.roots) == 1
 
@@ -190,26 +192,28 @@ def test_stretch_multiplies_the_local_steps(tmp_path: Path) -> None:
         config = load_run_config(CONFIG).model_copy(update={"optimizer": optimizer})
         trainer = open_trainer(tmp_path / str(stretch), config, [])
         trained = trainer.train(replace(COMMAND, stretch=stretch))
-        roots.add(trainer.apply(Apply(0, (trained.blob,), BITS, stretch)).roots)
-        payloads.add(trained.payload)
+        roots.add(
+            trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS, stretch)).roots
+        )
+        payloads.add(trained.commitment.payload_hash)
     assert len(payloads) == len(roots) == 1
-    assert trainer.apply(Apply(1, (trained.blob,), BITS, 2)).roots not in roots
+    assert trainer.apply(make_apply(1, (trained.commitment.blob_hash,), BITS, 2)).roots not in roots
 
 
 def test_snapshot_is_deterministic_and_loads_back(trainer: Trainer) -> None:
     first, second = (trainer.snapshot(Snapshot(3, 2)) for _ in range(2))
-    assert first.blob == second.blob
-    loaded = trainer.load(Load(first.blob))
+    assert first.offer.blob_hash == second.offer.blob_hash
+    loaded = trainer.load(Load(first.offer.blob_hash))
     assert loaded.param_round == 3
-    assert trainer.snapshot(Snapshot(3, 2)).blob == first.blob
-    assert trainer.snapshot(Snapshot(4, 2)).blob != first.blob
+    assert trainer.snapshot(Snapshot(3, 2)).offer.blob_hash == first.offer.blob_hash
+    assert trainer.snapshot(Snapshot(4, 2)).offer.blob_hash != first.offer.blob_hash
 
 
 def test_snapshot_of_a_smaller_tier_makes_no_copy(tmp_path: Path) -> None:
     trainer = open_trainer(tmp_path, load_run_config(CONFIG), [], tier=0)
     with ReadingsOf(next(iter(trainer._state.optimizer.masters.values()))) as readings:
         small, whole = (trainer.snapshot(Snapshot(0, tier)) for tier in (2, 0))
-    assert small.size_bytes < whole.size_bytes
+    assert small.offer.size_bytes < whole.offer.size_bytes
     assert not readings.sizes
 
 
@@ -220,11 +224,11 @@ def test_applying_many_updates_does_not_hold_them_all_in_memory(
     monkeypatch.setattr(signs, "_SEGMENT", 4 * BLOCK)
     size = sum(master.numel() for master in trainer._state.optimizer.masters.values())
     update = make_signs(size, np.random.default_rng(0))
-    blob = trainer._state.store.add(trainer.seal(COMMAND, update, 1, 1.0)).hex()
+    blob = trainer._state.store.add(trainer.seal(COMMAND, update, 1, 1.0))
 
     def measure(peers: int) -> int:
         tracemalloc.start()
-        trainer.apply(Apply(0, (blob,) * peers, BITS))
+        trainer.apply(make_apply(0, (blob,) * peers, BITS))
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         return peak
@@ -249,38 +253,38 @@ def test_peer_reported_by_a_majority_is_excluded_by_all(
     trainers, store = [Trainer(state, lambda _: None) for state in states], states[0].store
     for index in range(8):
         starts = range(12 * index, 12 * index + 12, 4)
-        commands = [Train(0, index, start, start + 4, BITS) for start in starts]
+        commands = [make_train(index, start, start + 4, BITS) for start in starts]
         blobs = [
-            trainer.train(command).blob for trainer, command in zip(trainers, commands, strict=True)
+            trainer.train(command).commitment.blob_hash
+            for trainer, command in zip(trainers, commands, strict=True)
         ]
-        *honest, own = (
-            read_update(read_layout(store.read(BlobHash(bytes.fromhex(blob))))) for blob in blobs
-        )
+        *honest, own = (read_update(read_layout(store.read(blob))) for blob in blobs)
         poisoned = POISONING_ATTACKS[Attack.COVERED_SQUARES](
             own.signs, [update.signs for update in honest], own.layout
         )
-        blobs[-1] = store.add(trainers[-1].seal(commands[-1], poisoned, 1, 1.0)).hex()
-        applied = [trainer.apply(Apply(index, tuple(blobs), BITS)) for trainer in trainers]
+        blobs[-1] = store.add(trainers[-1].seal(commands[-1], poisoned, 1, 1.0))
+        applied = [trainer.apply(make_apply(index, blobs, BITS)) for trainer in trainers]
     assert {update.header.distrusted for update in honest} == {(peers[-1],)}
-    assert {(result.roots, result.uncounted) for result in applied} == {
-        (applied[0].roots, (blobs[-1],))
-    }
-    assert trainers[0].apply(Apply(8, tuple(blobs), BITS, fault_bound=2)).uncounted == ()
-    with_unproven = Apply(9, tuple(blobs), BITS, unproven=(peers[0],))
-    assert trainers[0].apply(with_unproven).uncounted == (blobs[0],)
+    assert {(result.roots, result.uncounted) for result in applied} == {(applied[0].roots, (2,))}
+    assert trainers[0].apply(make_apply(8, blobs, BITS, fault_bound=2)).uncounted == ()
+    with_unproven = make_apply(9, blobs, BITS, unproven=(peers[0],))
+    assert trainers[0].apply(with_unproven).uncounted == (0,)
     new_key = Identity.generate().peer_id
     delegate = Trainer(open_training_state(make_setup(tmp_path, config, 0, peer=new_key)), print)
-    blobs[-1] = store.add(delegate.seal(commands[-1], poisoned, 1, 1.0)).hex()
-    assert trainers[0].apply(Apply(10, tuple(blobs), BITS)).uncounted == ()
-    as_delegate = Apply(11, tuple(blobs), BITS, principals=((new_key, peers[-1]),))
-    assert trainers[0].apply(as_delegate).uncounted == (blobs[-1],), "reports follow the member"
+    blobs[-1] = store.add(delegate.seal(commands[-1], poisoned, 1, 1.0))
+    assert trainers[0].apply(make_apply(10, blobs, BITS)).uncounted == ()
+    as_delegate = make_apply(11, blobs, BITS, delegations=(Delegation(new_key, peers[-1]),))
+    assert trainers[0].apply(as_delegate).uncounted == (2,), "reports follow the member"
 
 
 def test_benchmark_changes_no_update_and_no_generator(
     tmp_path: Path, trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     undisturbed = open_trainer(tmp_path, load_run_config(CONFIG), [])
-    expected = [undisturbed.train(replace(COMMAND, round=index)).payload for index in (0, 1)]
+    expected = [
+        undisturbed.train(replace(COMMAND, round=RoundIndex(index))).commitment.payload_hash
+        for index in (0, 1)
+    ]
 
     def with_dropout(*arguments: Any, **named: Any) -> float:
         torch.rand(1)
@@ -291,7 +295,10 @@ def test_benchmark_changes_no_update_and_no_generator(
         generator = torch.get_rng_state()
         trainer.measure()
         assert torch.equal(torch.get_rng_state(), generator)
-        assert trainer.train(replace(COMMAND, round=index)).payload == expected[index]
+        assert (
+            trainer.train(replace(COMMAND, round=RoundIndex(index))).commitment.payload_hash
+            == expected[index]
+        )
 
 
 def test_speed_separates_gradients_from_optimizer_steps(

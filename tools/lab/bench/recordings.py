@@ -8,24 +8,24 @@ This is a separate process because torch in the measuring process would compete 
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import time
-from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
 
 from lab.bench.transfer.peer import STORE_BYTES, identity_of, make_certificates
+from lab.trainer.commands import make_train
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import encode_state, genesis_state
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.load import unpin_data
-from psyche_p2p.ids import BlobHash, ParamRoot, SchemaHash, Tier
-from psyche_p2p.train.ipc.messages import Ready, Setup, Snapshot, Train
+from psyche_p2p.ids import BlobHash, Tier
+from psyche_p2p.train.ipc.messages import Ready, Setup, Snapshot
+from psyche_p2p.train.ipc.pipe import encode_message
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import Capabilities, Join, Role
@@ -47,10 +47,9 @@ def record_updates(config: RunConfig, folder: Path, tiers: list[str]) -> None:
             ready = trainer.ready(0.0)
             for index in range(_ROUNDS):  # the first rounds' updates are sparse
                 start = index * _SAMPLES
-                trained = trainer.train(Train(0, index, start, start + _SAMPLES, bits))
-            recorded = {"ready": asdict(ready), "loss": trained.loss}
-            (folder / f"tier{tier}.json").write_text(json.dumps(recorded))
-            update = store.read(BlobHash(bytes.fromhex(trained.blob)))
+                trained = trainer.train(make_train(index, start, start + _SAMPLES, bits))
+            (folder / f"tier{tier}.json").write_bytes(encode_message(ready))
+            update = store.read(trained.commitment.blob_hash)
             (folder / f"tier{tier}.blob").write_bytes(update)
 
 
@@ -59,7 +58,7 @@ def make_snapshot(config: RunConfig, folder: Path, donors: list[str]) -> None:
     _write_tokens(config, folder)
     trainer, _ = _open_trainer(config, 0, folder, donors[0])
     made = trainer.snapshot(Snapshot(0, 0))
-    (folder / "snapshot.json").write_text(json.dumps(asdict(made)))
+    (folder / "snapshot.json").write_bytes(encode_message(made))
     (folder / "config").write_bytes(canonical_bytes(config))
     genesis = _make_genesis(config, trainer.ready(0.0), donors)
     (folder / "state").write_bytes(encode_state(genesis_state(config, genesis)))
@@ -94,9 +93,9 @@ def _make_genesis(config: RunConfig, ready: Ready, donors: list[str]) -> Genesis
     return Genesis(
         run_id=run_id(config),
         time_ms=time.time_ns() // 1_000_000,
-        schema_hash=SchemaHash(bytes.fromhex(ready.schema_hash)),
-        param_roots=tuple(ParamRoot(bytes.fromhex(root)) for root in ready.roots),
-        data_manifest=BlobHash(bytes.fromhex(ready.data_manifest)),
+        schema_hash=ready.schema_hash,
+        param_roots=ready.roots,
+        data_manifest=ready.data_manifest,
         founders=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
 
@@ -109,7 +108,7 @@ def _admit(config: RunConfig, ready: Ready, name: str) -> Admit:
         capabilities=Capabilities(0, ready.memory_bytes, "cpu"),
         addresses=(),
         tls_fingerprint=BlobHash(make_certificates(name)[1].fingerprint),
-        schema_hash=SchemaHash(bytes.fromhex(ready.schema_hash)),
+        schema_hash=ready.schema_hash,
         nonce=1,
     )
     signed = IdentitySigner(identity, run_id(config)).seal(join)

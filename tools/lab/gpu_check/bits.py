@@ -17,16 +17,16 @@ from lab.gpu_check.runs import (
     make_run,
     make_setup,
 )
+from lab.trainer.commands import make_apply, make_train, make_work
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.ids import BlobHash
 from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor
 from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.ipc.messages import (
-    Apply,
     Reexecute,
     Reexecuted,
     ReplayStart,
     Snapshot,
-    Train,
     Work,
 )
 from psyche_p2p.train.state import open_training_state
@@ -94,7 +94,7 @@ class _Run:
         """The audited rounds: the last full optimizer reset interval."""
         self._works: dict[int, list[Work]] = {}
         """Every peer's work, by round."""
-        self._snapshot = ""
+        self._snapshot = BlobHash(b"")
         """The weights at the start of the window."""
 
     @property
@@ -105,20 +105,20 @@ class _Run:
     def play(self, index: int) -> bool:
         """Train and apply one round; return True if all peers' roots agree."""
         if index == self._window.start:
-            self._snapshot = self._trainers[0].snapshot(Snapshot(index, 0)).blob
+            self._snapshot = self._trainers[0].snapshot(Snapshot(index, 0)).offer.blob_hash
         batches = [
             (start * self._samples, (start + 1) * self._samples)
             for start in range(index * len(self.states), (index + 1) * len(self.states))
         ]
         blobs = tuple(
-            trainer.train(Train(0, index, *batch, RATE_BITS)).blob
+            trainer.train(make_train(index, *batch, RATE_BITS)).commitment.blob_hash
             for trainer, batch in zip(self._trainers, batches, strict=True)
         )
         self._works[index] = [
-            Work(0, Apply(index, blobs, RATE_BITS), *batch, blob)
+            make_work(make_apply(index, blobs, RATE_BITS), *batch, blob)
             for batch, blob in zip(batches, blobs, strict=True)
         ]
-        applied = [trainer.apply(Apply(index, blobs, RATE_BITS)) for trainer in self._trainers]
+        applied = [trainer.apply(make_apply(index, blobs, RATE_BITS)) for trainer in self._trainers]
         return have_same_roots([result.roots for result in applied])
 
     def audit(self, number: int, auditor: int) -> list[Reexecuted]:

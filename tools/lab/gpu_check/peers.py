@@ -19,9 +19,10 @@ from lab.gpu_check.runs import (
     make_run,
     make_setup,
 )
+from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ResourceError, local_error
-from psyche_p2p.train.ipc.messages import Apply, Failed, Progress, Setup, Train, Warned
+from psyche_p2p.train.ipc.messages import Failed, Progress, Setup, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe
 
 TRAINER = module_command("psyche_p2p.train")
@@ -46,11 +47,15 @@ def check_peers(setting: Setting, emit: Emit) -> None:
             emit(f"round {index + 1} of {rounds}")
             for start, pipe in enumerate(pipes, index * len(pipes)):
                 batch = (start * _SAMPLES, (start + 1) * _SAMPLES)
-                pipe.send(Train(0, index, *batch, RATE_BITS))
+                pipe.send(make_train(index, *batch, RATE_BITS))
             trained = [_receive(pipe) for pipe in pipes]
             losses.append(trained[0].loss)
             for pipe in pipes:
-                pipe.send(Apply(index, tuple(result.blob for result in trained), RATE_BITS))
+                pipe.send(
+                    make_apply(
+                        index, tuple(result.commitment.blob_hash for result in trained), RATE_BITS
+                    )
+                )
             equal += have_same_roots([_receive(pipe).roots for pipe in pipes])
     unit = f"of {rounds} rounds ended with the same parameters in all"
     emit(Finding("three trainers", equal, unit, equal == rounds))

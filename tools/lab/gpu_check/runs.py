@@ -24,6 +24,7 @@ from psyche_p2p.config import (
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, Tier
+from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train.devices.memory import available_bytes
@@ -176,7 +177,7 @@ def load_batch(state: TrainingState) -> Tensor:
     return torch.as_tensor(state.samples.train_samples(batch)).to(state.device)
 
 
-def have_same_roots(roots: Sequence[Sequence[str]]) -> bool:
+def have_same_roots(roots: Sequence[Roots]) -> bool:
     """Return True if peers agree on every shared tier; roots start at the smallest tier."""
     return all(len({*tier} - {None}) == 1 for tier in zip_longest(*roots))
 

@@ -18,10 +18,10 @@ from lab.gpu_check.runs import (
     open_large_run,
     wait_for,
 )
+from lab.trainer.commands import make_train
 from psyche_p2p.model.nn.gradients import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.gradients import is_out_of_memory
-from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.trainer import Trainer
 
@@ -47,7 +47,7 @@ def check_speed(setting: Setting, emit: Emit) -> None:
 
 def _measure_trainer(state: TrainingState, tokens_bt: Tensor, emit: Emit) -> float:
     trainer = Trainer(state, lambda _: None)
-    command = Train(0, 0, 0, len(tokens_bt), RATE_BITS)
+    command = make_train(0, 0, len(tokens_bt), RATE_BITS)
     emit("steps of our trainer")
     speed = _measure(lambda: trainer.take_steps(tokens_bt, command), tokens_bt)
     emit(Finding("our trainer", round(speed), "tokens/s"))

@@ -17,12 +17,13 @@ from lab.gpu_check.runs import (
     open_large_run,
     wait_for,
 )
+from lab.trainer.commands import make_train
 from psyche_p2p.blobs import read_layout, read_update
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.optim.aggregation import Contribution
 from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Snapshot, Train
+from psyche_p2p.train.ipc.messages import Snapshot
 from psyche_p2p.train.trainer import Trainer
 
 _EARLIER_ROUNDS = 8
@@ -39,11 +40,11 @@ def check_stages(setting: Setting, emit: Emit) -> None:
     tokens_bt = load_batch(state)
     for index in range(_EARLIER_ROUNDS):
         emit(f"round {index + 1} of {_EARLIER_ROUNDS} that are not measured")
-        trainer.take_steps(tokens_bt[: state.micro_batch], Train(0, index, 0, 1, RATE_BITS))
+        trainer.take_steps(tokens_bt[: state.micro_batch], make_train(index, 0, 1, RATE_BITS))
         optimizer.make_update(index)
         optimizer.forget_before(index + 1)
     clock = _Clock(state.device, emit)
-    command = Train(0, _EARLIER_ROUNDS, 0, len(tokens_bt), RATE_BITS)
+    command = make_train(_EARLIER_ROUNDS, 0, len(tokens_bt), RATE_BITS)
     accumulator = GradientAccumulator(
         state.config, state.model, state.micro_batch, lambda _: None, state.precision, state.sums
     )

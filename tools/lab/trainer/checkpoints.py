@@ -6,8 +6,6 @@ from pathlib import Path
 
 from lab.trainer.patch import Wrapper, wrap
 from lab.trainer.recorder import Recorder
-from psyche_p2p.blobs.layout import read_layout
-from psyche_p2p.ids import BlobHash
 from psyche_p2p.train.ipc.messages import Applied, Apply, Train, Trained
 from psyche_p2p.train.trainer import Trainer
 
@@ -29,14 +27,11 @@ class _Checkpoints:
     def apply(self, original: Wrapper, trainer: Trainer, command: Apply) -> Applied:
         applied: Applied = original(trainer, command)
         state = trainer._state
-        views = (
-            read_layout(state.store.read(BlobHash(bytes.fromhex(blob)))) for blob in command.blobs
-        )
-        samples = sum(view.header.batch.size for view in views if view.header.batch)
+        samples = sum(update.batch.size for update in command.closed.accepted)
         self._tokens += samples * state.config.data.sequence_length
         if self._recorder is not None:
             is_last = self._tokens >= state.config.run.total_tokens
-            self._recorder.note(command.round + 1, state.optimizer.masters, is_last=is_last)
+            self._recorder.note(applied.round + 1, state.optimizer.masters, is_last=is_last)
         return applied
 
 

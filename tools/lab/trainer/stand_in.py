@@ -7,7 +7,6 @@ applied blobs, so peers agree exactly if they applied the same blobs in the same
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import sys
@@ -23,12 +22,19 @@ from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
 from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BatchInterval, EpochIndex, PeerId, RoundIndex, SchemaHash, Tier
+from psyche_p2p.ids import (
+    EpochIndex,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+    Tier,
+)
 from psyche_p2p.optim.aggregation import SignAggregator
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.pipe import MessagePipe
-from psyche_p2p.train.ipc.rounds import store_pieces
+from psyche_p2p.train.ipc.pipe import MessagePipe, decode_message
+from psyche_p2p.train.ipc.rounds import make_commitment, store_pieces
 from psyche_p2p.wire import BlobKind
+from psyche_p2p.wire.requests import ParameterOffer
 
 _FLIPPED_SIGNS = 16
 _SHORTEST_SAMPLE_S = 1e-4
@@ -46,18 +52,14 @@ class StandIn:
         self._aggregator = SignAggregator(self._config.model, Tier(setup.tier))
         tokens_per_s = self._config.data.sequence_length / max(sample_s, _SHORTEST_SAMPLE_S)
         self._speed = messages.Measured(tokens_per_s, step_s)
-        recorded = json.loads((folder / f"tier{setup.tier}.json").read_text())
-        fields = {
-            **recorded["ready"],
-            "roots": tuple(recorded["ready"]["roots"]),
-            "first_roots": (),
-        }
-        self.ready = messages.Ready(**fields)
-        self._loss: float = recorded["loss"]
+        self.ready: messages.Ready = decode_message(
+            (folder / f"tier{setup.tier}.json").read_bytes()
+        )
         self._update = read_update(read_layout((folder / f"tier{setup.tier}.blob").read_bytes()))
+        self._loss = self._update.header.loss
         self._signs = _rotate_rows(self._update.signs, self._update.layout, setup.peer)
         self._store = BlobStore.open(Path(setup.store), setup.store_bytes)
-        self._roots = [bytes.fromhex(root) for root in self.ready.roots]
+        self._roots = self.ready.roots
 
     def respond(self, command: messages.Command) -> messages.Event:
         match command:
@@ -71,7 +73,7 @@ class StandIn:
                 tiers = tuple(range(self._setup.tier, self._config.model.max_tier + 1))
                 return messages.Evaluated(tiers, (self._loss,) * len(tiers))
             case messages.Save(folder=folder):
-                return messages.Saved(folder, self._roots[-1].hex())
+                return messages.Saved(folder, self._roots[-1])
             case messages.Snapshot():
                 return self._snapshot(command)
             case _:
@@ -79,7 +81,7 @@ class StandIn:
 
     def _train(self, command: messages.Train) -> messages.Trained:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
-        batch = BatchInterval(command.batch_start, command.batch_end)
+        batch = command.batch
         steps = min(self._config.optimizer.local_steps * command.stretch, batch.size)
         seconds = batch.size * self._sample_s + steps * self._step_s
         time.sleep(seconds)
@@ -94,12 +96,9 @@ class StandIn:
             tokens=tokens,
             loss=self._loss,
         )
-        blob = self._store.add(sealed)
+        self._store.add(sealed)
         return messages.Trained(
-            round=command.round,
-            blob=blob.hex(),
-            payload=sealed.header.payload_hash.hex(),
-            size_bytes=sealed.manifest.size_bytes,
+            commitment=make_commitment(sealed),
             loss=self._loss,
             tokens=tokens,
             seconds=seconds,
@@ -107,16 +106,22 @@ class StandIn:
         )
 
     def _apply(self, command: messages.Apply) -> messages.Applied:
-        blobs = [bytes.fromhex(blob) for blob in (*command.blobs, *command.sums)]
-        self._roots = [hash_parts("stand-in root", root, *blobs) for root in self._roots]
-        return messages.Applied(command.round, tuple(root.hex() for root in self._roots), 0.0)
+        closed = command.closed
+        blobs = [update.blob_hash for update in closed.accepted]
+        blobs += [held.blob_hash for held in closed.sums]
+        self._roots = tuple(
+            ParamRoot(hash_parts("stand-in root", root, *blobs)) for root in self._roots
+        )
+        return messages.Applied(closed.round, self._roots, 0.0)
 
     def _snapshot(self, command: messages.Snapshot) -> messages.Snapshotted:
         held = {"roots": np.frombuffer(b"".join(self._roots), np.uint8)}
         origin = replace(self._origin(0, command.param_round), producer=None)
         sealed = seal_dense(BlobKind.PARAMETERS, origin, held)
         blob, size = self._store.add(sealed), sealed.manifest.size_bytes
-        return messages.Snapshotted(command.param_round, command.tier, blob.hex(), size, 0.0)
+        return messages.Snapshotted(
+            ParameterOffer(Tier(command.tier), origin.round, blob, size), 0.0
+        )
 
     def _flip_signs(self, round_index: int) -> SignUpdate:
         signs = self._signs
@@ -132,7 +137,7 @@ class StandIn:
             epoch=EpochIndex(epoch),
             round=RoundIndex(round_index),
             tier=Tier(self._setup.tier),
-            schema_hash=SchemaHash(bytes.fromhex(self.ready.schema_hash)),
+            schema_hash=self.ready.schema_hash,
             producer=PeerId(self._setup.peer),
         )
 

@@ -35,6 +35,8 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 from unittest.mock import patch
 
+from lab.trainer.commands import make_train
+
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
@@ -48,7 +50,7 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.local_model import load_model
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.train.base_files import fetch_base
-from psyche_p2p.train.ipc.messages import Load, Save, Setup, Train
+from psyche_p2p.train.ipc.messages import Load, Save, Setup
 from psyche_p2p.train.state import open_training_state, seal_parameters, settle_offload
 from psyche_p2p.train.trainer import Trainer
 from tests.support.coordinator.world import identity
@@ -133,13 +135,12 @@ class Machine:
         yield "built"
         files = {} if config.model.lora.rank else run.tokenizer
         weights = seal_parameters(replace(state, tokenizer_files=files), RoundIndex(0), state.tier)
-        trainer.load(Load(state.store.add(weights).hex()))
+        trainer.load(Load(state.store.add(weights)))
         if not options.is_witness:
             # A batch is read whole. Between the two sizes, training would only take time.
             batch = config.rounds.global_batch_size_end
             trainer.train(
-                Train(
-                    0,
+                make_train(
                     0,
                     0,
                     batch if batch > 1 << 30 else 2,

@@ -20,6 +20,7 @@ import torch
 from lab.bench.report import report
 from lab.localnet.options import parse_tiers
 from lab.localnet.plan import Plan, make_run_config
+from lab.trainer.commands import make_train
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.codec import SignUpdate
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
@@ -28,7 +29,7 @@ from psyche_p2p.ids import BatchInterval
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, TOKENS_FOLDER
 from psyche_p2p.optim import aggregation, optimizer
 from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.train.ipc.messages import Evaluate, Setup, Train
+from psyche_p2p.train.ipc.messages import Evaluate, Setup
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 
@@ -121,7 +122,7 @@ def _train(
             updates = []
             for number, (state, trainer) in enumerate(zip(states, trainers, strict=True)):
                 first = (index * len(states) + number) * size
-                command = Train(0, index, first, first + size, learning_rate_to_bits(rate))
+                command = make_train(index, first, first + size, learning_rate_to_bits(rate))
                 samples_bt = state.samples.train_samples(BatchInterval(first, first + size))
                 trainer.take_steps(torch.from_numpy(samples_bt), command)
                 signs = state.optimizer.make_update(index)

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from lab.bench.network import bench_folder
 from lab.bench.report import report
+from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
@@ -33,7 +34,7 @@ from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.train.devices.memory import share_one_heap
 from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Apply, Setup, Train
+from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import TrainingState, open_training_state
 from psyche_p2p.train.trainer import Trainer
 
@@ -101,8 +102,8 @@ def _open_trainer(state: TrainingState) -> Turn:
 
     def take_turn(index: int, batch: BatchInterval) -> tuple[float, float]:
         began_s, gradients.seconds = time.process_time(), 0.0
-        made = trainer.train(Train(0, index, batch.start, batch.end, rate))
-        trainer.apply(Apply(index, (made.blob,), rate))
+        made = trainer.train(make_train(index, batch.start, batch.end, rate))
+        trainer.apply(make_apply(index, (made.commitment.blob_hash,), rate))
         return gradients.seconds, time.process_time() - began_s
 
     return take_turn

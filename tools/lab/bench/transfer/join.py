@@ -198,5 +198,5 @@ def _prepare_run(folder: Path, path: Path, changes: tuple[str, ...]) -> Prepared
     subprocess.run([*module, str(folder / "run.toml"), str(folder), *donors], check=True)
     run = PreparedRun(folder)
     snapshot = run.snapshot()
-    report("join.snapshot", round(snapshot["seconds"], 2), "s", size_bytes=snapshot["size_bytes"])
+    report("join.snapshot", round(snapshot.seconds, 2), "s", size_bytes=snapshot.offer.size_bytes)
     return run

@@ -19,13 +19,15 @@ from lab.bench.transfer.peer import TransferPeer, contact_of
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.coordinator import State, decode_state
 from psyche_p2p.events import Event
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.ids import BlobHash, PeerId, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.bulk.chunks import OpenBlob
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.bulk.services import BlobMethods
 from psyche_p2p.node.training.parameter_source import ParameterSource
+from psyche_p2p.train.ipc.messages import Snapshotted
+from psyche_p2p.train.ipc.pipe import decode_message
 from psyche_p2p.wire.requests import ParameterOffer
 
 JOINER = "joiner"
@@ -47,13 +49,11 @@ class PreparedRun:
         return decode_state((self.folder / "state").read_bytes(), self.config())
 
     def offer(self) -> ParameterOffer:
-        snapshot = self.snapshot()
-        blob_hash = BlobHash(bytes.fromhex(snapshot["blob"]))
-        return ParameterOffer(Tier(0), RoundIndex(0), blob_hash, snapshot["size_bytes"])
+        return self.snapshot().offer
 
-    def snapshot(self) -> dict[str, Any]:
+    def snapshot(self) -> Snapshotted:
         """Load the trainer's description of the snapshot."""
-        snapshot: dict[str, Any] = json.loads((self.folder / "snapshot.json").read_text())
+        snapshot: Snapshotted = decode_message((self.folder / "snapshot.json").read_bytes())
         return snapshot
 
 

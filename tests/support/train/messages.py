@@ -1,0 +1,28 @@
+"""Builders of the trainer's messages. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, SchemaHash, Signature
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.wire import Commitment, SignedCommitment
+
+
+def make_ready(**fields: Any) -> Ready:
+    """Build the report of a trainer on a CPU."""
+    ready = Ready("cpu", "float32", 1, SchemaHash(bytes(32)), BlobHash(bytes(32)), (), 1, 0.0)
+    return replace(ready, **fields)
+
+
+def ask_targets(index: int, start: int, end: int) -> MakeTargets:
+    """Build the command to teach the samples from `start` to `end` in a round of epoch 0."""
+    return MakeTargets(EpochIndex(0), RoundIndex(index), BatchInterval(start, end))
+
+
+def commit_targets(blob: BlobHash) -> SignedCommitment:
+    """Build a teacher's commitment to a blob; only the node checks its other fields."""
+    commitment = Commitment(EpochIndex(0), RoundIndex(0), BatchInterval(0, 1), blob, 1, blob, 0)
+    return SignedCommitment(commitment, Signature(bytes(64)))

@@ -1,0 +1,34 @@
+"""Builders of trainer commands, for programs that drive a trainer without a block log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
+from psyche_p2p.train.ipc.messages import Apply, Train, Work
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound
+
+
+def make_train(index: int, start: int, end: int, rate_bits: int, **fields: Any) -> Train:
+    """Build the command to train the samples from `start` to `end` in a round of epoch 0."""
+    return Train(EpochIndex(0), RoundIndex(index), BatchInterval(start, end), rate_bits, **fields)
+
+
+def make_apply(
+    index: int, blobs: Iterable[BlobHash], rate_bits: int, stretch: int = 1, **fields: Any
+) -> Apply:
+    """Build the command to apply these updates; `fields` are those of `ClosedRound`."""
+    accepted = tuple(_attest(blob, BatchInterval(0, 1)) for blob in blobs)
+    return Apply(ClosedRound(RoundIndex(index), rate_bits, stretch, accepted, **fields))
+
+
+def make_work(settled: Apply, start: int, end: int, blob: BlobHash) -> Work:
+    """Describe an update of epoch 0 to its auditor."""
+    return Work(EpochIndex(0), settled, _attest(blob, BatchInterval(start, end)))
+
+
+def _attest(blob: BlobHash, batch: BatchInterval) -> AttestedBlob:
+    """Name no trainer: aggregation reads an update's producer and weight from its header."""
+    return AttestedBlob(batch, PeerId(""), blob, blob)
