@@ -205,7 +205,7 @@ def _python_include() -> str:
 
 
 def _package_command(what: str) -> str:
-    if sys.platform == "darwin":
+    if platform.system() == "Darwin":
         return "xcode-select --install" if what == "compiler" else "brew install gmp"
     if shutil.which("dnf"):
         packages = "gcc" if what == "compiler" else "gmp-devel python3-devel"

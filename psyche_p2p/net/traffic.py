@@ -84,16 +84,17 @@ def _list_connections(files: set[str]) -> Iterator[_Connection]:
 
 def _dump_sockets(family: int) -> Iterator[bytes]:
     """Yield the sock_diag record of each connection in our network namespace."""
-    if sys.platform != "linux":
-        return
-    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_INFO - 1, _CONNECTED)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as link:
-        link.send(_MESSAGE.pack(_MESSAGE.size + len(request), _BY_FAMILY, _DUMP_REQUEST) + request)
-        while True:
-            for kind, body in _split(link.recv(1 << 16), _MESSAGE):
-                if kind != _BY_FAMILY:  # the end, or an error
-                    return
-                yield body
+    if sys.platform == "linux":
+        request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_INFO - 1, _CONNECTED)
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as link:
+            link.send(
+                _MESSAGE.pack(_MESSAGE.size + len(request), _BY_FAMILY, _DUMP_REQUEST) + request
+            )
+            while True:
+                for kind, body in _split(link.recv(1 << 16), _MESSAGE):
+                    if kind != _BY_FAMILY:  # the end, or an error
+                        return
+                    yield body
 
 
 def _split(data: bytes, head: struct.Struct) -> Iterator[tuple[int, bytes]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import sys
+import platform
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -37,7 +37,7 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
     names = wanted.split(",")
     if len(names) == 1:
         return (choose_device(wanted),)
-    if sys.platform != "linux":
+    if platform.system() != "Linux":
         raise ResourceError(f"{wanted!r} are several devices, which need Linux", "name one device")
     if "auto" in names:
         raise ResourceError("auto is one device", "name each, like cuda:0,cuda:1")

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import select
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,11 +19,11 @@ from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.train.ipc.messages import Trained
 from tests.support.node.living import living, make_config, write_run_file
+from tests.support.processes import expect_all_ended, open_pidfd
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS
 
 LIMIT_S = 600.0
-_GONE_S = 60.0
 _LOOPBACK = "0100007F"  # 127.0.0.1, as /proc writes it
 
 
@@ -44,13 +43,9 @@ def children_of(pid: int) -> list[int]:
 @contextmanager
 def watched(*pids: int) -> Iterator[None]:
     """Assert that these processes exit soon after the block."""
-    with ExitStack() as stack:
-        descriptors = [os.pidfd_open(pid) for pid in pids]
-        for descriptor in descriptors:
-            stack.callback(os.close, descriptor)
-        yield
-        for pid, descriptor in zip(pids, descriptors, strict=True):
-            assert select.select([descriptor], [], [], _GONE_S)[0], f"{pid} is still there"
+    descriptors = [open_pidfd(pid) for pid in pids]
+    yield
+    expect_all_ended(descriptors)
 
 
 def listening_of(pid: int) -> set[str]:

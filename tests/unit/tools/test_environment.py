@@ -142,7 +142,7 @@ def test_a_missing_compiler_is_named_with_the_command_that_installs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda _name: None)
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     expected = "no C compiler; install one with: sudo apt-get install build-essential"
     assert _environment._missing_for_observer() == expected
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -53,8 +54,9 @@ class Plan:
     @property
     def threads(self) -> int:
         """Threads per trainer, so that together they use each core once."""
-        is_known = hasattr(os, "sched_getaffinity")
-        cores = len(os.sched_getaffinity(0)) if is_known else os.cpu_count() or 1
+        cores = os.cpu_count() or 1
+        if sys.platform == "linux":
+            cores = len(os.sched_getaffinity(0))
         return max(1, cores // len(self.tiers))
 
 

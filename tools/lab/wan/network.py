@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import shutil
 import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
@@ -31,7 +31,7 @@ _CLOSE_S = 15.0
 
 def why_unavailable() -> str:
     """Return why network namespaces are unavailable here, or an empty string."""
-    if sys.platform != "linux":
+    if platform.system() != "Linux":
         return "network namespaces exist only on Linux"
     if os.geteuid() != 0:
         return "network namespaces need root"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import select
 import signal
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from lab.wan.network import why_unavailable
 
 from psyche_p2p.config import load_run_config, run_id
 from tests.support.paths import ROOT, SUPPORT
+from tests.support.processes import expect_all_ended, open_pidfd
 
 STAND_IN = SUPPORT / "lab" / "localnet" / "stand_in.py"
 LOCALNET = [sys.executable, "-m", "lab.localnet"]
@@ -230,19 +230,9 @@ def endless_network(
             homes = [folder / "work" / f"peer{number}" for number in range(3)]
             pids = [launch["pid"] for home in homes for launch in launches(home)]
             pids += [int((home / "child").read_text()) for home in homes]
-            yield process, [os.pidfd_open(pid) for pid in pids], page
+            yield process, [open_pidfd(pid) for pid in pids], page
         finally:
             process.kill()
-
-
-def expect_all_ended(descriptors: list[int]) -> None:
-    left = set(descriptors)
-    while left:
-        ended, _, _ = select.select(left, [], [], WAIT_S)
-        assert ended, "a process outlived the network"
-        left -= set(ended)
-    for descriptor in descriptors:
-        os.close(descriptor)
 
 
 def test_one_dashboard_shows_all_peers(tmp_path: Path) -> None:
@@ -282,7 +272,8 @@ def test_peers_do_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
         process.kill()
         expect_all_ended(descriptors[:3])
         for descriptor in descriptors[3:]:  # grandchildren are their peers' own affair
-            signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+            if sys.platform == "linux":
+                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
 
 
 @pytest.mark.skipif(bool(REASON), reason=REASON)

@@ -9,6 +9,7 @@ import resource
 import signal
 from collections.abc import Iterator
 
+import psutil
 import pytest
 from lab.processes import children
 
@@ -78,7 +79,7 @@ def test_a_disk_is_full_and_has_room_again(network: Network) -> None:
     log = next(victim.home.glob("runs/*/log"))
     room = log.stat().st_size + 100  # the next block is cut short
     for pid in (victim.pid, children(victim.pid)["trainer"]):
-        resource.prlimit(pid, resource.RLIMIT_FSIZE, (room, resource.RLIM_INFINITY))
+        psutil.Process(pid).rlimit(resource.RLIMIT_FSIZE, (room, resource.RLIM_INFINITY))
     network.until_ended(victim)
     assert victim.exit_code == ExitCode.STORAGE
     cures = ("free some space", "raise the file size limit")  # in the log or in the wal

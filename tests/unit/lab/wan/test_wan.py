@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from lab.wan.links import PathProfile
 from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.errors import ResourceError
+from tests.support.processes import expect_all_ended, open_pidfd
 
 TOOL = [sys.executable, "-m", "lab.wan"]
 REASON = why_unavailable()
@@ -32,17 +32,6 @@ def namespace_of(process: str) -> str:
 def namespaces_on_this_machine() -> set[str]:
     """Return the network namespaces of all processes."""
     return {namespace_of(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()}
-
-
-def expect_all_ended(descriptors: list[int]) -> None:
-    """Assert that the processes of these pidfds exit within 20 s."""
-    left = set(descriptors)
-    while left:
-        ended, _, _ = select.select(left, [], [], 20)
-        assert ended, "a process outlived the network"
-        left -= set(ended)
-    for descriptor in descriptors:
-        os.close(descriptor)
 
 
 @needs_namespaces
@@ -110,7 +99,7 @@ def start_a_run() -> tuple[subprocess.Popen[bytes], list[int]]:
 def test_nothing_is_left_when_the_tool_is_killed(how: signal.Signals) -> None:
     running, pids = start_a_run()
     inside = {namespace_of(str(pid)) for pid in pids}
-    descriptors = [os.pidfd_open(pid) for pid in pids]
+    descriptors = [open_pidfd(pid) for pid in pids]
     running.send_signal(how)
     expect_all_ended(descriptors)
     running.communicate(timeout=20)
