@@ -32,18 +32,19 @@ _BANNED = {
 _TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|offline_distill|optim|train)/")
 _BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write sign update"}
 _VAGUE_OPENING = re.compile(r"(What|Whether|Who|Whom|Whose|Those|The same)\b")
+_INNER_CAPITAL = re.compile(r"[A-Z](?<=[a-z].)")
+_SUSPECT_PYTHON = re.compile(rf'"{_VAGUE_OPENING.pattern}|one(?<!\wone)([,:=)\]]| \S*=| in )')
+"""Parsing is slow, and formatted code without a match has nothing for `_check_python` to find."""
 
 
 def find_violations(name: str, text: str) -> Iterator[tuple[int, str]]:
     """Yield the line and the remedy of each violation. `name` is relative to the repository."""
     rules = _BANNED | (_BANNED_IN_TRAINING if _TRAINING.match(name) else {})
-    patterns = {re.compile(rf"\b({words})\b"): remedy for words, remedy in rules.items()}
-    for number, line in enumerate(text.splitlines(), 1):
-        words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()  # also inside identifiers
-        for pattern, remedy in patterns.items():
-            if found := pattern.search(words):
-                yield number, f"{found[0]!r}: {remedy}"
-    if name.endswith(".py"):
+    prose = _INNER_CAPITAL.sub(r" \g<0>", text).replace("_", " ").lower()  # splits identifiers
+    for found in re.finditer(rf"\b({'|'.join(rules)})\b", prose):
+        remedy = next(rules[words] for words in rules if re.fullmatch(words, found[0]))
+        yield prose.count("\n", 0, found.start()) + 1, f"{found[0]!r}: {remedy}"
+    if name.endswith(".py") and _SUSPECT_PYTHON.search(text):
         yield from _check_python(ast.parse(text))
 
 

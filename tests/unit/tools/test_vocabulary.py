@@ -16,6 +16,9 @@ from _vocabulary import find_violations
         ("psyche_p2p/net/limits.py", "sizes = [len(one) for one in blobs]"),
         ("psyche_p2p/net/limits.py", "key = lambda one: one.peer"),
         ("psyche_p2p/net/limits.py", 'def is_open():\n    """Whether it is."""'),
+        ("psyche_p2p/net/limits.py", "one = peers[0]"),
+        ("psyche_p2p/net/limits.py", "one, other = peers"),
+        ("psyche_p2p/net/limits.py", "def ban(one): ..."),
         ("psyche_p2p/optim/muon.py", "def take_votes(): ..."),
     ],
 )
@@ -33,3 +36,8 @@ def test_violation_is_found(name: str, text: str) -> None:
 )
 def test_standard_terms_pass(name: str, text: str) -> None:
     assert not list(find_violations(name, text))
+
+
+def test_violation_has_its_line_and_remedy() -> None:
+    found = find_violations("docs/index.md", "A model card.\n\nIn mainMemory.")
+    assert list(found) == [(3, "'main memory': write host memory")]
