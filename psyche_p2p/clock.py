@@ -1,10 +1,13 @@
-"""The clock interface. Sans-IO cores are passed `now`; only their drivers read a clock."""
+"""Time and entropy. Sans-IO cores are passed `now`; only their drivers read a clock."""
 
 from __future__ import annotations
 
 import time
+from random import SystemRandom
 from typing import Protocol
 
+SYSTEM_ENTROPY = SystemRandom()
+"""The operating system's generator, which is fit for secrets. A peer uses its host's."""
 _SUSPEND_AWARE = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A monotonic clock that keeps running while the machine is suspended, where there is one."""
 

@@ -18,6 +18,7 @@ import stat
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -25,6 +26,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from psyche_p2p import vrf
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.errors import IdentityError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import hash_bytes
@@ -86,9 +88,9 @@ class Identity:
         return cls(seed, public_key, peer_id_from_public_key(public_key), private_key)
 
     @classmethod
-    def generate(cls) -> Identity:
+    def generate(cls, entropy: Random = SYSTEM_ENTROPY) -> Identity:
         """A new identity from the system's entropy."""
-        return cls.from_seed(os.urandom(SEED_BYTES))
+        return cls.from_seed(entropy.randbytes(SEED_BYTES))
 
     def sign(self, context: str, message: bytes) -> Signature:
         """Sign a message for one purpose."""

@@ -26,7 +26,6 @@ from psyche_p2p.cli.network import (
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.cli.peer_view import PeerView
 from psyche_p2p.cli.terminal import has_terminal
-from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
@@ -34,6 +33,7 @@ from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.ids import MAX_TIER, Helper
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import (
     SCHEME,
     addresses_of,
@@ -588,6 +588,6 @@ async def _live(
     with activity("starting"):
         from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
-    return await Peer(options, SystemClock(), emit, view.confirm if has_terminal() else None).run(
+    return await Peer(options, SystemHost(), emit, view.confirm if has_terminal() else None).run(
         stop
     )

@@ -19,13 +19,13 @@ from psyche_p2p.coordinator import Rules, rules_of
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.consent import Confirm, count_pending_bytes, obtain_consent
+from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.network.admission import Inviter, Joiner, find_ticket, require_may_begin
 from psyche_p2p.node.network.join import (
-    Network,
-    enter_network,
     find_config,
     find_own_config,
     find_owner_key,
@@ -41,7 +41,7 @@ from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.sync.stopped_run import require_unedited
 from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
 from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
-from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient
+from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.wire.messages import Ticket
 
 
@@ -52,10 +52,14 @@ class LocalPeer:
     home: Home
     identity: Identity
     certificate: TlsCertificate
-    clock: Clock
+    host: Host
     dispatcher: Dispatcher
     confirm: Confirm | None
     """Prompt for the operator; None without a terminal."""
+
+    @property
+    def clock(self) -> Clock:
+        return self.host.clock
 
     @property
     def peer_id(self) -> PeerId:
@@ -100,14 +104,14 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
     """
     trainer, run_file = None, options.run_file
     if options.tier is not None:  # start it early: its imports take seconds, whatever the run is
-        client = TrainerClient(command=options.trainer_command or TRAINER)
+        client = TrainerClient(partial(local.host.make_trainer, options.trainer_command))
         trainer = await stack.enter_async_context(client)
     config = find_own_config(options) if run_file is None else load_config(run_file, options.run)
     if run_file is not None and config is not None:
         await asyncio.to_thread(require_unedited, config, run_file, local.home)
     emit, trust = local.dispatcher.emit, MemberTrust(local.clock)
     if config is None:
-        network = await enter_network(stack, options, local.identity, emit)
+        network = await local.host.enter_network(stack, options, local.identity, emit)
         config = await find_config(network, options, partial(_make_lookup, local, network, trust))
         admission = _load_admission(local, options, config)
         admission = await _seek_admission(local, options, network, trust, admission)
@@ -116,7 +120,7 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
         admission = _load_admission(local, options, config)
         run = await _prepare_run(stack, local, options, config, trainer)
         pinned = replace(options, run=run_id(config).hex())
-        network = await enter_network(stack, pinned, local.identity, emit)
+        network = await local.host.enter_network(stack, pinned, local.identity, emit)
         if run_file is not None:
             lookup = partial(_make_lookup, local, network, trust)
             await require_own_run(network, options, lookup, config)
@@ -132,7 +136,7 @@ def _make_lookup(
     local: LocalPeer, network: Network, trust: MemberTrust, wanted: RunId
 ) -> PeerDirectory:
     """Return a directory for lookups only: it follows no log, so it never comes to trust a peer."""
-    return PeerDirectory(wanted, local.peer_id, network.discovery, trust, partial(asyncio.sleep, 0))
+    return PeerDirectory(wanted, local.peer_id, network.discovery, trust, local.host.entropy)
 
 
 def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -> Admission:
@@ -140,7 +144,9 @@ def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -
     rules, now_ms = rules_of(config), local.clock.time_ms()
     key = find_owner_key(options.run_file, config)
     owner = None if key is None else IdentitySigner(key, rules.run_id)
-    inviter = None if key is None else Inviter(key, rules, local.clock, local.confirm)
+    inviter = (
+        None if key is None else Inviter(key, rules, local.clock, local.host.entropy, local.confirm)
+    )
     ticket = find_ticket(options, rules, local.identity, key, now_ms)
     if not options.bootstrap and not local.home.knows(rules.run_id):
         require_may_begin(rules, local.peer_id, ticket, now_ms)
@@ -185,7 +191,7 @@ async def _prepare_run(
         wanted, reserved = footprint.store_bytes, count_pending_bytes(footprint, folder)
         store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder.store, reserved)
         options = replace(options, store_bytes=store_bytes)
-    model = await load_model(stack, config, options, folder, local.peer_id, trainer)
+    model = await load_model(stack, local.host, config, options, folder, local.peer_id, trainer)
     return LocalRun(config, options, folder, model)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from contextlib import suppress
 
 from psyche_p2p import events
@@ -238,7 +237,7 @@ class Driver:
         """Reconcile statements with one member after another, until cancelled."""
         services, statements = self._services, self._services.served.statements
         interval_s = services.run.config.network.anti_entropy_s
-        core = AntiEntropy(statements, interval_s, random.SystemRandom().choice)
+        core = AntiEntropy(statements, interval_s, services.local.host.entropy.choice)
         services.directory.on_moved.append(core.forgive)
         reconciler = Reconciler(
             statements,

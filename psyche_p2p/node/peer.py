@@ -12,20 +12,17 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 
 from psyche_p2p import events
-from psyche_p2p.clock import Clock
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import DivergenceError
-from psyche_p2p.files import allow_open_files
 from psyche_p2p.log import activity, get_logger
-from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
 from psyche_p2p.node.consent import Confirm
 from psyche_p2p.node.driver import Driver, restore_member
+from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.log_sync import sync_log
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import report_traffic
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.catch_up import LeftBehind
@@ -50,23 +47,26 @@ class Peer:
 
     Args:
         options: The operator's settings. The caller must hold the lock of `options.home`.
-        clock: Source of wall and monotonic time.
+        host: Provides clock, entropy, network and trainers.
         emit: Receives every event.
         confirm: Asks the operator a yes-or-no question; None without a terminal.
     """
 
+    driver_type = Driver
+    """The lab's Byzantine peers have a subclass here."""
+
     def __init__(
         self,
         options: PeerOptions,
-        clock: Clock,
+        host: Host,
         emit: Callable[[events.Event], None],
         confirm: Confirm | None = None,
     ) -> None:
         self._options = options
-        self._clock = clock
-        self._dispatcher = Dispatcher(clock, emit)
+        self._host = host
+        self._dispatcher = Dispatcher(host.clock, emit)
         self._confirm = confirm
-        self._started_ms = clock.time_ms()
+        self._started_ms = host.clock.time_ms()
         self._driver: Driver | None = None
         """None until the block log is synced."""
 
@@ -76,8 +76,6 @@ class Peer:
         Returns:
             The newest weights, or None if this peer has none that were trained.
         """
-        keep_freed_memory()
-        allow_open_files()
         await asyncio.to_thread(self._load_event_history)
         while True:
             async with AsyncExitStack() as stack:
@@ -86,7 +84,7 @@ class Peer:
                     return None if services is None else await self._serve(stack, services, stop)
                 except LeftBehind as error:  # a member cannot skip blocks, but a starting peer can
                     _log.warning("starting again from a later anchor", cause=error.cause)
-            self._driver, self._started_ms = None, self._clock.time_ms()
+            self._driver, self._started_ms = None, self._host.clock.time_ms()
             self._dispatcher.inputs = asyncio.Queue()
 
     def _load_event_history(self) -> None:
@@ -96,8 +94,8 @@ class Peer:
     async def _start(self, stack: AsyncExitStack) -> RunServices:
         home = Home(self._options.home)
         identity = home.identity()
-        certificate = home.certificate(identity, self._clock)
-        local = LocalPeer(home, identity, certificate, self._clock, self._dispatcher, self._confirm)
+        certificate = home.certificate(identity, self._host.clock)
+        local = LocalPeer(home, identity, certificate, self._host, self._dispatcher, self._confirm)
         with activity("connecting"):
             connection = await connect(stack, local, self._options)
             return await open_run(stack, local, connection)
@@ -121,7 +119,7 @@ class Peer:
     async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
         with activity("catching up with the run"):
             synced = await sync_log(services, self._started_ms)
-        driver = Driver(services, synced, restore_member(services, synced), tree)
+        driver = self.driver_type(services, synced, restore_member(services, synced), tree)
         driver.start()
         self._driver = driver
         await driver.run(ended)
@@ -134,7 +132,7 @@ async def _start_network_tasks(
     local, network, run, inbox = services.local, services.network, services.run, services.inbox
     gossip = await stack.enter_async_context(
         Gossip(
-            network.daemon,
+            network.open_mesh(run_id(run.config)),
             local.identity,
             run_id(run.config),
             inbox.validate,
@@ -144,7 +142,7 @@ async def _start_network_tasks(
     tree.start("directory", services.directory.run())
     tree.start("outbox", services.outbox.run(gossip))
     tree.start("listening", inbox.listen(gossip, services.served.statements))
-    tree.start("traffic", report_traffic(network.paths, local.dispatcher.emit))
+    tree.start("traffic", network.report_traffic(local.dispatcher.emit))
     tree.start("advertiser", services.advertiser.run())
     if services.admission.inviter is not None:
         tree.start("invitations", services.admission.inviter.run())

@@ -1,18 +1,15 @@
-"""Events derived from decided blocks, traffic reports, and the log lines for events."""
+"""Events derived from decided blocks, and the log lines for events."""
 
 from __future__ import annotations
 
-import asyncio
-import os
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
 from psyche_p2p.coordinator.credit.payouts import count_points
@@ -26,8 +23,6 @@ from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import helper_width
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
-from psyche_p2p.net.streams.paths import Paths
-from psyche_p2p.net.traffic import TrafficMeter
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
@@ -43,7 +38,6 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
-_TRAFFIC_S, _TRAFFIC_REPORT_S = 1.0, 4.5
 _MAX_NAMES = 5
 _log = get_logger(__name__)
 _progress_log = get_logger(PROGRESS_LOGGER)
@@ -184,33 +178,6 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
     return tuple(
         LossReport(tier, RoundIndex(point.round), point.loss) for tier, point in newest if point
     )
-
-
-async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> None:
-    """Emit changed paths, and the byte counts periodically and on cancellation."""
-    meter, host, reported = TrafficMeter(), paths.host, events.PathsChanged((), ())
-    loop = asyncio.get_running_loop()
-    report_at_s = loop.time() + _TRAFFIC_REPORT_S
-
-    def emit_counts() -> None:
-        sent = meter.sent_bytes + host.quic_sent_bytes
-        received = meter.received_bytes + host.quic_received_bytes
-        emit(events.Traffic(sent, received, paths.hub.forwarded_bytes))
-
-    try:
-        while True:
-            await asyncio.sleep(_TRAFFIC_S * compute_slowdown(len(host.connections)))
-            meter.sample(pid for pid in (os.getpid(), host.daemon.pid) if pid is not None)
-            known = sorted(paths.describe().items())
-            direct = tuple(peer for peer, path in known if path.hub is None)
-            relayed = tuple(peer for peer, path in known if path.hub is not None)
-            if (direct, relayed) != (reported.direct, reported.relayed):
-                emit(reported := events.PathsChanged(direct, relayed))
-            if loop.time() >= report_at_s:
-                report_at_s = loop.time() + _TRAFFIC_REPORT_S
-                emit_counts()
-    finally:
-        emit_counts()
 
 
 def _changes(before: State, after: State) -> Iterator[events.Event]:

@@ -16,6 +16,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.model.spec.schema import schema_hash
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.mdns import advertising_on_lan
+from psyche_p2p.net.network import Network
 from psyche_p2p.node.connect import Admission, Connection, LocalPeer, LocalRun
 from psyche_p2p.node.inbox import Inbox
 from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
@@ -24,7 +25,7 @@ from psyche_p2p.node.network.invite_code import (
     format_invite_code,
     make_invite_code,
 )
-from psyche_p2p.node.network.join import Network, announce, locate, make_join
+from psyche_p2p.node.network.join import announce, locate, make_join
 from psyche_p2p.node.network.outbox import Outbox
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import TrustedBlock
@@ -73,7 +74,7 @@ class Advertiser:
 
     def warn_if_unreachable(self) -> None:
         """Tell a founder that has no hub which port to forward."""
-        own = self._network.paths.own
+        own = self._network.locate()
         if not (own.is_hub or self._options.bootstrap or self._options.listen.is_loopback):
             _log.warning(
                 f"only this LAN can join: this machine has no public IPv4 address. Forward port "
@@ -84,7 +85,8 @@ class Advertiser:
     def publish_invite_code(self, block: TrustedBlock | None) -> None:
         """Publish the run's invite code. Only the terminal gets one that holds an invitation."""
         self._block, self._has_published = block, True
-        addresses = (*self._network.multiaddrs(), *self._network.paths.hub_addresses())
+        location = self._network.locate()
+        addresses = (*location.multiaddrs, *location.hubs)
         code = make_invite_code(run_id(self._config), addresses, block)
         if code is None:
             return
@@ -126,7 +128,7 @@ class RunServices:
     def follow(self, state: State) -> None:
         """Update which peers are trusted and served."""
         self.directory.follow(state)
-        self.network.paths.host.members = self.directory.established()
+        self.network.prefer(self.directory.established())
         gatekeeper, me = self.endpoint.gatekeeper, self.local.peer_id
         if state.is_delegate(me) and gatekeeper.roster.accounts.find(me) is None:
             _log.info(
@@ -146,7 +148,7 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     """Start serving the run. The servers live on `stack`."""
     network, admission, run = connection.network, connection.admission, connection.run
     config, options, dispatcher = run.config, run.options, local.dispatcher
-    ours, inbox = run_id(config), Inbox(config, dispatcher)
+    ours, inbox, entropy = run_id(config), Inbox(config, dispatcher), local.host.entropy
     store = BlobStore.open(run.folder.store, options.store_bytes)
     statements = StatementPool(ours, inbox.is_member, NO_FRONTIER, inbox.on_envelope)
     served = ServedRun(config, store, statements, local.clock)
@@ -154,7 +156,7 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     schema = schema_hash(served.model_schema)
     endpoint = await stack.enter_async_context(
         BulkEndpoint(
-            network.paths,
+            network.rpc,
             Credentials(local.identity, local.certificate, connection.trust, admission.ticket),
             served,
             local.clock,
@@ -165,16 +167,16 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     book = endpoint.swarm.book
     book.on_ban = lambda peer, what: dispatcher.emit(events.PeerFaulted(peer, what))
     directory = PeerDirectory(
-        ours, local.peer_id, network.discovery, connection.trust, endpoint.members.renew
+        ours, local.peer_id, network.discovery, connection.trust, entropy, endpoint.members.renew
     )
     directory.on_moved.append(book.forgive)
-    network.paths.on_new_path.append(directory.notify_moved)
+    network.watch_paths(directory.notify_moved)
     contributions = Contributions(
-        config, schema, store, endpoint.swarm, directory, dispatcher.dispatch
+        config, schema, store, endpoint.swarm, directory, entropy, dispatcher.dispatch
     )
     stack.push_async_callback(contributions.close)
     run.model.open_mirror(endpoint, directory)
-    record = await announce(network, options, config, local.certificate, dispatcher.emit)
+    record = await announce(network, options, config, local.certificate, entropy, dispatcher.emit)
     advertise_on_lan = None
     if options.advertises_on_lan:
         advertise_on_lan = await stack.enter_async_context(advertising_on_lan(local.peer_id))

@@ -32,7 +32,7 @@ from psyche_p2p.train.ipc.messages import (
 )
 from psyche_p2p.train.trainer import Trainer
 
-_MASTER_WEIGHT_COMMANDS = (Apply, Save, Snapshot)
+MASTER_WEIGHT_COMMANDS = (Apply, Save, Snapshot)
 
 
 class CommandDispatcher:
@@ -49,7 +49,7 @@ class CommandDispatcher:
 
     def submit(self, command: object) -> None:
         """Schedule a command, blocking until the commands that it depends on allow that."""
-        if isinstance(command, _MASTER_WEIGHT_COMMANDS):
+        if isinstance(command, MASTER_WEIGHT_COMMANDS):
             self._trainer.has_begun.wait()
             lane = self._masters
         else:
@@ -61,38 +61,40 @@ class CommandDispatcher:
 
     def _respond(self, command: object) -> None:
         try:
-            response = self._execute(command)
+            response = execute_command(self._trainer, self._audits, command)
         except PsycheError as error:
             response = Failed.by(type(command).__name__, error)
         finally:
             self._trainer.has_begun.set()
         self._send(response)
 
-    def _execute(self, command: object) -> object:
-        match command:
-            case Train():
-                return self._trainer.train(command)
-            case MakeTargets():
-                return self._trainer.make_targets(command)
-            case CompareTargets():
-                return self._trainer.compare_targets(command)
-            case Apply():
-                return self._trainer.apply(command)
-            case Reexecute():
-                self._trainer.has_begun.set()  # an auditor has parameters of its own
-                return self._audits.run_slice(command)
-            case Measure():
-                return self._trainer.measure()
-            case Evaluate():
-                return self._trainer.evaluate(command)
-            case Save():
-                return self._trainer.save(command)
-            case Snapshot():
-                return self._trainer.snapshot(command)
-            case Load():
-                return self._trainer.load(command)
-            case _:
-                raise LocalError(f"{type(command).__name__} is not a command here")
+
+def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
+    """Run one command on the caller's thread, and return its response."""
+    match command:
+        case Train():
+            return trainer.train(command)
+        case MakeTargets():
+            return trainer.make_targets(command)
+        case CompareTargets():
+            return trainer.compare_targets(command)
+        case Apply():
+            return trainer.apply(command)
+        case Reexecute():
+            trainer.has_begun.set()  # an auditor has parameters of its own
+            return audits.run_slice(command)
+        case Measure():
+            return trainer.measure()
+        case Evaluate():
+            return trainer.evaluate(command)
+        case Save():
+            return trainer.save(command)
+        case Snapshot():
+            return trainer.snapshot(command)
+        case Load():
+            return trainer.load(command)
+        case _:
+            raise LocalError(f"{type(command).__name__} is not a command here")
 
 
 def _open_lane(name: str) -> ThreadPoolExecutor:

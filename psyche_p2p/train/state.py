@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +21,7 @@ from psyche_p2p.blobs import (
     seal_dense,
     validate_blob,
 )
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import require_manifest
@@ -115,6 +117,8 @@ class TrainingState:
     is_compiled: bool = False
     helper: Helper | None = None
     """A helper's `tier` is 0, as are its master weights; its model is narrower."""
+    entropy: Random = SYSTEM_ENTROPY
+    """Chooses the parts of other peers' work to check."""
 
     @property
     def device(self) -> torch.device:
@@ -170,6 +174,7 @@ def open_training_state(
     trainable: Trainable | None = None,
     launch: Launch | None = None,
     samples: SampleSource | None = None,
+    entropy: Random = SYSTEM_ENTROPY,
 ) -> TrainingState:
     """Load the model, optimizer, data and blob store that a setup describes.
 
@@ -195,7 +200,7 @@ def open_training_state(
         model = _load_model(config, setup, checkpoint, trainable)
         model = model if plan.is_offloaded or launch or setup.helper else model.to(device)
     if launch is None:
-        engine = _open_alone(config, setup, model, devices, plan)
+        engine = _open_alone(config, setup, model, devices, plan, entropy)
     else:
         engine = _open_sharded(config, model, device, launch)
     return TrainingState(
@@ -214,6 +219,7 @@ def open_training_state(
         sums=enable_offload(engine.model) if plan.is_offloaded else None,
         is_compiled=setup.compile,
         helper=setup.helper,
+        entropy=entropy,
     )
 
 
@@ -237,18 +243,22 @@ def _open_alone(
     model: Transformer,
     devices: tuple[torch.device, ...],
     plan: _MemoryPlan,
+    entropy: Random,
 ) -> _Engine:
     """Size the micro-batch and build the optimizer of a single process."""
     tier, device, batch = Tier(setup.tier), devices[0], config.rounds.global_batch_size_end
     micro_batch = setup.micro_batch or largest_micro_batch(
         *as_tier(config, tier, setup.helper), device, batch, is_offloaded=plan.is_offloaded
     )
+    rng = np.random.default_rng(entropy.getrandbits(128))
     if setup.helper is None:
         parameters, gpu = dict(model.named_parameters()), device if plan.is_offloaded else None
-        optimizer = SignMuon(config.optimizer, config.model, parameters, tier, offload_from=gpu)
+        optimizer = SignMuon(
+            config.optimizer, config.model, parameters, tier, offload_from=gpu, rng=rng
+        )
     else:
         seed = helper_seed(run_id(config), setup.peer)
-        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device)
+        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device, rng)
     if plan.recomputes:
         recompute_activations(model)
     if setup.compile:

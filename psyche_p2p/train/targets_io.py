@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-
 import torch
 from torch import Tensor
 
@@ -128,7 +126,7 @@ def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> f
 
     The model must hold the master weights. Returns `RolloutCheck.mismatch`.
     """
-    row = secrets.randbelow(len(tokens_bt))
+    row = state.entropy.randrange(len(tokens_bt))
     inputs_bt, labels_bt = split_tokens(tokens_bt[row : row + 1])
     mask_t = labels_bt[0] != IGNORED
     sample = BatchInterval(command.batch.start + row, command.batch.start + row + 1)

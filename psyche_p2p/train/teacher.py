@@ -6,9 +6,9 @@ It scores the students' data, or generates rollouts of the run's model and score
 from __future__ import annotations
 
 import math
-import secrets
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -131,12 +131,12 @@ class RunTeacher:
         joined_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
         return self._score(joined_bt), rollouts_bt, measure_rollouts(joined_bt, config.on_policy)
 
-    def compare(self, tokens_bt: Tensor, theirs: TeacherTargets) -> float:
+    def compare(self, tokens_bt: Tensor, theirs: TeacherTargets, entropy: Random) -> float:
         """Return the mean distance between our targets and another teacher's on a random sample.
 
         The distance is 0 if all of the sample's tokens are masked.
         """
-        row = secrets.randbelow(len(tokens_bt))
+        row = entropy.randrange(len(tokens_bt))
         sample = slice(row, row + 1)
         mask_bt = tokens_bt[sample, 1:] >= 0
         distance_bt = self._score(tokens_bt[sample]).distance_to(theirs.samples(sample))

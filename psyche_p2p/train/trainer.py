@@ -241,7 +241,7 @@ class Trainer:
         assert state.teacher is not None, "only teachers compare"
         data_bt = torch.from_numpy(state.samples.train_samples(named.batch))
         scored = read_scored_batch(state, named, command.teacher, named.blob_hash, data_bt)
-        return Compared(state.teacher.compare(*scored))
+        return Compared(state.teacher.compare(*scored, state.entropy))
 
     def apply(self, command: Apply) -> Applied:
         """Aggregate a round's accepted updates into the master weights."""

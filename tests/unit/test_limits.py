@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psyche_p2p.config.schema import MembersConfig
 from psyche_p2p.coordinator.state.quorum import max_faulty
-from psyche_p2p.net.bulk.client import MAX_CHANNELS
+from psyche_p2p.net.bulk.rpc import MAX_CHANNELS
 from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 (MAX_MEMBERS,) = (

@@ -33,6 +33,7 @@ from psyche_p2p.errors import ConfigError, IdentityError, Rejected, ResourceErro
 from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import PeerId, public_key_from_peer_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import (
     DEFAULT_LIFE_MS,
     addresses_of,
@@ -166,7 +167,7 @@ async def _sign_genesis(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, wait_s: float, home: Path
 ) -> State:
     trusted = [address.peer for address in addresses if address.peer is not None]
-    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
         return await sign_founding(visitor, key, trusted, wait_s)
 
 
@@ -301,7 +302,9 @@ def revoke(
 
     async def submit() -> DecidedOrder:
         clock = SystemClock()
-        async with visit(addresses, code.run_id.hex(), clock, open_bookmarks(home)) as visitor:
+        async with visit(
+            addresses, code.run_id.hex(), SystemHost(), open_bookmarks(home)
+        ) as visitor:
             return await revoke_invitation(visitor, key, signed, clock, wait_s)
 
     result = asyncio.run(submit())
@@ -315,7 +318,7 @@ async def _locate_as_inviter(
     addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, home: Path, *, is_owner: bool
 ) -> InviteCode:
     """Check that the run would honour this key's invitations, and return its public code."""
-    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
         if is_owner:
             require_owner(visitor.config, key)
         state = await visitor.look()
@@ -373,7 +376,7 @@ def withdraw(home: Path, wait_s: float) -> None:
 async def _fetch_report(
     addresses: tuple[Multiaddr, ...], run: str | None, home: Path
 ) -> dict[str, Any]:
-    async with visit(addresses, run, SystemClock(), open_bookmarks(home)) as visitor:
+    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
         await visitor.look()
         report = report_run(visitor.config, visitor.state, visitor.heights)
         return report | {"losses": [asdict(loss) for loss in visitor.losses]}
@@ -410,7 +413,7 @@ def _submit_command(
 
     async def submit() -> dict[str, Any]:
         clock = SystemClock()
-        async with visit(addresses, run, clock, open_bookmarks(home)) as visitor:
+        async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
             order = OwnerOrder(action, clock.time_ms(), peer)
             result = await give_order(visitor, key, order, wait_s)
         return {

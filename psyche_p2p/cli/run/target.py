@@ -21,11 +21,11 @@ from psyche_p2p.cli.run.control import (
     run_home_option,
     wait_option,
 )
-from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.identity import Identity
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.options import OWNER_KEY, RUN_FILE
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder
@@ -102,7 +102,7 @@ class RunTarget:
         """Open a light client for the run; without bookmarks it verifies the log from genesis."""
         bootstrap, home = self._args["bootstrap"], self._args["home"]
         found = await asyncio.to_thread(find_live_run, bootstrap, self._name_run(), home)
-        async with visit(*found, SystemClock(), bookmarks) as client:
+        async with visit(*found, SystemHost(), bookmarks) as client:
             yield client
 
     async def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:

@@ -1,33 +1,25 @@
-"""gRPC client for other peers' bulk services, with a bounded pool of TLS channels.
-
-gRPC dials only addresses, so each channel has a Unix socket that leads into streams to its peer.
-"""
+"""gRPC client for other peers' bulk services."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
-import socket
-from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
-from typing import Any, TypeVar
+from random import Random
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import grpc
 from typing_extensions import Self
 
-from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.config.canonical import require_config_version
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
-from psyche_p2p.log import get_logger
-from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, Transport, UnixListener, splice
-from psyche_p2p.net.tasks import Watchdog, spawn
-from psyche_p2p.net.transport.auth import PinnedCertificate, open_channel
+from psyche_p2p.net.tasks import Watchdog
+from psyche_p2p.net.transport.auth import PinnedCertificate
 from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
     MAX_ANCHOR_PIECES,
@@ -69,9 +61,8 @@ from psyche_p2p.wire.requests import (
 )
 
 ItemT = TypeVar("ItemT")
-MAX_CHANNELS = 320
-"""Channels open on demand. With fewer than a run has members, every round would replace them."""
-_log = get_logger(__name__)
+MakePass: TypeAlias = Callable[[PeerId], JoinerPass]
+"""Signs a pass for the called peer. Only open runs serve a joiner without one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,26 +85,39 @@ class CallTimeouts:
     """Longest gap between two messages of a stream."""
 
 
+class Channels(Protocol):
+    """A client's connections to one service of other peers."""
+
+    @property
+    def service(self) -> Service:
+        """The service that the channels lead to."""
+
+    def find(self, contact: Contact) -> grpc.aio.Channel:
+        """Return the channel to a peer, opened on demand; raise Unreachable if that fails."""
+
+    def on_status(self, contact: Contact, code: grpc.StatusCode) -> None:
+        """Take note of how a call has ended."""
+
+    async def close(self) -> None:
+        """Close all channels."""
+
+
 class BulkClient:
-    """Client of the member service or, without a certificate of its own, the joiner service."""
+    """Client of the member service or of the joiner service, inside `async with`."""
 
     def __init__(
         self,
-        own: TlsCertificate | None,
+        channels: Channels,
         timeouts: CallTimeouts,
-        transport: Transport,
-        make_pass: Callable[[PeerId], JoinerPass] | None = None,
+        entropy: Random,
+        make_pass: MakePass | None = None,
     ) -> None:
-        """`make_pass` signs a pass for the called peer; without one only open runs serve it."""
-        self._make_pass = make_pass
-        self._own = own
-        self._transport = transport
+        self._channels = channels
         self._timeouts = timeouts
-        self._service = JOINER_SERVICE if own is None else MEMBER_SERVICE
-        self._channels: OrderedDict[Contact, tuple[grpc.aio.Channel, UnixListener]] = OrderedDict()
-        self._broken: set[Contact] = set()
-        """Channels whose last call found no connection."""
-        self._closing: set[asyncio.Task[None]] = set()
+        self.entropy = entropy
+        """Chooses which peers to call, unpredictably to them."""
+        self._make_pass = make_pass
+        self._service = MEMBER_SERVICE if channels.service is Service.MEMBERS else JOINER_SERVICE
 
     async def have(self, contact: Contact, hashes: Sequence[BlobHash]) -> tuple[Holding, ...]:
         """Ask which chunks of each blob the peer holds."""
@@ -235,9 +239,7 @@ class BulkClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        channels = [_close(*entry, grace_s=None) for entry in self._channels.values()]
-        self._channels.clear()
-        await asyncio.gather(*channels, *self._closing)
+        await self._channels.close()
 
     async def _call_in_pieces(
         self, contact: Contact, method: str, request: object, limit: int
@@ -278,63 +280,23 @@ class BulkClient:
             call.cancel()
 
     def _method(self, contact: Contact, kind: str, method: str) -> Any:
-        call = getattr(self._channel(contact), kind)(f"/{self._service}/{method}")
+        call = getattr(self._channels.find(contact), kind)(f"/{self._service}/{method}")
         if self._make_pass is None:
             return call
         return partial(call, metadata=((PASS_METADATA, encode(self._make_pass(contact.peer))),))
 
-    def _channel(self, contact: Contact) -> grpc.aio.Channel:
-        entry = self._channels.pop(contact, None) or self._open_channel(contact)
-        self._channels[contact] = entry
-        if len(self._channels) > MAX_CHANNELS:
-            evicted, oldest = self._channels.popitem(last=False)
-            self._broken.discard(evicted)
-            spawn(self._closing, _close(*oldest, grace_s=self._timeouts.stall_s))
-        return entry[0]
-
-    def _open_channel(self, contact: Contact) -> tuple[grpc.aio.Channel, UnixListener]:
-        path = self._transport.folder / f"c-{secrets.token_hex(8)}"
-        listener = UnixListener(path, partial(self._forward, contact))
-        try:
-            listener.listen()
-        except OSError as error:
-            raise Unreachable(f"no socket for peer {short_id(contact.peer)}: {error}") from error
-        return open_channel(f"unix:{path}", contact.certificate, self._own), listener
-
-    async def _forward(self, contact: Contact, connection: socket.socket) -> None:
-        # once per connection: gRPC fails calls at once for as long as it is reconnecting
-        if contact in self._broken:
-            self._transport.suspect(contact.peer)
-        try:
-            await splice(Stream(connection), await self._open_stream(contact))
-        except STREAM_ERRORS as error:
-            _log.debug("no stream to a peer", peer=short_id(contact.peer), cause=str(error))
-
-    async def _open_stream(self, contact: Contact) -> Stream:
-        service = Service.JOINERS if self._own is None else Service.MEMBERS
-        return await self._transport.open(contact.peer, service)
-
     @contextmanager
     def _translating_errors(self, contact: Contact) -> Iterator[None]:
-        """Translate errors, and report a stall to the transport, which may change the path."""
+        """Translate errors, and report the call's status to its channel."""
         try:
             yield
         except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                self._transport.suspect(contact.peer)
-            elif error.code() is grpc.StatusCode.UNAVAILABLE and contact in self._channels:
-                self._broken.add(contact)
+            self._channels.on_status(contact, error.code())
             raise from_rpc_error(short_id(contact.peer), error) from error
         except asyncio.TimeoutError as error:
-            self._transport.suspect(contact.peer)
+            self._channels.on_status(contact, grpc.StatusCode.DEADLINE_EXCEEDED)
             raise Unreachable(f"peer {short_id(contact.peer)}: {error}") from error
-        self._broken.discard(contact)
-
-
-async def _close(channel: grpc.aio.Channel, listener: UnixListener, grace_s: float | None) -> None:
-    """Close a channel, after its calls have ended or `grace_s` has passed."""
-    await channel.close(grace_s)
-    await listener.close()
+        self._channels.on_status(contact, grpc.StatusCode.OK)
 
 
 def compress_ranges(indices: Sequence[int]) -> list[ChunkRange]:

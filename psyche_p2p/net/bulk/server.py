@@ -12,7 +12,6 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc
@@ -23,10 +22,11 @@ from psyche_p2p.errors import PsycheError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.streams.stream import Stream, connect_unix, splice
+from psyche_p2p.net.streams.stream import Stream, Transport, connect_unix, splice
 from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
 from psyche_p2p.net.transport.auth import Caller, Gate
 from psyche_p2p.net.transport.protocol import server_options, status_code
+from psyche_p2p.wire.requests import Service
 
 _STOP_GRACE_S = 0.5
 _NAME_BYTES = 8
@@ -59,32 +59,35 @@ class BulkServer:
 
     def __init__(
         self,
-        folder: Path,
+        transport: Transport,
+        service: Service,
         make_credentials: Callable[[], grpc.ServerCredentials],
-        service: grpc.GenericRpcHandler,
+        methods: grpc.GenericRpcHandler,
         limits: ServerLimits,
     ) -> None:
-        self._folder = folder
+        self._transport = transport
         self._make_credentials = make_credentials
         self._service = service
-        self.limits = limits
+        self._methods = methods
+        self._limits = limits
         self._server: Any = None
         self._draining: set[asyncio.Task[None]] = set()
-        self._path = folder
+        self._path = transport.folder
 
     async def __aenter__(self) -> Self:
         await self._start()
+        self._transport.serve(self._service, self._serve, self._limits.streams)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await cancel_all(self._draining)
         await self._server.stop(_STOP_GRACE_S)
 
-    async def serve(self, stream: Stream) -> None:
+    async def _serve(self, stream: Stream) -> None:
         """Serve one connection. gRPC sees a hash of the stream's source as the caller's address."""
-        name = self._folder / hash_bytes(stream.source.encode())[:_NAME_BYTES].hex()
+        name = self._transport.folder / hash_bytes(stream.source.encode())[:_NAME_BYTES].hex()
         await splice(stream, Stream(connect_unix(self._path, name)))
-        await stream.linger(self.limits.linger_s)
+        await stream.linger(self._limits.linger_s)
 
     async def renew(self) -> None:
         """Reload the TLS credentials for all future handshakes.
@@ -99,13 +102,13 @@ class BulkServer:
         await stopped.wait()
 
     async def _start(self) -> None:
-        limits = self.limits
+        limits = self._limits
         server = grpc.aio.server(
             options=server_options(limits.idle_s, limits.handshake_s),
             maximum_concurrent_rpcs=limits.max_calls,
         )
-        server.add_generic_rpc_handlers((self._service,))
-        path = self._folder / f"s-{secrets.token_hex(_NAME_BYTES)}"
+        server.add_generic_rpc_handlers((self._methods,))
+        path = self._transport.folder / f"s-{secrets.token_hex(_NAME_BYTES)}"
         try:
             server.add_secure_port(f"unix:{path}", self._make_credentials())
         except RuntimeError as error:
@@ -117,7 +120,7 @@ class BulkServer:
 
     async def _drain(self, server: Any, stopped: asyncio.Event) -> None:
         """Stop listening immediately, and shut down once the calls in progress have ended."""
-        stopping = asyncio.ensure_future(server.stop(self.limits.drain_s))
+        stopping = asyncio.ensure_future(server.stop(self._limits.drain_s))
         await asyncio.sleep(0)  # `stop` closes the listeners before it first waits
         stopped.set()
         try:

@@ -7,12 +7,11 @@ the ones that matter. Messages are at most 64 KiB.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from typing_extensions import Self
 
@@ -102,12 +101,66 @@ def validate_sender(envelope: Envelope, owner: str, *, is_member: bool) -> Valid
     return ignore("not a member of this run")
 
 
+class Mesh(Protocol):
+    """The subscribers of one topic, which forward its messages without validating them."""
+
+    async def publish(self, data: bytes) -> None:
+        """Broadcast a message; raise Unavailable if this peer is offline."""
+
+    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[None]]) -> None:
+        """Pass each message and its author to `on_message`, until cancelled."""
+
+    async def peers(self) -> frozenset[PeerId]:
+        """Return the connected subscribers."""
+
+    async def disconnect(self, peers: frozenset[PeerId]) -> None:
+        """Close the connections to banned peers."""
+
+    def close(self) -> None:
+        """Stop publishing."""
+
+
+class DaemonMesh:
+    """A run's `Mesh` in the libp2p daemon's gossipsub."""
+
+    def __init__(self, daemon: Daemon, run_id: RunId) -> None:
+        self._daemon = daemon
+        self._topic = topic_of(run_id)
+        self._publisher = Publisher()
+
+    async def publish(self, data: bytes) -> None:
+        await self._publisher.publish(self._daemon.control, self._topic, data)
+
+    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[None]]) -> None:
+        """Subscribe to the topic, and resubscribe after each daemon restart."""
+        while True:
+            await self._daemon.running()
+            with suppress(Unavailable):
+                async with self._daemon.control.subscribe(self._topic) as messages:
+                    async for message in messages:
+                        await on_message(message.author, message.data)
+            await asyncio.sleep(RETRY_S)
+
+    async def peers(self) -> frozenset[PeerId]:
+        return await self._daemon.control.topic_peers(self._topic)
+
+    async def disconnect(self, peers: frozenset[PeerId]) -> None:
+        with suppress(Unavailable):
+            control = self._daemon.control
+            for peer in peers & await control.connected_peers():
+                _log.warning("disconnecting a peer banned for invalid gossip", peer=peer)
+                await control.disconnect(peer)
+
+    def close(self) -> None:
+        self._publisher.close()
+
+
 class Gossip:
     """Publishes and receives envelopes of one run, inside `async with`."""
 
     def __init__(
         self,
-        daemon: Daemon,
+        mesh: Mesh,
         identity: Identity,
         run_id: RunId,
         validate: Validator,
@@ -115,27 +168,22 @@ class Gossip:
         is_member: Callable[[PeerId], bool] = everyone_is_a_member,
         limits: GossipLimits | None = None,
     ) -> None:
-        self._daemon = daemon
+        self._mesh = mesh
         self._identity = identity
         self._run_id = run_id
         self._filter = GossipFilter(run_id, validate, is_member, limits or GossipLimits())
-        self._publisher = Publisher()
         self._inbox: asyncio.Queue[Envelope | BaseException] = asyncio.Queue(INBOX_MESSAGES)
         self._has_offenders = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
-    def topic(self) -> str:
-        return topic_of(self._run_id)
-
-    @property
     def banned(self) -> frozenset[PeerId]:
         """Authors that are temporarily ignored and kept disconnected."""
-        return self._filter.banned(time.monotonic())
+        return self._filter.banned(asyncio.get_running_loop().time())
 
     async def peers(self) -> frozenset[PeerId]:
         """Return the connected peers that subscribe to the run's topic."""
-        return await self._daemon.control.topic_peers(self.topic)
+        return await self._mesh.peers()
 
     async def publish(self, message: Any) -> Envelope:
         """Sign and broadcast a message; raise ValueError if it is too large."""
@@ -147,7 +195,7 @@ class Gossip:
         """Broadcast a sealed envelope of any sender; raise Unavailable if the daemon is down."""
         if len(data) > MAX_ENVELOPE_BYTES:
             raise ValueError(f"{len(data)} bytes, at most {MAX_ENVELOPE_BYTES} may be gossiped")
-        await self._publisher.publish(self._daemon.control, self.topic, data)
+        await self._mesh.publish(data)
 
     async def receive(self) -> Envelope:
         """Wait for the next accepted envelope."""
@@ -166,7 +214,7 @@ class Gossip:
     async def __aexit__(self, *_: object) -> None:
         await end_tasks(self._tasks)
         self._tasks.clear()
-        self._publisher.close()
+        self._mesh.close()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Forward a background task's exception, such as a validator bug, to `receive`."""
@@ -176,19 +224,13 @@ class Gossip:
             self._inbox.put_nowait(error)
 
     async def _listen(self) -> None:
-        """Subscribe to the topic, and resubscribe after each daemon restart."""
-        while True:
-            await self._daemon.running()
-            with suppress(Unavailable):
-                async with self._daemon.control.subscribe(self.topic) as messages:
-                    async for message in messages:
-                        await self._on_message(message.author, message.data)
-            await asyncio.sleep(RETRY_S)
+        await self._mesh.listen(self._on_message)
 
     async def _on_message(self, author: PeerId, data: bytes) -> None:
         if author == self._identity.peer_id:
             return  # the daemon sends us our own messages as well
-        validation, envelope = self._filter.on_message(author, data, time.monotonic())
+        now = asyncio.get_running_loop().time()
+        validation, envelope = self._filter.on_message(author, data, now)
         if envelope is not None:
             await self._inbox.put(envelope)  # backpressure keeps memory bounded
         elif validation.outcome is Outcome.REJECT:
@@ -204,11 +246,7 @@ class Gossip:
             if not banned:
                 self._has_offenders.clear()
                 continue
-            with suppress(Unavailable):
-                control = self._daemon.control
-                for peer in banned & await control.connected_peers():
-                    _log.warning("disconnecting a peer banned for invalid gossip", peer=peer)
-                    await control.disconnect(peer)
+            await self._mesh.disconnect(banned)
             await asyncio.sleep(BAN_CHECK_S)
 
 

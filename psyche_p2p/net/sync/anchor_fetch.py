@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -98,7 +97,7 @@ async def _find_sources(
             return False
         return True
 
-    sample = random.SystemRandom().sample(contacts, min(len(contacts), _ASKED_PEERS))
+    sample = client.entropy.sample(contacts, min(len(contacts), _ASKED_PEERS))
     pending = {asyncio.create_task(ask(contact)) for contact in sample}
     try:
         while pending:

@@ -7,12 +7,12 @@ hash and writes it. Written chunks survive a restart.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import aclosing, asynccontextmanager
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import ExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
+from random import Random
 
 from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
@@ -215,11 +215,17 @@ class Swarm:
 
     async def _download(self, wanted: _Wanted, manifest: ChunkManifest, deadline: float) -> None:
         """Fetch a blob's chunks from all of its sources."""
-        blob_hash = wanted.blob_hash
-        writers = ThreadPoolExecutor(_WRITERS, "blob-writer")
-        opening = writers.submit(self.store.receive, manifest)
+        blob_hash, loop = wanted.blob_hash, asyncio.get_running_loop()
+        writers, opened = ThreadPoolExecutor(_WRITERS, "blob-writer"), ExitStack()
+
+        def receive() -> PartialBlob | None:
+            """Open the blob so that it is closed even if the wait for it is cancelled."""
+            if (partial := self.store.receive(manifest)) is not None:
+                opened.callback(partial.close)
+            return partial
+
         try:
-            partial = await asyncio.wrap_future(opening)
+            partial = await loop.run_in_executor(writers, receive)
             if partial is not None:
                 self._reader.share(blob_hash, partial)
                 chunk_bytes = min(CHUNK_BYTES, manifest.size_bytes)
@@ -228,12 +234,12 @@ class Swarm:
                     wanted, partial, plan, self._client, self.book, self._clock, writers
                 )
                 await download.run(deadline)
-                await asyncio.wrap_future(writers.submit(self.store.publish, partial))
+                await loop.run_in_executor(writers, self.store.publish, partial)
         finally:
             # Blocks for at most two chunk writes, which must finish before the file is closed.
             writers.shutdown(cancel_futures=True)
             self._reader.unshare(blob_hash)
-            _close(opening)
+            opened.close()
 
     def _require_promised(self, manifest: ChunkManifest, blob_hash: BlobHash) -> None:
         """Raise BlobError if every waiting caller expects a different size."""
@@ -300,7 +306,8 @@ class Swarm:
     async def _ask_hedged(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> _Found | None:
         """Ask one source after another for the blob, hedging with backoff when one is slow."""
         now, hedge_s = self._clock.monotonic_s(), _HEDGE_S * compute_slowdown(len(contacts))
-        waiting = deque(_sample([each for each in contacts if self.book.is_usable(each.peer, now)]))
+        usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
+        waiting = deque(_sample(usable, self._client.entropy))
         asking: set[asyncio.Task[_Found | None]] = set()
         done: set[asyncio.Task[_Found | None]] = set()
         try:
@@ -345,21 +352,12 @@ class Swarm:
         return _Found(source, manifest)
 
 
-def _sample(contacts: list[Contact]) -> list[Contact]:
+def _sample(contacts: list[Contact], entropy: Random) -> list[Contact]:
     """Return the first sources, which are the likely ones, and a few random others."""
     likely, others = contacts[: _ASKED_SOURCES // 2], contacts[_ASKED_SOURCES // 2 :]
     if len(contacts) > _ASKED_SOURCES:
-        others = random.sample(others, _ASKED_SOURCES // 2)
+        others = entropy.sample(others, _ASKED_SOURCES // 2)
     return likely + others
-
-
-def _close(opening: Future[PartialBlob | None]) -> None:
-    """Close a partial blob, even if the wait for its opening was cancelled."""
-    if opening.cancelled() or opening.exception() is not None:
-        return
-    partial = opening.result()
-    if partial is not None:
-        partial.close()
 
 
 class _Download:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from random import Random
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.coordinator import Roster, Rules
@@ -165,14 +165,16 @@ class Inviter:
         owner: Identity,
         rules: Rules,
         clock: Clock,
+        entropy: Random,
         confirm: Callable[[str], Awaitable[bool]] | None,
     ) -> None:
         """`confirm` asks the operator a question. Without it, no machine on the LAN can apply."""
         self._owner = owner
         self._rules = rules
         self._clock = clock
+        self._entropy = entropy
         self._confirm = confirm
-        self.lan_token = secrets.token_bytes(_TOKEN_BYTES) if confirm else b""
+        self.lan_token = entropy.randbytes(_TOKEN_BYTES) if confirm else b""
         """Multicast with the invite code, so that only the LAN can raise a prompt."""
         self._voucher: Voucher | None = None
         self._replies: dict[PeerId, AdmissionReply] = {}
@@ -194,7 +196,9 @@ class Inviter:
         self.take_spent_voucher(roster)
         if self._voucher is None:
             expires_ms = self._clock.time_ms() + DEFAULT_LIFE_MS
-            self._voucher = make_voucher(self._rules.run_id, self._owner, expires_ms, uses)
+            self._voucher = make_voucher(
+                self._rules.run_id, self._owner, expires_ms, uses, self._entropy
+            )
         return self._voucher
 
     def on_request(self, request: AdmissionRequest) -> AdmissionReply:

@@ -22,8 +22,8 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
-from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, JoinedServices, ServerLimits
+from psyche_p2p.net.bulk.rpc import Rpc
+from psyche_p2p.net.bulk.server import CallWrapper, JoinedServices, ServerLimits
 from psyche_p2p.net.bulk.services import (
     BlobMethods,
     Log,
@@ -34,7 +34,6 @@ from psyche_p2p.net.bulk.services import (
 )
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
-from psyche_p2p.net.streams.stream import Transport
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.transport.auth import (
@@ -42,8 +41,6 @@ from psyche_p2p.net.transport.auth import (
     MemberGate,
     MemberTrust,
     PassGate,
-    joiner_server_credentials,
-    member_server_credentials,
 )
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.node.network.admission import Gatekeeper, Inviter, make_pass
@@ -51,7 +48,7 @@ from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import DecidedBlock, Phase, encode
 from psyche_p2p.wire.messages import Ticket
-from psyche_p2p.wire.requests import RunDescription, Service
+from psyche_p2p.wire.requests import RunDescription
 
 FETCH_DEADLINE_S = 60.0
 NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), ())
@@ -147,7 +144,7 @@ class BulkEndpoint:
 
     def __init__(
         self,
-        transport: Transport,
+        rpc: Rpc,
         credentials: Credentials,
         served: ServedRun,
         clock: Clock,
@@ -163,12 +160,10 @@ class BulkEndpoint:
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
         joiner_calls = CallWrapper(AddressGate(), limiter, clock)
         invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
-        self.members = BulkServer(
-            transport.folder,
-            partial(member_server_credentials, own, trust),
-            member_service(member_calls, reader, served, served.statements, served, cache, pace),
-            ServerLimits(),
+        members = member_service(
+            member_calls, reader, served, served.statements, served, cache, pace
         )
+        self.members = rpc.make_server(members, own, trust, ServerLimits())
         joiners = JoinedServices(
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
@@ -176,19 +171,14 @@ class BulkEndpoint:
                 invited_calls, BlobMethods(reader, offers.is_public, cache, pace), served
             ),
         )
-        self.joiners = BulkServer(
-            transport.folder,
-            partial(joiner_server_credentials, own),
-            joiners,
-            # unauthenticated: a few idle connections must not lock out joining peers
-            ServerLimits(JOINER_STREAMS, max_calls=128, idle_s=20.0),
-        )
-        self.client = BulkClient(own, CallTimeouts(), transport)
+        # unauthenticated: a few idle connections must not lock out joining peers
+        joiner_limits = ServerLimits(JOINER_STREAMS, max_calls=128, idle_s=20.0)
+        self.joiners = rpc.make_server(joiners, own, None, joiner_limits)
+        self.client = rpc.make_client(own)
         own_pass = partial(make_pass, identity, served.run_id, credentials.ticket)
-        self.joiner_client = BulkClient(None, CallTimeouts(), transport, own_pass)
+        self.joiner_client = rpc.make_client(None, own_pass)
         limits = SwarmLimits(served.config.network.max_blob_bytes, deadline_s=FETCH_DEADLINE_S)
         self.swarm = Swarm(served.store, reader, self.client, clock, limits)
-        self._transport = transport
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -198,8 +188,6 @@ class BulkEndpoint:
                 await stack.enter_async_context(part)
             stack.push_async_callback(self.swarm.close)
             self._stack = stack.pop_all()
-        for service, server in ((Service.MEMBERS, self.members), (Service.JOINERS, self.joiners)):
-            self._transport.serve(service, server.serve, server.limits.streams)
         return self
 
     async def __aexit__(self, *details: object) -> None:

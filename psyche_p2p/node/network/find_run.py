@@ -12,8 +12,8 @@ from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import PeerId, RunId, Tier, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundRun
+from psyche_p2p.net.network import Registry
 from psyche_p2p.net.sync.run_description import Description, fetch_description
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 
@@ -24,7 +24,7 @@ FoundT = TypeVar("FoundT")
 _log = get_logger(__name__)
 
 
-async def find_run(discovery: Discovery, wanted: str | None) -> RunId:
+async def find_run(discovery: Registry, wanted: str | None) -> RunId:
     """Resolve a run's name or id; None selects the network's only run."""
     by_id = parse_run_id(wanted)
     if by_id is not None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 from collections.abc import Callable, Iterable
 from datetime import datetime, timezone
 from itertools import chain, zip_longest
+from random import Random
 
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.coordinator.state.invitations import sign_invitation
 from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.hashing import hash_parts
@@ -62,9 +63,11 @@ def format_invite_code(code: InviteCode) -> str:
     return f"{SCHEME}{PROTOCOL_VERSION}:{base58_encode(_check(body) + body)}"
 
 
-def make_voucher(run_id: RunId, inviter: Identity, expires_ms: int, uses: int) -> Voucher:
+def make_voucher(
+    run_id: RunId, inviter: Identity, expires_ms: int, uses: int, entropy: Random = SYSTEM_ENTROPY
+) -> Voucher:
     """Sign a new invitation that any holder of the returned voucher can redeem."""
-    secret = secrets.token_bytes(_SECRET_BYTES)
+    secret = entropy.randbytes(_SECRET_BYTES)
     invitation = Invitation(run_id, inviter.peer_id, _derive_key(secret).peer_id, expires_ms, uses)
     signature = sign_invitation(invitation, inviter).signature
     return Voucher(inviter.peer_id, secret, expires_ms, uses, signature)

@@ -1,13 +1,12 @@
-"""Steps of joining a network: start the daemon, obtain the run's config, announce this peer."""
+"""Steps of joining a network: obtain the run's config and admission, and announce this peer."""
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable
-from contextlib import AsyncExitStack, closing
-from dataclasses import dataclass, replace
-from functools import partial
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Literal
 
 from psyche_p2p import events
@@ -21,12 +20,8 @@ from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema, schema_hash
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
-from psyche_p2p.net.dht.discovery import Discovery
-from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied, DaemonEvent
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, require_address
-from psyche_p2p.net.libp2p.ports import can_listen
-from psyche_p2p.net.streams.paths import MAX_ADDRESSES, Paths
+from psyche_p2p.net.network import Network
+from psyche_p2p.net.streams.paths import MAX_ADDRESSES
 from psyche_p2p.node.network.admission import Joiner
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run, parse_run_id
 from psyche_p2p.node.network.invite_code import choose_addresses
@@ -39,73 +34,6 @@ from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket
 
 _log = get_logger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Network:
-    """The peer's libp2p daemon, its DHT node and its paths to other peers."""
-
-    daemon: Daemon
-    discovery: Discovery
-
-    @property
-    def paths(self) -> Paths:
-        return self.discovery.paths
-
-    def multiaddrs(self) -> tuple[Multiaddr, ...]:
-        """Return this peer's addresses in the form that --bootstrap takes."""
-        peer = self.daemon.peer_id
-        return tuple(address.with_peer(peer) for address in self.paths.own.addresses())
-
-
-async def enter_network(
-    stack: AsyncExitStack,
-    options: PeerOptions,
-    identity: Identity,
-    emit: Callable[[events.Event], None],
-) -> Network:
-    """Start the daemon and connect to the bootstrap peers."""
-
-    def on_event(event: DaemonEvent) -> None:
-        if isinstance(event, DaemonDied):
-            emit(events.Restarted("daemon", event.last_line[:200] or f"exit {event.exit_code}"))
-
-    home = Home(options.home)
-    listen, former = options.listen, replace(options.listen, port=home.read_port())
-    if not listen.port and can_listen(former.multiaddrs):
-        listen = former  # invite codes, peer caches and routers name this port
-    config = DaemonConfig(
-        identity,
-        listen=listen.multiaddrs,
-        announce=find_announced(options),
-    )
-    daemon = await stack.enter_async_context(Daemon(config, on_event))
-    home.write_port(daemon.listen[0].port)
-    is_exact = parse_run_id(options.run) is not None
-    cache_key = " ".join(
-        map(str, (options.run,) if is_exact else (options.run, *options.bootstrap))
-    )
-    met, on_met = home.read_peer_cache(cache_key), partial(home.write_peer_cache, cache_key)
-    discovery = await stack.enter_async_context(
-        Discovery(daemon, options.bootstrap, met_before=met, on_met=on_met)
-    )
-    if options.uses_upnp and not options.listen.is_loopback:
-        from psyche_p2p.net.port_mapping import keep_port_mapped  # aiohttp is slow to load
-
-        has_tried = await stack.enter_async_context(keep_port_mapped(discovery.paths.own))
-        if not options.bootstrap:  # a founder's first invite code needs the address
-            await has_tried.wait()
-    return Network(daemon, discovery)
-
-
-def find_announced(options: PeerOptions) -> tuple[Multiaddr, ...]:
-    """Return the multiaddr for --announce, which may be an IP address or a DNS name."""
-    if not options.announce:
-        return ()
-    try:
-        return replace(options.listen, host=options.announce).multiaddrs
-    except ValueError:
-        return (require_address(f"/dns4/{options.announce}/tcp/{options.listen.port}"),)
 
 
 def load_config(path: Path, wanted: str | None) -> RunConfig:
@@ -138,7 +66,7 @@ async def require_own_run(
     """Raise an error if the run file would start a second run under a name that is taken."""
     is_chosen = options.run == run_id(config).hex()
     if options.bootstrap and not is_chosen and not Home(options.home).knows(run_id(config)):
-        await require_no_namesake(network.discovery, directory_of, config)
+        await require_no_namesake(network, directory_of, config)
 
 
 def find_own_config(options: PeerOptions) -> RunConfig | None:
@@ -158,7 +86,7 @@ async def find_config(
 ) -> RunConfig:
     """Fetch the run's config from one of its peers."""
     wanted = await find_run(network.discovery, options.run)
-    async with BulkClient(None, CallTimeouts(), network.paths) as client:
+    async with network.rpc.make_client() as client:
         config = await fetch_config(client, directory_of(wanted), wanted)
     _log.info("run found", name=config.run.name)
     _log.debug("the run's id", run_id=wanted.hex())
@@ -173,7 +101,7 @@ async def seek_admission(
     if joiner.ticket is None and Roster(rules).find_denial(me, None, now_ms) is None:
         return None
     await directory.refresh_with_retries()
-    async with BulkClient(None, CallTimeouts(), network.paths) as client:
+    async with network.rpc.make_client() as client:
         return await joiner.seek_admission(
             client, list(directory.join_endpoints().values()), now_ms
         )
@@ -184,11 +112,12 @@ async def announce(
     options: PeerOptions,
     config: RunConfig,
     own: TlsCertificate,
+    entropy: Random,
     emit: Callable[[events.Event], None],
 ) -> PeerRecord:
     """Publish this peer's record in the DHT and emit `Started`."""
     record = PeerRecord(
-        instance=secrets.randbits(62),
+        instance=entropy.getrandbits(62),
         roles=roles_of(options),
         tier=options.tier or Tier(0),
         addresses=(),
@@ -199,7 +128,8 @@ async def announce(
     record = locate(network, record)
     life_s = config.network.dht_ttl_s
     await network.discovery.announce(run_id(config), record, life_s, config.run.name)
-    peer, addresses = network.daemon.peer_id, network.multiaddrs()
+    location = network.locate()
+    peer, addresses = location.peer, location.multiaddrs
     role: Literal["trainer", "witness"] = "witness" if options.is_witness else "trainer"
     emit(events.Started(peer, record.tier, role, tuple(map(str, addresses))))
     _log.debug("listening", peer=peer)
@@ -210,8 +140,8 @@ async def announce(
 
 def locate(network: Network, record: PeerRecord) -> PeerRecord:
     """Return `record` with this peer's current addresses."""
-    own = network.paths.own
-    addresses = tuple(map(str, choose_addresses(own.addresses(), MAX_ADDRESSES)))
+    own = network.locate()
+    addresses = tuple(map(str, choose_addresses(own.addresses, MAX_ADDRESSES)))
     return replace(record, addresses=addresses, is_hub=own.is_hub)
 
 
@@ -234,15 +164,15 @@ def require_asked_for(config: RunConfig, wanted: str | None) -> None:
 
 
 async def require_no_namesake(
-    discovery: Discovery, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
+    network: Network, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
 ) -> None:
     """Raise an error that names the difference if another run has the same name."""
     ours = run_id(config)
-    for run in await discovery.find_runs():
+    for run in await network.discovery.find_runs():
         if run.name == config.run.name and run.run_id != ours:
             directory = directory_of(run.run_id)
             await directory.look()
-            async with BulkClient(None, CallTimeouts(), discovery.paths) as client:
+            async with network.rpc.make_client() as client:
                 contacts = list(directory.join_endpoints().values())
                 for description in await describe(client, contacts, run.run_id):
                     raise explain_difference(config, description.config)

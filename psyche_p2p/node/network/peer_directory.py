@@ -7,8 +7,8 @@ is trusted only if its join names that fingerprint.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable
+from random import Random
 
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
@@ -16,8 +16,8 @@ from psyche_p2p.errors import PsycheError, RemoteError
 from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
+from psyche_p2p.net.network import Registry
 from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.records import MemberStatus
@@ -41,14 +41,16 @@ class PeerDirectory:
         self,
         run_id: RunId,
         me: PeerId,
-        discovery: Discovery,
+        discovery: Registry,
         trust: MemberTrust,
-        on_trust: Callable[[], Awaitable[None]],
+        entropy: Random,
+        on_trust: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._run_id = run_id
         self._me = me
         self._discovery = discovery
         self._trust = trust
+        self._entropy = entropy
         self._on_trust = on_trust
         self.on_moved: list[Callable[[PeerId], None]] = []
         """Called when a known peer changes its address or path, or starts to trust this peer."""
@@ -61,7 +63,7 @@ class PeerDirectory:
         """The peers in the last DHT lookup."""
         self._skipped: frozenset[PeerId] = frozenset()
         """Non-members that are not queried until the next refresh."""
-        self._trusted: frozenset[tuple[PeerId, bytes]] = frozenset()
+        self._trusted: tuple[tuple[PeerId, bytes], ...] = ()
         self._is_trust_applied = True
         self._is_stale = asyncio.Event()
         self._has_changed = asyncio.Event()
@@ -151,8 +153,8 @@ class PeerDirectory:
             for peer in self._records.keys() - listed.keys() - self._wanted.keys():
                 del self._records[peer], self._pinned[peer]
         self._listed = frozenset(listed)
-        non_members = list(self._records.keys() - self._wanted.keys())
-        random.SystemRandom().shuffle(non_members)
+        non_members = [peer for peer in self._records if peer not in self._wanted]
+        self._entropy.shuffle(non_members)
         non_members.sort(key=self._is_gone)
         self._skipped = frozenset(non_members[MAX_NON_MEMBERS:])
         await self._apply_trust()
@@ -185,7 +187,7 @@ class PeerDirectory:
             callback(peer)
 
     async def _apply_trust(self) -> None:
-        trusted = frozenset(
+        trusted = tuple(
             (peer, pinned.fingerprint)
             for peer, pinned in self._pinned.items()
             if self._wanted.get(peer) == pinned.fingerprint
@@ -194,8 +196,8 @@ class PeerDirectory:
             self._trusted = trusted
             self._trust.replace(self._pinned[peer] for peer, _ in trusted)
             self._is_trust_applied = False
-        if not self._is_trust_applied:  # the callback can fail, e.g. without file descriptors
-            await self._on_trust()
+        if self._on_trust is not None and not self._is_trust_applied:
+            await self._on_trust()  # can fail, e.g. without file descriptors
             self._is_trust_applied = True
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 
@@ -182,7 +181,7 @@ class BlockPuller:
             suspected = missing
             contacts = sorted(self._directory.join_endpoints())
             if contacts and state.height == height:
-                self.pull_from(random.SystemRandom().choice(contacts))
+                self.pull_from(self._endpoint.client.entropy.choice(contacts))
 
     async def _pull(self, peer: PeerId) -> None:
         endpoint, directory = self._endpoint, self._directory

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from typing import Protocol
@@ -108,7 +107,7 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
             _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
         return None
 
-    sampled = random.SystemRandom().sample(contacts, min(len(contacts), _COMPARED_PEERS))
+    sampled = client.entropy.sample(contacts, min(len(contacts), _COMPARED_PEERS))
     for fork in filter(None, await asyncio.gather(*map(compare, sampled if log.height else ()))):
         raise fork
 

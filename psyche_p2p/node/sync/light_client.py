@@ -31,15 +31,15 @@ from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, PeerId, RunId, Signature, View, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
-from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, Validation, ignore
-from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.net.network import Network
 from psyche_p2p.net.sync.anchor_fetch import fetch_epochs
 from psyche_p2p.net.sync.run_description import median_losses, most_common_head
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
@@ -49,7 +49,6 @@ from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
 
 _COMPARED = 4
-_LISTEN = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)  # only outbound connections
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +65,7 @@ class LightClient:
 
     run_id: RunId
     config: RunConfig
-    daemon: Daemon
-    discovery: Discovery
+    network: Network
     _client: BulkClient
     _directory: PeerDirectory
     _bookmarks: Bookmarks
@@ -138,27 +136,19 @@ class LightClient:
 async def visit(
     bootstrap: tuple[Multiaddr, ...],
     wanted: str | None,
-    clock: Clock,
+    host: Host,
     bookmarks: Bookmarks | None = None,
 ) -> AsyncIterator[LightClient]:
     """Open a light client for a run's name or id; raise Unavailable if it is not found."""
     async with AsyncExitStack() as stack:
-        guest = Identity.generate()
-        config = DaemonConfig(guest, listen=_LISTEN, is_private=True)
-        daemon = await stack.enter_async_context(Daemon(config))
-        discovery = await stack.enter_async_context(Discovery(daemon, bootstrap))
-        run_id = await find_run(discovery, wanted)
-        bulk = await stack.enter_async_context(BulkClient(None, CallTimeouts(), discovery.paths))
-        directory = PeerDirectory(
-            run_id, guest.peer_id, discovery, MemberTrust(clock), _skip_renewal
-        )
+        guest, trust = Identity.generate(host.entropy), MemberTrust(host.clock)
+        network = await host.visit_network(stack, bootstrap, guest)
+        run_id = await find_run(network.discovery, wanted)
+        bulk = await stack.enter_async_context(network.rpc.make_client())
+        directory = PeerDirectory(run_id, guest.peer_id, network.discovery, trust, host.entropy)
         run_config = await fetch_config(bulk, directory, run_id)
         kept = bookmarks or Bookmarks(None)
-        yield LightClient(run_id, run_config, daemon, discovery, bulk, directory, kept)
-
-
-async def _skip_renewal() -> None:
-    """Do nothing: a light client has no server whose credentials need renewal."""
+        yield LightClient(run_id, run_config, network, bulk, directory, kept)
 
 
 _POLL_S = 0.5
@@ -276,7 +266,8 @@ async def sign_founding(
                 await gossip.publish(vote)
 
     give_up_at = asyncio.get_running_loop().time() + wait_s
-    async with Gossip(client.daemon, key, client.run_id, validate) as gossip:
+    mesh = client.network.open_mesh(client.run_id)
+    async with Gossip(mesh, key, client.run_id, validate) as gossip:
         signing = asyncio.create_task(co_sign(gossip))
         try:
             while (state := await client.look()) is None:
@@ -317,7 +308,8 @@ async def _submit(
 
     clock = asyncio.get_running_loop().time
     give_up_at, sent_at = clock() + wait_s, float("-inf")
-    async with Gossip(client.daemon, key, client.run_id, _ignore_all) as gossip:
+    mesh = client.network.open_mesh(client.run_id)
+    async with Gossip(mesh, key, client.run_id, _ignore_all) as gossip:
         while True:
             if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
                 sent_at = clock()
@@ -338,7 +330,7 @@ async def _ensure_connected(client: LightClient, gossip: Gossip) -> bool:
     try:
         if await gossip.peers():
             return True
-        await client.discovery.meet(client.run_id)
+        await client.network.discovery.meet(client.run_id)
         return bool(await gossip.peers())
     except Unavailable as error:
         _log.debug("not connected yet", cause=str(error))

@@ -7,9 +7,9 @@ the member.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from random import Random
 from typing import Protocol
 
 from psyche_p2p.blobs import (
@@ -98,6 +98,7 @@ class Contributions:
         store: BlobStore,
         swarm: Fetcher,
         directory: Members,
+        entropy: Random,
         dispatch: Callable[[Input | Event], None],
     ) -> None:
         self._config = config
@@ -107,6 +108,8 @@ class Contributions:
         self._aggregator = SignAggregator(config.model, UNIVERSAL)
         self._swarm = swarm
         self._directory = directory
+        self.entropy = entropy
+        """Chooses the sources of blobs, and which blobs to check."""
         self._dispatch = dispatch
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
@@ -115,6 +118,11 @@ class Contributions:
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
         self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
+
+    def _shuffle(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        """Return peers in a random order, so that the first few do not serve all others."""
+        listed = list(peers)
+        return self.entropy.sample(listed, len(listed))
 
     def start_check(self, request: FetchUpdate | FetchTargets) -> None:
         """Start fetching and validating a committed blob; the result goes to the member."""
@@ -231,7 +239,7 @@ class Contributions:
     ) -> None:
         """Fetch an update of a closed round, or its index and these of its pieces."""
         await self.fetch(blob.blob_hash, kept_for, (blob.trainer,))
-        holders = {i: (*_shuffle(closed.groups[i].seats), blob.trainer) for i in shards}
+        holders = {i: (*self._shuffle(closed.groups[i].seats), blob.trainer) for i in shards}
         await asyncio.gather(
             *(self.fetch_piece(blob.blob_hash, i, kept_for, peers) for i, peers in holders.items())
         )
@@ -261,7 +269,9 @@ class Contributions:
         if not closed.groups:
             await self.fetch_indexes(closed, kept_for)
         seats = {named.blob_hash: closed.groups[named.shard].seats for named in closed.sums}
-        await asyncio.gather(*(self.fetch(blob, kept_for, _shuffle(seats[blob])) for blob in seats))
+        await asyncio.gather(
+            *(self.fetch(blob, kept_for, self._shuffle(seats[blob])) for blob in seats)
+        )
 
     async def fetch_past(self, request: FetchPastRounds) -> None:
         """Fetch past rounds' updates for as long as a round may last, and report the missing."""
@@ -292,7 +302,9 @@ class Contributions:
         async def find_sources() -> list[Contact]:
             members = self._directory.members()
             preferred = [members[peer] for peer in first if peer in members]
-            return preferred + [members[peer] for peer in _shuffle(members) if peer not in first]
+            return preferred + [
+                members[peer] for peer in self._shuffle(members) if peer not in first
+            ]
 
         await self._swarm.fetch(blob, find_sources, size_bytes=size_bytes)
 
@@ -451,12 +463,6 @@ def _describe_received(header: BlobHeader, slot: Slot) -> Received:
 def _list_pieces(data: memoryview) -> list[PieceEntry]:
     view = read_layout(data)
     return read_index(view) if view.header.shard_count else []
-
-
-def _shuffle(peers: Iterable[PeerId]) -> list[PeerId]:
-    """Return peers in a random order, so that the first few do not serve all others."""
-    listed = list(peers)
-    return random.sample(listed, len(listed))
 
 
 def require_size(size_bytes: int, most_bytes: int) -> None:

@@ -30,6 +30,7 @@ from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
+from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
@@ -66,6 +67,7 @@ _log = get_logger(__name__)
 class LocalModel:
     """The run's model on this machine, which the trainer has been asked to load."""
 
+    host: Host
     config: RunConfig
     options: PeerOptions
     folder: RunFolder
@@ -126,6 +128,7 @@ class LocalModel:
 
 async def load_model(
     stack: AsyncExitStack,
+    host: Host,
     config: RunConfig,
     options: PeerOptions,
     folder: RunFolder,
@@ -145,7 +148,7 @@ async def load_model(
         require_teacher(config, options, peer)
         trainer.set_up(setup)
     speed = SpeedRecord(folder.speed)
-    return LocalModel(config, options, folder, footprint, setup, trainer, mirror, speed)
+    return LocalModel(host, config, options, folder, footprint, setup, trainer, mirror, speed)
 
 
 def _make_setup(
@@ -236,6 +239,7 @@ class ModelWorker:
         self._checkpoints = self._make_checkpoints()
         self._scheduler = self._make_scheduler()
         self._recounter = Recounter(
+            model.host.make_trainer,
             model.setup,
             served.offers.current,
             lambda tier: self._open_source(tier, lambda _: None),

@@ -18,7 +18,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.scheduler import Source
-from psyche_p2p.node.training.trainer_client import TrainerClient
+from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
@@ -30,6 +30,7 @@ class Recounter:
 
     def __init__(
         self,
+        make_trainer: Callable[[], TrainerLink],
         setup: messages.Setup,
         list_own: Callable[[], Sequence[ParameterOffer]],
         open_source: Callable[[Tier], Source],
@@ -40,6 +41,7 @@ class Recounter:
         self._setup = replace(
             setup, device="cpu", checkpoint="", helper=None, only_applies=True, compile=False
         )
+        self._make_trainer = make_trainer
         self._list_own = list_own
         self._open_source = open_source
         self._history = history
@@ -70,7 +72,8 @@ class Recounter:
 
     async def _recount(self, request: RecountParameters) -> Roots:
         offer = await self._find_parameters(request.tier)
-        async with TrainerClient(replace(self._setup, tier=request.tier)) as trainer:
+        setup = replace(self._setup, tier=request.tier)
+        async with TrainerClient(self._make_trainer, setup) as trainer:
             await trainer.started()
             done = await trainer.ask(messages.Load(offer.blob_hash))
             for index in range(offer.param_round, request.rounds):

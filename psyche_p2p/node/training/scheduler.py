@@ -11,7 +11,6 @@ snapshot, local or from peers, and apply every round closed since.
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
@@ -174,7 +173,7 @@ class TrainerScheduler:
             case MakeTargets():
                 self._queue_round(partial(self._make_targets, effect), effect.round)
             case CompareTargets():
-                if secrets.randbelow(_COMPARED) == 0:  # unpredictable to the other teacher
+                if self._contributions.entropy.randrange(_COMPARED) == 0:
                     self._queue_training(partial(self._compare, effect))
             case RepeatWork():
                 self._jobs.put_nowait(partial(self._queue_audit, effect))

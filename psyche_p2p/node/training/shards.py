@@ -7,7 +7,6 @@ thread of this process, so it neither waits for the trainer nor needs one.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -87,7 +86,7 @@ class ShardWorker:
         self._directory = directory
         self._dispatch = dispatch
         self._excerpt_calls = asyncio.Semaphore(_EXCERPTS_AT_ONCE)
-        self._secret = random.SystemRandom()
+        self._secret = contributions.entropy
 
     def perform(self, effect: ShardWork) -> None:
         """Start the work for an effect; it is cancelled when its round is forgotten."""

@@ -6,9 +6,9 @@ import asyncio
 import os
 from asyncio.subprocess import Process
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import Any
+from typing import Any, Protocol
 
 from typing_extensions import Self
 
@@ -67,6 +67,23 @@ class TrainerFailed(PsycheError):
     def as_local_error(self) -> LocalError:
         """Convert to this peer's own error, for a trainer that fails to start."""
         return local_error(self.exit_code, self.cause, self.cure)
+
+
+class TrainerLink(Protocol):
+    """One life of a trainer, as the node sees it. `TrainerProcess` has the details."""
+
+    @property
+    def pid(self) -> int: ...
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(self, *_: object) -> None: ...
+
+    async def ready(self) -> Ready: ...
+
+    async def send(self, command: Command) -> None: ...
+
+    async def receive(self) -> Event: ...
 
 
 class TrainerProcess:
@@ -185,11 +202,11 @@ class TrainerClient:
     Without a `setup`, the process does its imports and then waits for `set_up`.
     """
 
-    def __init__(self, setup: Setup | None = None, command: Sequence[str] = TRAINER) -> None:
+    def __init__(self, make_trainer: Callable[[], TrainerLink], setup: Setup | None = None) -> None:
         self._setup = setup
         self._has_setup = asyncio.Event()
-        self._command = command
-        self._process: TrainerProcess | None = None
+        self._make_trainer = make_trainer
+        self._process: TrainerLink | None = None
         self._starting: asyncio.Task[None] | None = None
         self._listening: asyncio.Task[None] | None = None
         self._pending: dict[str, deque[asyncio.Future[Event]]] = defaultdict(deque)
@@ -322,7 +339,7 @@ class TrainerClient:
     async def _spawn(self) -> None:
         """Start a trainer process; a failed setup is raised as a LocalError."""
         async with AsyncExitStack() as undo:
-            process = await undo.enter_async_context(TrainerProcess(None, self._command))
+            process = await undo.enter_async_context(self._make_trainer())
             await self._has_setup.wait()
             assert self._setup is not None, "set up"
             await process.send(self._setup)

@@ -17,7 +17,7 @@ import pytest
 from psyche_p2p import wire
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import BlockHash, Height, PeerId, RunId, View, peer_id_to_bytes
-from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, DaemonMesh, Gossip
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
 from psyche_p2p.wire.control import decode_response
@@ -75,7 +75,7 @@ class Observed:
 async def observed_alice() -> AsyncIterator[Observed]:
     async with (
         daemons("alice") as (alice,),
-        Gossip(alice, alice.config.identity, RUN, lambda _: ACCEPTED) as gossip,
+        Gossip(DaemonMesh(alice, RUN), alice.config.identity, RUN, lambda _: ACCEPTED) as gossip,
         observer([alice]) as process,
     ):
         observed = Observed(alice, gossip, process, count())
@@ -102,8 +102,8 @@ async def publish_until_seen(process: Process, gossip: Gossip, heights: Sequence
 async def test_observer_verifies_daemon_gossip() -> None:
     async with (
         daemons("alice", "bob") as (alice, bob),
-        Gossip(alice, alice.config.identity, RUN, lambda _: ACCEPTED) as at_alice,
-        Gossip(bob, bob.config.identity, RUN, lambda _: ACCEPTED) as at_bob,
+        Gossip(DaemonMesh(alice, RUN), alice.config.identity, RUN, lambda _: ACCEPTED) as at_alice,
+        Gossip(DaemonMesh(bob, RUN), bob.config.identity, RUN, lambda _: ACCEPTED) as at_bob,
         observer([alice]) as process,
     ):
         await publish_until_seen(process, at_alice, range(1000, 1200))

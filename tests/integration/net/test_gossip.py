@@ -13,7 +13,14 @@ import pytest
 from psyche_p2p import wire
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, RunId
-from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, GossipLimits, Validation, reject
+from psyche_p2p.net.gossip.pubsub import (
+    ACCEPTED,
+    DaemonMesh,
+    Gossip,
+    GossipLimits,
+    Validation,
+    reject,
+)
 from psyche_p2p.net.libp2p.daemon import Daemon
 from tests.support.net.real import daemons, identity_of, kill, until
 
@@ -42,7 +49,13 @@ async def gossips(*names: str) -> AsyncIterator[tuple[list[Daemon], list[Gossip]
         limits = GossipLimits(max_strikes=3)
         peers = [
             await stack.enter_async_context(
-                Gossip(daemon, daemon.config.identity, RUN, reject_withdrawals, limits=limits)
+                Gossip(
+                    DaemonMesh(daemon, RUN),
+                    daemon.config.identity,
+                    RUN,
+                    reject_withdrawals,
+                    limits=limits,
+                )
             )
             for daemon in started
         ]
@@ -131,13 +144,13 @@ async def test_maximum_size_envelope_arrives() -> None:
 
 
 async def test_gossip_resumes_after_daemon_kill() -> None:
-    async with gossips("alice", "bob") as ((alice, _), (at_alice, at_bob)):
+    async with gossips("alice", "bob") as ((alice, bob), (at_alice, at_bob)):
         kill(alice)
         await alice.stopped(0)
         with pytest.raises(Unavailable):
             await at_alice.publish(vote(1))
         await alice.running(after_generation=0)
-        await alice.control.connect(at_bob._daemon.peer_id, at_bob._daemon.listen)
+        await alice.control.connect(bob.peer_id, bob.listen)
         await form_mesh([at_alice, at_bob])
 
 
@@ -164,8 +177,8 @@ async def test_validator_exception_reaches_the_receiver() -> None:
     async with daemons("alice", "bob") as (alice, bob):
         identities = alice.config.identity, bob.config.identity
         async with (
-            Gossip(alice, identities[0], RUN, broken) as at_alice,
-            Gossip(bob, identities[1], RUN, accept_all) as at_bob,
+            Gossip(DaemonMesh(alice, RUN), identities[0], RUN, broken) as at_alice,
+            Gossip(DaemonMesh(bob, RUN), identities[1], RUN, accept_all) as at_bob,
         ):
             await until(lambda: _has_peers(at_bob, 1))
             await until(lambda: _publish_until_broken(at_bob, at_alice))

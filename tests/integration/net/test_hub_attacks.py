@@ -14,6 +14,7 @@ import pytest
 
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
+from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.streams import hub as hubs
@@ -41,7 +42,9 @@ async def serve_bulk(scene: Scene, node: Node, folder: Path, *members: Node) -> 
     served = ServedRun(make_config(), open_store(folder), statements, clock)
     served.store.add(BLOB)
     credentials = Credentials(person.identity, person.tls, trust)
-    await scene.stack.enter_async_context(BulkEndpoint(node.paths, credentials, served, clock))
+    await scene.stack.enter_async_context(
+        BulkEndpoint(StreamRpc(node.paths), credentials, served, clock)
+    )
     return served
 
 
@@ -91,7 +94,7 @@ async def test_call_limits_of_joiners_follow_the_remote_address(
         served = await serve_bulk(scene, server, tmp_path)
 
         async def describe(node: Node) -> None:
-            async with BulkClient(None, LONG_TIMEOUTS, node.paths) as client:
+            async with StreamRpc(node.paths, LONG_TIMEOUTS).make_client(None) as client:
                 await client.describe(Contact(server.person.pinned), served.run_id)
 
         await describe(eve)
@@ -110,7 +113,7 @@ async def test_servers_listen_only_in_a_private_directory_and_require_membership
         await serve_bulk(scene, server, tmp_path)
         assert stat.S_IMODE(server.paths.folder.stat().st_mode) == 0o700
         assert len(list(server.paths.folder.glob("s-*"))) == 2
-        async with BulkClient(eve.person.tls, LONG_TIMEOUTS, eve.paths) as client:
+        async with StreamRpc(eve.paths, LONG_TIMEOUTS).make_client(eve.person.tls) as client:
             with pytest.raises(Unreachable):
                 await fetch(client, server)
 
@@ -244,7 +247,9 @@ async def test_hub_that_tampers_is_named_and_replaced(
         alice, bob = await scene.hidden("alice", *both), await scene.hidden("bob", *both)
         await serve_bulk(scene, bob, tmp_path, alice)
         tamper_at(monkeypatch, hostile, TAMPERING[how])
-        async with BulkClient(alice.person.tls, CallTimeouts(3.0, 3.0), alice.paths) as client:
+        async with StreamRpc(alice.paths, CallTimeouts(3.0, 3.0)).make_client(
+            alice.person.tls
+        ) as client:
 
             async def has_fetched() -> bool:
                 assert await fetch(client, bob) == BLOB.to_bytes()
@@ -268,7 +273,7 @@ async def test_hub_sees_only_ciphertext(tmp_path: Path, monkeypatch: pytest.Monk
         alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
         await serve_bulk(scene, bob, tmp_path, alice)
         tamper_at(monkeypatch, hub, record)
-        async with BulkClient(alice.person.tls, LONG_TIMEOUTS, alice.paths) as client:
+        async with StreamRpc(alice.paths, LONG_TIMEOUTS).make_client(alice.person.tls) as client:
             blob = await fetch(client, bob)
     assert len(seen) > len(blob)
     assert blob[5000:5032] not in seen

@@ -14,9 +14,9 @@ from psyche_p2p.events import Event, PathsChanged
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import can_listen
+from psyche_p2p.net.network import report_traffic
 from psyche_p2p.net.streams import paths
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.node.reporting import report_traffic
 from psyche_p2p.wire.requests import Service
 from tests.support.net.real import kill, kill_for_good, suspended, until
 from tests.support.net.streams import NOWHERE, Node, Scene, open_scene

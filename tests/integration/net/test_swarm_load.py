@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
+from random import Random
 from typing import cast
 
 import pytest
@@ -37,6 +38,7 @@ class Holders:
         self.calls: list[tuple[str, Contact]] = []
         self.is_ready = asyncio.Event()
         self.corrupting: Contact | None = None
+        self.entropy = Random(0)
         self._holders = holders
         self._is_called = asyncio.Event()
 

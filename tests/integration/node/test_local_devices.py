@@ -15,6 +15,7 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.events import Applied, RoundClosed
 from psyche_p2p.ids import Tier
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.train.ipc.messages import Trained
@@ -80,7 +81,7 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
 ) -> None:
     """A rank is killed in mid-batch, and later the trainer."""
 
-    async with TrainerClient(setup_with(tmp_path, "cpu,cpu")) as trainer:
+    async with TrainerClient(SystemHost().make_trainer, setup_with(tmp_path, "cpu,cpu")) as trainer:
         ready = await trainer.started()
         assert ready.device == "cpu,cpu"
         assert trainer.pid is not None

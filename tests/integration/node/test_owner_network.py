@@ -33,6 +33,7 @@ from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_founding, visit
@@ -85,7 +86,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(
             scheduled = await second.until(CheckpointWritten)
             assert scheduled.param_round == 3
             await _refuse_the_blocked(tmp_path / "blocked", address)
-            async with visit((address,), config.run.name, CLOCK) as client:
+            async with visit((address,), config.run.name, SystemHost()) as client:
                 await client.look()
                 assert [report.tier for report in client.losses] == [None, 0, 1, 2], "and held out"
                 assert all(0 < report.loss < 10 for report in client.losses)
@@ -98,7 +99,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(
                 patch.setattr("psyche_p2p.node.driver._LEAVE_TIMEOUT_S", NEVER_S)
                 second.stop.set()
                 gone = await first.until(MemberChanged, lambda event: event.what == "withdrew")
-            assert gone.peer != client.daemon.peer_id
+            assert gone.peer == SECOND.peer_id
             await second.task  # type: ignore[misc]
         await _roll_back(tmp_path, first, address)
         first.stop.set()
@@ -182,7 +183,7 @@ def _follow(event: Invited) -> dict[str, Any]:
 async def _let_it_begin(address: Multiaddr) -> None:
     """Sign the genesis remotely: no trainer has the owner's key, and no other key works."""
     assert address.peer is not None
-    async with visit((address,), None, CLOCK) as client:
+    async with visit((address,), None, SystemHost()) as client:
         with pytest.raises(Rejected, match=f"obeys {OWNER.peer_id} alone"):
             await sign_founding(client, STRANGER, [address.peer], 1.0)
         with pytest.raises(Unavailable, match="signed no genesis within 1 s"):

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -16,6 +17,7 @@ from lab.wan.links import PathProfile
 from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.config import load_run_config
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
 from psyche_p2p.train import state
 from psyche_p2p.train.ipc.messages import Trained
@@ -81,7 +83,9 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
         torchrun = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2")
         ranks = (*torchrun, "--max-restarts", "3", "-m", "psyche_p2p.train.ranks", place)
         agent = await asyncio.to_thread(subprocess.Popen, wan.command(1, ranks))
-        async with TrainerClient(setup, wan.command(0, TRAINER)) as trainer:
+        async with TrainerClient(
+            partial(SystemHost().make_trainer, wan.command(0, TRAINER)), setup
+        ) as trainer:
             assert (await trainer.started()).device == "cpu,cpu,cpu,cpu"
             os.kill(psutil.Process(agent.pid).children()[0].pid, signal.SIGKILL)
             with pytest.raises(TrainerLost):

@@ -18,6 +18,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, Tier, View
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
+from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.bulk.server import BulkServer, CallWrapper, JoinedServices, ServerLimits
 from psyche_p2p.net.bulk.services import (
     BlobMethods,
@@ -34,14 +35,12 @@ from psyche_p2p.net.transport.auth import (
     MemberGate,
     MemberTrust,
     PinnedCertificate,
-    joiner_server_credentials,
-    member_server_credentials,
     pin_certificate,
 )
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest, RunDescription, Service
 from tests.support.blobs.builders import make_large
-from tests.support.net.tcp import TcpClient, TcpContact, TcpTransport, socket_folder
+from tests.support.net.tcp import TcpClient, TcpContact, TcpTransport
 
 CHUNK = 1 << 20
 MakeService = Callable[[CallWrapper, ChunkReader], grpc.GenericRpcHandler]
@@ -179,16 +178,9 @@ async def serve_members(
         service = member_service(
             wrapper, reader, log or NoLog(), statements or NoStatements(), described
         )
-    async with (
-        BulkServer(
-            socket_folder(),
-            lambda: member_server_credentials(person.tls, trust),
-            service,
-            replace(server_limits or ServerLimits(), linger_s=0.0),
-        ) as server,
-        TcpTransport() as transport,
-    ):
-        transport.serve(Service.MEMBERS, server.serve, server.limits.streams)
+    transport, bounds = TcpTransport(), replace(server_limits or ServerLimits(), linger_s=0.0)
+    server = StreamRpc(transport).make_server(service, person.tls, trust, bounds)
+    async with server, transport:
         yield Host(person, store, reader, trust, server, transport.ports[Service.MEMBERS])
 
 
@@ -208,16 +200,9 @@ async def serve_joiners(
         joiner_service(wrapper, log or NoLog(), described),
         download_service(wrapper, BlobMethods(host.reader, is_public)),
     )
-    async with (
-        BulkServer(
-            socket_folder(),
-            lambda: joiner_server_credentials(host.person.tls),
-            service,
-            ServerLimits(),
-        ) as server,
-        TcpTransport() as transport,
-    ):
-        transport.serve(Service.JOINERS, server.serve, server.limits.streams)
+    transport = TcpTransport()
+    server = StreamRpc(transport).make_server(service, host.person.tls, None, ServerLimits())
+    async with server, transport:
         yield transport.ports[Service.JOINERS]
 
 

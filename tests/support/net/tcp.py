@@ -21,8 +21,10 @@ from pathlib import Path
 from typing_extensions import Self
 
 from psyche_p2p.certificate import TlsCertificate
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
+from psyche_p2p.net.bulk.rpc import ChannelPool
 from psyche_p2p.net.limits import CallLimits, source_key
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Handler, Stream, UnixListener
 from psyche_p2p.wire.requests import JoinerPass, Service
@@ -91,7 +93,12 @@ class TcpClient(BulkClient):
         make_pass: Callable[[PeerId], JoinerPass] | None = None,
         source: str = "127.0.0.1",
     ) -> None:
-        super().__init__(own, timeouts, TcpTransport(), make_pass)
+        super().__init__(_TcpChannels(own, source), timeouts, SYSTEM_ENTROPY, make_pass)
+
+
+class _TcpChannels(ChannelPool):
+    def __init__(self, own: TlsCertificate | None, source: str) -> None:
+        super().__init__(own, TcpTransport())
         self._source = source
 
     async def _open_stream(self, contact: Contact) -> Stream:

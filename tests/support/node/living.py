@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from psyche_p2p import events
-from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import RunConfig, load_run_config, toml_lines
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, require_peer_address
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.options import PeerOptions, parse_listen
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.node.storage.home import Home
@@ -116,7 +116,7 @@ async def living(
     if identity is not None:
         _have_key(home, identity)
     peer = LivingPeer()
-    node = Peer(options_of(home, **changes), SystemClock(), peer.emit)
+    node = Peer(options_of(home, **changes), SystemHost(), peer.emit)
     with Home(home).locked():
         peer.task = asyncio.create_task(node.run(peer.stop))
         try:

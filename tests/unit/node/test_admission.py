@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.clock import SYSTEM_ENTROPY, SystemClock
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
@@ -19,6 +19,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
@@ -72,7 +73,7 @@ async def hosting(folder: Path, inviter: Inviter | None = None) -> AsyncIterator
     try:
         async with (
             TcpTransport() as transport,
-            BulkEndpoint(transport, credentials, served, CLOCK, inviter=inviter),
+            BulkEndpoint(StreamRpc(transport), credentials, served, CLOCK, inviter=inviter),
         ):
             yield TcpContact(HOST.pinned, f"127.0.0.1:{transport.ports[Service.JOINERS]}")
     finally:
@@ -126,7 +127,7 @@ def _poll_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_one_confirmation_admits_one_machine_on_the_lan(tmp_path: Path) -> None:
     operator = Operator(answer=True)
-    inviter = Inviter(OWNER, RULES, CLOCK, operator.confirm)
+    inviter = Inviter(OWNER, RULES, CLOCK, SYSTEM_ENTROPY, operator.confirm)
     async with hosting(tmp_path, inviter) as host:
         ticket = await apply_on_lan(tmp_path, host, inviter.lan_token)
         assert await apply_on_lan(tmp_path, host, inviter.lan_token) == ticket
@@ -140,7 +141,7 @@ async def test_one_confirmation_admits_one_machine_on_the_lan(tmp_path: Path) ->
 
 async def test_declined_machine_is_refused_and_raises_no_second_prompt(tmp_path: Path) -> None:
     operator = Operator(answer=False)
-    inviter = Inviter(OWNER, RULES, CLOCK, operator.confirm)
+    inviter = Inviter(OWNER, RULES, CLOCK, SYSTEM_ENTROPY, operator.confirm)
     async with hosting(tmp_path, inviter) as host:
         for _ in range(2):
             with pytest.raises(Rejected, match="is not invited"):
@@ -151,21 +152,23 @@ async def test_declined_machine_is_refused_and_raises_no_second_prompt(tmp_path:
 @pytest.mark.parametrize("token", [b"", b"t" * 16])
 async def test_machine_outside_the_lan_raises_no_prompt(tmp_path: Path, token: bytes) -> None:
     operator = Operator(answer=True)
-    async with hosting(tmp_path, Inviter(OWNER, RULES, CLOCK, operator.confirm)) as host:
+    async with hosting(
+        tmp_path, Inviter(OWNER, RULES, CLOCK, SYSTEM_ENTROPY, operator.confirm)
+    ) as host:
         with pytest.raises(Rejected, match="is not invited"):
             await apply_on_lan(tmp_path, host, token)
     assert not operator.questions
 
 
 async def test_owner_without_a_terminal_admits_no_machine_on_the_lan(tmp_path: Path) -> None:
-    inviter = Inviter(OWNER, RULES, CLOCK, None)
+    inviter = Inviter(OWNER, RULES, CLOCK, SYSTEM_ENTROPY, None)
     async with hosting(tmp_path, inviter) as host:
         with pytest.raises(Rejected, match="ask its owner for an invite code"):
             await apply_on_lan(tmp_path, host, inviter.lan_token)
 
 
 def test_printed_voucher_is_replaced_once_it_is_used_up() -> None:
-    inviter, roster = Inviter(OWNER, RULES, CLOCK, None), Roster(RULES)
+    inviter, roster = Inviter(OWNER, RULES, CLOCK, SYSTEM_ENTROPY, None), Roster(RULES)
     first = inviter.find_voucher(roster, 1)
     assert inviter.find_voucher(roster, 1) == first
     ticket = make_ticket(*open_voucher(RUN, first), GUEST.peer_id)

@@ -9,6 +9,7 @@ from pathlib import Path
 from psyche_p2p.blobs import SealedBlob
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.ids import RoundIndex, Tier
+from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
@@ -41,7 +42,9 @@ def open_endpoint(
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
     served = ServedRun(make_config(), store, statements, clock)
     credentials = Credentials(MEMBER.identity, MEMBER.tls, trust)
-    return BulkEndpoint(transport, credentials, served, clock, parameters_bytes_per_s), served
+    return BulkEndpoint(
+        StreamRpc(transport), credentials, served, clock, parameters_bytes_per_s
+    ), served
 
 
 async def test_snapshots_are_rate_limited_and_updates_are_not(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -103,7 +104,7 @@ class Harness:
     def open(self, dispatch: Callable[[Input | Event], None]) -> Contributions:
         no_directory: Any = None
         contributions = Contributions(
-            self.config, SCHEMA, self.store, self.swarm, no_directory, dispatch
+            self.config, SCHEMA, self.store, self.swarm, no_directory, Random(0), dispatch
         )
         contributions.genesis = self.world.state.genesis
         return contributions

@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.node.network.join import explain_difference, find_announced, require_asked_for
+from psyche_p2p.node.network.join import explain_difference, require_asked_for
 from psyche_p2p.node.options import Listen
 from tests.support.node.living import options_of
 from tests.support.paths import ROOT
@@ -51,7 +51,7 @@ def test_announced_host_may_be_an_address_or_a_dns_name(
     host: str | None, expected: list[str]
 ) -> None:
     options = options_of(Path("home"), listen=Listen("0.0.0.0", 4001), announce=host)
-    assert list(map(str, find_announced(options))) == expected
+    assert list(map(str(options))) == expected
 
 
 @pytest.mark.parametrize("wanted", [None, "nano", run_id(NANO).hex()])

@@ -18,6 +18,7 @@ from psyche_p2p.ids import Height
 from psyche_p2p.net.bulk.services import Log
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
+from psyche_p2p.net.network import Libp2pNetwork
 from psyche_p2p.node.sync.light_client import Bookmark, Bookmarks, LightClient
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.epochs import Epochs, make_short_epochs
@@ -74,8 +75,7 @@ def sync(folder: Path, bookmarks: Path, head: LogHead, log: Log, blocks: int) ->
             light_client = LightClient(
                 run_id(config),
                 config,
-                daemon,
-                Discovery(daemon, ()),
+                Libp2pNetwork(Discovery(daemon, ())),
                 client,
                 FixedDirectory([host.contact(joiner_port)]),
                 Bookmarks(bookmarks),

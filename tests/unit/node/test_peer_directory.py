@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import Any, cast
 
 import pytest
@@ -25,7 +26,7 @@ NEWCOMER = identity(30)
 def directory_of(world: World, me: PeerId) -> tuple[PeerDirectory, list[PeerId]]:
     nothing: Any = None
     trust = MemberTrust(SystemClock())
-    directory, moved = PeerDirectory(world.run_id, me, nothing, trust, nothing), list[PeerId]()
+    directory, moved = PeerDirectory(world.run_id, me, nothing, trust, Random(0)), list[PeerId]()
     directory.on_moved.append(moved.append)
     return directory, moved
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p import events
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.coordinator import State
 from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import ExitCode, StorageError, Unavailable
@@ -70,6 +71,7 @@ class Harness:
         self.errors: list[Exception | None] = []
         """Errors to raise instead of the trainer's next responses; None for a normal one."""
         self.restarts = 0
+        self.entropy = SYSTEM_ENTROPY
         self.wants_updates, self.updates_come = asyncio.Event(), asyncio.Event()
         self.updates_come.set()
         self.is_slow = False
@@ -484,7 +486,7 @@ def test_distillation_stats_are_emitted(tmp_path: Path) -> None:
 def test_teacher_is_reported_only_after_a_full_window_of_mismatches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distances: list[float], times: int
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.node.training.scheduler.secrets.randbelow", lambda _: 0)
+    monkeypatch.setattr(SYSTEM_ENTROPY, "randrange", lambda _: 0)
     harness = Harness(tmp_path)
     harness.distances = list(distances)
     batch, teacher = head(harness.world).slots[0].batch, harness.world.state.members[0].peer

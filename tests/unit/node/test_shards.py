@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -96,7 +97,9 @@ class Node:
                     answers.put_nowait(message)
 
             members: Any = SimpleNamespace(members=lambda: {peer: peer for peer in PEERS})
-            contributions = Contributions(CONFIG, SCHEMA, self.store, self, members, dispatch)
+            contributions = Contributions(
+                CONFIG, SCHEMA, self.store, self, members, Random(0), dispatch
+            )
             worker = ShardWorker(
                 CONFIG, self.me, self.store, contributions, self, members, dispatch
             )

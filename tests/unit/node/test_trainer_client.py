@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -52,7 +53,7 @@ def trainer_with(folder: Path, fates: Sequence[str]) -> TrainerClient:
     """Create a client whose processes meet these fates in turn; the last one repeats."""
     (folder / "fates").write_text("\n".join(fates))
     command = (sys.executable, str(STAND_IN), str(folder / "fates"))
-    return TrainerClient(setup_in(folder), command)
+    return TrainerClient(partial(TrainerProcess, None, command), setup_in(folder))
 
 
 async def test_trainer_process_starts_before_its_setup_is_known(tmp_path: Path) -> None:
@@ -62,7 +63,8 @@ async def test_trainer_process_starts_before_its_setup_is_known(tmp_path: Path) 
     async def has_loaded() -> bool:
         return fates.read_text() == "has loaded"
 
-    async with TrainerClient(command=(sys.executable, str(STAND_IN), str(fates))) as trainer:
+    command = (sys.executable, str(STAND_IN), str(fates))
+    async with TrainerClient(partial(TrainerProcess, None, command)) as trainer:
         await until(has_loaded)
         assert trainer.ready is None
         trainer.set_up(setup_in(tmp_path))

@@ -11,6 +11,7 @@ import torch
 from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
+from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.on_policy import RolloutCheck, derive_uniforms
 from psyche_p2p.distill.stats import RolloutStats
@@ -148,7 +149,7 @@ def test_rollout_model_matches_the_training_model(tmp_path: Path, kind: str) -> 
 def test_student_detects_forged_rollouts(
     tmp_path: Path, teacher_dir: Path, forgery: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.targets_io.secrets.randbelow", lambda _: 0)
+    monkeypatch.setattr(SYSTEM_ENTROPY, "randrange", lambda _: 0)
     config = config_of()
     teacher, student = open_trainer(tmp_path, config, teacher_dir), open_trainer(tmp_path, config)
     assert learn(student, teach(teacher, ON_POLICY)).rollout_mismatch == 0

@@ -49,8 +49,8 @@ from psyche_p2p.member.inputs import (
     UpdateTrained,
 )
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.node import peer as node_peer
 from psyche_p2p.node.driver import Driver
+from psyche_p2p.node.peer import Peer
 from psyche_p2p.wire import BlobHeader, Commitment, Join
 from psyche_p2p.wire.messages import WarmupDone
 from psyche_p2p.wire.records import OpenRound
@@ -121,7 +121,7 @@ class ByzantineDriver(Driver):
 
     def _join_as_sybil(self) -> None:
         join = replace(self._services.make_join(self._synced.ready), nonce=self._clock.time_ms())
-        self._send_as(Identity.generate(), join)
+        self._send_as(Identity.generate(self._services.local.host.entropy), join)
 
     def _choose_batch(self, train: Train) -> BatchInterval:
         """Return the batch to train on instead of the assigned one."""
@@ -341,5 +341,5 @@ def with_byzantine_trainer(arguments: Sequence[str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    setattr(node_peer, "Driver", ByzantineDriver)  # noqa: B010 - mypy knows no better way
+    Peer.driver_type = ByzantineDriver
     main(with_byzantine_trainer(sys.argv[1:]))

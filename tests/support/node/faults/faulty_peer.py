@@ -102,7 +102,7 @@ def _begin(faults: list[str], arguments: list[str]) -> None:
     if "witness" not in arguments:
         arguments = with_byzantine_trainer(arguments)
     replacements: list[tuple[object, str, object]] = [
-        (node_peer, "Driver", FaultyPeer),
+        (node_peer.Peer, "driver_type", FaultyPeer),
         (OpenBlob, "read", _read),
     ]
     if FALSE_SUM in faults:

@@ -17,6 +17,7 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.net.bulk.client import Contact
+from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
@@ -63,7 +64,9 @@ class TransferPeer:
         async with self._daemon, Paths(self._daemon) as paths:
             for name, address in known:
                 paths.learn(identity_of(name).peer_id, [parse_multiaddr(address)])
-            async with BulkEndpoint(paths, self._credentials, self._served, SystemClock()) as bulk:
+            async with BulkEndpoint(
+                StreamRpc(paths), self._credentials, self._served, SystemClock()
+            ) as bulk:
                 yield bulk
 
 

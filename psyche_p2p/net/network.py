@@ -1,0 +1,139 @@
+"""All that a peer needs of a network, and its implementation by the libp2p daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Protocol
+
+from psyche_p2p import events
+from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.net.bulk.rpc import Rpc, StreamRpc
+from psyche_p2p.net.dht.discovery import Discovery
+from psyche_p2p.net.dht.records import FoundPeer, FoundRun
+from psyche_p2p.net.gossip.pubsub import DaemonMesh, Mesh
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.net.streams.paths import Paths
+from psyche_p2p.net.traffic import TrafficMeter
+from psyche_p2p.wire import PeerRecord
+
+_TRAFFIC_S, _TRAFFIC_REPORT_S = 1.0, 4.5
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """The ways in which other peers can reach this one at present."""
+
+    peer: PeerId
+    addresses: tuple[Multiaddr, ...]
+    port: int
+    is_hub: bool
+    """True if any peer can dial one of `addresses`."""
+    hubs: tuple[Multiaddr, ...] = ()
+
+    @property
+    def multiaddrs(self) -> tuple[Multiaddr, ...]:
+        """This peer's addresses in the form that --bootstrap takes."""
+        return tuple(address.with_peer(self.peer) for address in self.addresses)
+
+
+class Registry(Protocol):
+    """The records of runs and their peers. `Discovery` keeps them in a DHT, and has the details."""
+
+    async def announce(
+        self, run_id: RunId, record: PeerRecord, life_s: float, name: str = ""
+    ) -> None: ...
+
+    async def revise(self, run_id: RunId, record: PeerRecord) -> None: ...
+
+    async def find_runs(self) -> tuple[FoundRun, ...]: ...
+
+    async def lookup(self, run_id: RunId) -> dict[PeerId, FoundPeer]: ...
+
+    async def meet(self, run_id: RunId) -> None: ...
+
+    def add_known_addresses(self, addresses: Iterable[Multiaddr]) -> None: ...
+
+
+class Network(Protocol):
+    """One peer's access to the others: discovery, gossip and RPCs."""
+
+    @property
+    def discovery(self) -> Registry: ...
+
+    @property
+    def rpc(self) -> Rpc: ...
+
+    def open_mesh(self, run_id: RunId) -> Mesh:
+        """Return the mesh that carries a run's gossip."""
+
+    def locate(self) -> Location:
+        """Return this peer's current addresses."""
+
+    def prefer(self, members: frozenset[PeerId]) -> None:
+        """Give each of these peers connection limits of its own; other callers share theirs."""
+
+    def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
+        """Call `on_new_path` whenever a peer becomes reachable in another way."""
+
+    async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
+        """Emit this peer's paths and byte counts until cancelled."""
+
+
+class Libp2pNetwork:
+    """The `Network` of a running daemon and its DHT node."""
+
+    def __init__(self, discovery: Discovery) -> None:
+        self.discovery = discovery
+        self.rpc = StreamRpc(discovery.paths)
+        self._paths = discovery.paths
+
+    def open_mesh(self, run_id: RunId) -> Mesh:
+        return DaemonMesh(self._paths.host.daemon, run_id)
+
+    def locate(self) -> Location:
+        peer, own, hubs = (
+            self._paths.host.daemon.peer_id,
+            self._paths.own,
+            self._paths.hub_addresses(),
+        )
+        return Location(peer, tuple(own.addresses()), own.port, own.is_hub, tuple(hubs))
+
+    def prefer(self, members: frozenset[PeerId]) -> None:
+        self._paths.host.members = members
+
+    def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
+        self._paths.on_new_path.append(on_new_path)
+
+    async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
+        await report_traffic(self._paths, emit)
+
+
+async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> None:
+    """Emit changed paths, and the byte counts periodically and on cancellation."""
+    meter, host, reported = TrafficMeter(), paths.host, events.PathsChanged((), ())
+    loop = asyncio.get_running_loop()
+    report_at_s = loop.time() + _TRAFFIC_REPORT_S
+
+    def emit_counts() -> None:
+        sent = meter.sent_bytes + host.quic_sent_bytes
+        received = meter.received_bytes + host.quic_received_bytes
+        emit(events.Traffic(sent, received, paths.hub.forwarded_bytes))
+
+    try:
+        while True:
+            await asyncio.sleep(_TRAFFIC_S * compute_slowdown(len(host.connections)))
+            meter.sample(pid for pid in (os.getpid(), host.daemon.pid) if pid is not None)
+            known = sorted(paths.describe().items())
+            direct = tuple(peer for peer, path in known if path.hub is None)
+            relayed = tuple(peer for peer, path in known if path.hub is not None)
+            if (direct, relayed) != (reported.direct, reported.relayed):
+                emit(reported := events.PathsChanged(direct, relayed))
+            if loop.time() >= report_at_s:
+                report_at_s = loop.time() + _TRAFFIC_REPORT_S
+                emit_counts()
+    finally:
+        emit_counts()
