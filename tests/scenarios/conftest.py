@@ -1,0 +1,27 @@
+"""Each scenario gets an empty world. A failure shows the peers' logs, and how to repeat it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Generator, Iterator
+
+import pytest
+from lab.virtual.world import World, open_world
+
+
+@pytest.fixture(params=os.environ.get("PSYCHE_TEST_SEEDS", "0").split(), ids="seed{}".format)
+def world(request: pytest.FixtureRequest) -> Iterator[World]:
+    with open_world(int(request.param)) as opened:
+        yield opened
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Function,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and isinstance(played := item.funcargs.get("world"), World):
+        command = f"PSYCHE_TEST_SEEDS={played.seed} tools/test {shlex.quote(item.nodeid)}"
+        report.sections.append(("virtual peers", f"{played.describe()}\nrepeat it: {command}"))
+    return report

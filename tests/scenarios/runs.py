@@ -1,0 +1,44 @@
+"""The scenarios' run: nano, shrunk to a model and a batch that cost next to nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import parse_changes, with_changes
+from psyche_p2p.events import MemberChanged
+from tests.support.paths import ROOT
+
+ROUND_TOKENS = 12 * 32
+_TINY = (
+    "run.total_tokens=1000000000",
+    "model.num_layers=1",
+    "model.hidden_size=32",
+    "model.intermediate_size=64",
+    "data.sequence_length=32",
+    f"schedule.warmup_tokens={4 * ROUND_TOKENS}",
+)
+SHORT_EPOCHS = ("rounds.epoch_s=12", "rounds.warmup_s=10", "rounds.max_round_train_s=10")
+
+
+def tiny_run(*changes: str) -> RunConfig:
+    """Return the template of an endless run, with changes such as "rounds.epoch_s=12"."""
+    nano = load_run_config(ROOT / "configs" / "nano.toml")
+    return with_changes(nano, parse_changes((*_TINY, *changes)))
+
+
+def start_run(world: World, tiers: Iterable[int | None], *changes: str) -> list[Machine]:
+    """Start a run with a machine for each tier, and return them, the founder first."""
+    machines = [world.add(tier) for tier in tiers]
+    world.start_run(tiny_run(*changes))
+    return machines
+
+
+def list_dropped(world: World) -> list[Machine]:
+    """List the machines that were ever dropped, by any machine's log."""
+    drops = (event for seer in world.machines for event in seer.seen(MemberChanged, what="dropped"))
+    peers = {event.peer for event in drops}
+    return [machine for machine in world.machines if machine.id in peers]

@@ -1,0 +1,1 @@
+"""Real peers in one process and in virtual time (docs/internals/virtual-peers.md)."""

@@ -1,0 +1,167 @@
+"""Virtual time: one timeline, on which any number of asyncio loops take turns.
+
+A loop stands for a process. It can be suspended or aborted without its cooperation, and time jumps
+ahead whenever all loops wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+import resource
+import selectors
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeVar
+
+ResultT = TypeVar("ResultT")
+_START_MS = 1_800_000_000_000
+_TURN_S = 1e-5
+"""The duration of one iteration of a loop, so that time also passes for a task that polls."""
+
+
+class Timeline:
+    """The `Clock` of all machines, and the queue of everything that is yet to happen."""
+
+    def __init__(self, now_s: float = 0.0) -> None:
+        self.now_s = now_s
+        self._queue: list[tuple[float, int, Callable[[], object]]] = []
+        self._numbers = itertools.count()
+
+    def time_ms(self) -> int:
+        return _START_MS + int(1000 * self.now_s)
+
+    def monotonic_s(self) -> float:
+        return self.now_s
+
+    def schedule(self, at_s: float, action: Callable[[], object]) -> None:
+        """Queue an action. Those of one moment happen in the order in which they were queued."""
+        heapq.heappush(self._queue, (at_s, next(self._numbers), action))
+
+    def step(self) -> None:
+        """Jump to the next action and perform it."""
+        if not self._queue:
+            raise RuntimeError("deadlock: all tasks wait, and no timer is set")
+        self.now_s, _, action = heapq.heappop(self._queue)
+        action()
+
+
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop without sockets or threads, which runs as its timeline is stepped."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self.may_write = True
+        """If False, the kernel refuses this loop's writes to files, as on a full disk."""
+        self.suspended_at_s: float | None = None
+        self._timeline = timeline
+        self._suspended_s = 0.0
+        self._next_turn_s = math.inf
+        super().__init__(_IdleSelector(self._end_turn))
+        self.set_task_factory(partial(_NumberedTask, itertools.count()))
+
+    def time(self) -> float:
+        """Return the seconds for which this loop was awake, as CLOCK_MONOTONIC counts them."""
+        return self._timeline.now_s - self._suspended_s
+
+    def call_soon(self, *arguments: Any, **named: Any) -> asyncio.Handle:
+        self._ask_for_turn(0.0)
+        return super().call_soon(*arguments, **named)
+
+    def run_in_executor(self, _: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        """Run a thread's job in the next turn."""
+
+        async def job() -> Any:
+            return func(*args)
+
+        return self.create_task(job())
+
+    def suspend(self) -> None:
+        """Take no more turns until `resume`."""
+        self.suspended_at_s = self._timeline.now_s
+
+    def resume(self) -> None:
+        assert self.suspended_at_s is not None, "suspended"
+        self._suspended_s += self._timeline.now_s - self.suspended_at_s
+        self.suspended_at_s = None
+        self._ask_for_turn(0.0)
+
+    def close(self) -> None:
+        """Abort all tasks. They unwind on a timeline of their own, and cannot write meanwhile."""
+        if not self.is_closed():
+            self._timeline, self._next_turn_s = Timeline(self._timeline.now_s), math.inf
+            self.may_write, self.suspended_at_s = False, None
+            self.set_exception_handler(lambda *_: None)
+            self._ask_for_turn(0.0)
+            self._timeline.step()  # a coroutine that has never started cannot unwind
+            while tasks := asyncio.all_tasks(self):
+                for task in tasks:
+                    task.cancel()
+                self._timeline.step()
+        super().close()
+
+    def _ask_for_turn(self, wait_s: float) -> None:
+        at_s = self._timeline.now_s + wait_s + _TURN_S
+        if at_s < self._next_turn_s:
+            self._next_turn_s = at_s
+            self._timeline.schedule(at_s, partial(self._take_turn, at_s))
+
+    def _take_turn(self, at_s: float) -> None:
+        if at_s != self._next_turn_s:  # an earlier turn has taken its place
+            return
+        self._next_turn_s = math.inf
+        if self.suspended_at_s is None and not self.is_closed():
+            with nullcontext() if self.may_write else _refusing_writes():
+                self.run_forever()
+
+    def _end_turn(self, wait_s: float | None) -> None:
+        self.stop()  # after the callbacks that are ready now
+        if wait_s is not None:
+            self._ask_for_turn(wait_s)
+
+
+def run_virtually(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    """Like `asyncio.run`, in virtual time."""
+    timeline = Timeline()
+    with closing(VirtualLoop(timeline)) as loop:
+        task = loop.create_task(work)
+        while not task.done():
+            timeline.step()
+        return task.result()
+
+
+class _IdleSelector(selectors.SelectSelector):
+    """A selector that reports how long its loop would wait, instead of waiting."""
+
+    def __init__(self, on_wait: Callable[[float | None], None]) -> None:
+        super().__init__()
+        self._on_wait = on_wait
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._on_wait(timeout)
+        return []
+
+
+class _NumberedTask(asyncio.Task[Any]):
+    """A task that hashes by its number, so that no set of tasks is ordered by memory address."""
+
+    def __init__(
+        self, numbers: Iterator[int], loop: asyncio.AbstractEventLoop, work: Any, **named: Any
+    ) -> None:
+        self._number = next(numbers)
+        super().__init__(work, loop=loop, **named)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+@contextmanager
+def _refusing_writes() -> Iterator[None]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))  # Python ignores SIGXFSZ
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))

@@ -1,0 +1,162 @@
+"""The shipped trainer without its process: it computes at once, and answers by a cost model."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import torch
+from typing_extensions import Self
+
+from lab.trainer.byzantine import TamperedSamples
+from psyche_p2p.errors import PsycheError, Unavailable
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.node.training.trainer_client import TrainerFailed
+from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
+from psyche_p2p.train.ipc import messages
+from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+from psyche_p2p.train.state import open_training_state, settle_offload
+from psyche_p2p.train.trainer import Trainer
+
+_FORWARD_SHARE = 1 / 3  # of the time of a forward and a backward pass
+
+
+@dataclass
+class Device:
+    """The cost model and the faults of a machine's trainer. A scenario may change them."""
+
+    tokens_per_s: float = 128.0
+    """The throughput of forward and backward passes."""
+    step_s: float = 0.02
+    """The time of one optimizer step."""
+    weights_s: float = 0.02
+    """The time to apply a round, or to save or load the weights."""
+    start_s: float = 3.0
+    """The time to import torch and to load the model."""
+    bit_flips: float = 0
+    """The number of coming rounds after each of which a bit of the weights flips."""
+
+
+class _Engine:
+    """A trainer's state, which runs commands and says how long they take."""
+
+    def __init__(self, setup: messages.Setup, device: Device, home: Path, entropy: Random) -> None:
+        self._device = device
+        state = self._state = open_training_state(settle_offload(setup), entropy=entropy)
+        samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
+        self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
+        self._audits = AuditExecutor(state)
+
+    def execute(self, command: messages.Command) -> Any:
+        """Return the command's response, without anything that depends on the real clock."""
+        speed = messages.Measured(self._device.tokens_per_s, self._device.step_s)
+        match command:
+            case messages.Measure():
+                return speed
+            case messages.Train():
+                return replace(self.trainer.train(command), speed=speed)
+            case messages.Reexecute():
+                return self._audits.reexecute(command)
+            case messages.Evaluate():
+                return self.trainer.evaluate(replace(command, generate_s=0.0))
+        response = execute_command(self.trainer, self._audits, command)
+        if isinstance(command, messages.Apply) and self._device.bit_flips:
+            self._device.bit_flips -= 1
+            masters = self._state.optimizer.masters
+            masters[min(masters)].view(torch.int32).view(-1)[0] ^= 1 << 20
+        return response
+
+    def compute_cost_s(self, command: messages.Command) -> float:
+        device, config = self._device, self._state.config
+        sample_s = config.data.sequence_length / device.tokens_per_s
+        steps_s = config.optimizer.local_steps * device.step_s
+        match command:
+            case messages.Train(batch=batch, stretch=stretch):
+                return batch.size * sample_s + stretch * steps_s
+            case messages.Reexecute(work=work):
+                return work.update.batch.size * sample_s + work.settled.closed.stretch * steps_s
+            case MakeTargets(batch=batch):
+                return batch.size * sample_s * _FORWARD_SHARE
+            case messages.Evaluate(samples=samples):
+                return samples * sample_s * _FORWARD_SHARE
+            case messages.Measure():
+                return sample_s + device.step_s
+            case _:
+                return device.weights_s
+
+
+class VirtualTrainer:
+    """A `TrainerLink` with the two lanes of `CommandDispatcher`, and the pipe's encoding."""
+
+    pid = 0
+
+    def __init__(self, device: Device, home: Path, entropy: Random) -> None:
+        self._device = device
+        self._home = home
+        self._entropy = entropy
+        self._commands = asyncio.Queue[messages.Command]()
+        self._responses = asyncio.Queue[messages.Event | BaseException]()
+        self._serving: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        self._serving = asyncio.create_task(self._serve())
+        self._serving.add_done_callback(self._on_exit)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.kill()
+
+    def kill(self) -> None:
+        assert self._serving is not None, "started"
+        self._serving.cancel()
+
+    async def ready(self) -> messages.Ready:
+        ready = await self.receive()
+        assert isinstance(ready, messages.Ready), "the response to the setup"
+        return ready
+
+    async def send(self, command: messages.Command) -> None:
+        self._commands.put_nowait(decode_message(encode_message(command)))
+
+    async def receive(self) -> messages.Event:
+        if isinstance(response := await self._responses.get(), BaseException):
+            raise response
+        received: messages.Event = decode_message(encode_message(response))
+        return received
+
+    async def _serve(self) -> None:
+        setup, loop = await self._commands.get(), asyncio.get_running_loop()
+        assert isinstance(setup, messages.Setup), "the first command"
+        await asyncio.sleep(self._device.start_s)
+        try:
+            engine = _Engine(setup, self._device, self._home, self._entropy)
+        except PsycheError as error:
+            raise TrainerFailed(messages.Failed.by("Setup", error)) from error
+        self._responses.put_nowait(engine.trainer.ready(self._device.start_s))
+        masters_free_s = both_free_s = 0.0
+        while True:
+            command = await self._commands.get()
+            is_on_masters = isinstance(command, MASTER_WEIGHT_COMMANDS)
+            await asyncio.sleep((masters_free_s if is_on_masters else both_free_s) - loop.time())
+            done_s = loop.time() + (seconds := engine.compute_cost_s(command))
+            loop.call_at(done_s, self._responses.put_nowait, _respond(engine, command, seconds))
+            both_free_s = max(both_free_s, done_s)
+            if is_on_masters:
+                masters_free_s = done_s
+
+    def _on_exit(self, serving: asyncio.Task[None]) -> None:
+        """Report a kill as a dead process. A bug is passed on as it is, and ends the peer."""
+        error = None if serving.cancelled() else serving.exception()
+        self._responses.put_nowait(error or Unavailable("the trainer process is gone"))
+
+
+def _respond(engine: _Engine, command: messages.Command, seconds: float) -> Any:
+    try:
+        response = engine.execute(command)
+    except PsycheError as error:
+        return TrainerFailed(messages.Failed.by(type(command).__name__, error))
+    return replace(response, seconds=seconds) if hasattr(response, "seconds") else response

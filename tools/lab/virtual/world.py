@@ -1,0 +1,297 @@
+"""A world of virtual machines: it passes time for a scenario, and checks the run's invariants."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+from lab.localnet.plan import write_run_file
+from lab.virtual.loop import Timeline
+from lab.virtual.machine import Machine
+from lab.virtual.network import Internet
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.ids import Tier
+from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
+from psyche_p2p.node.network.invite_code import addresses_of, make_invite_code, make_voucher
+from psyche_p2p.node.options import OWNER_KEY, RUN_FILE, PeerOptions, parse_listen
+from psyche_p2p.node.storage.home import EVENTS
+from psyche_p2p.node.sync.light_client import LightClient, visit
+from psyche_p2p.wire.messages import InviteCode
+
+ResultT = TypeVar("ResultT")
+_PATIENCE_S = 300.0
+_POLL_S = 0.25
+"""A condition is checked after every event, and at least this often."""
+_YEAR_MS = 365 * 86_400_000
+_STORE_BYTES = 1 << 30
+_RAM_DISK = Path("/dev/shm")
+_TAIL_LINES = 15
+_TRACED = (events.PhaseEntered, events.MemberChanged, events.RoundClosed, events.Applied)
+
+
+class World:
+    """The machines of one run. Time passes only inside the methods that wait.
+
+    Every wait fails as soon as honest machines disagree on a round or a root, one accuses another,
+    or a process fails that the scenario is not waiting for.
+    """
+
+    def __init__(self, folder: Path, seed: int) -> None:
+        self.folder = folder
+        self.seed = seed
+        self.rng = Random(seed)
+        self.timeline = Timeline()
+        self.owner = Identity.generate(self.rng)
+        self.machines: list[Machine] = []
+        self.rounds: dict[int, events.RoundClosed] = {}
+        """The rounds that any honest machine has seen closed."""
+        self.trace: list[tuple[float, Machine, events.Event]] = []
+        """The course of the run, which is the same for the same seed."""
+        self._internet = Internet()
+        self._code: InviteCode | None = None
+        self._roots: dict[tuple[int, int], str] = {}
+        self._news: list[tuple[Machine, events.Event | BaseException]] = []
+
+    @property
+    def now_s(self) -> float:
+        return self.timeline.now_s
+
+    @property
+    def last_round(self) -> int:
+        return max(self.rounds, default=-1)
+
+    @property
+    def code(self) -> InviteCode:
+        """The run's invite code, without an invitation."""
+        assert self._code is not None, "no run was created"
+        return self._code
+
+    # Setting the scene
+
+    def add(self, tier: int | None = 0, **options: Any) -> Machine:
+        """Add a machine that is switched off. Without a tier its peer is a witness."""
+        home = self.folder / f"machine-{len(self.machines)}"
+        defaults = PeerOptions(
+            home=home,
+            bootstrap=(),
+            run=None,
+            run_file=None,
+            tier=None if tier is None else Tier(tier),
+            listen=parse_listen("127.0.0.1"),
+            announce=None,
+            events=home / EVENTS,
+            data_dir=None,
+            device="cpu",
+            threads=1,
+            micro_batch=8,  # these two would depend on the free memory and disk space
+            store_bytes=_STORE_BYTES,
+            assume_yes=True,
+        )
+        entropy = Random(self.rng.getrandbits(64))
+        chosen = replace(defaults, **options)
+        machine = Machine(chosen, self.timeline, self._internet, entropy, self._note)
+        self.machines.append(machine)
+        return machine
+
+    def create_run(self, template: RunConfig, founder: Machine) -> RunConfig:
+        """Give `founder` the directory of a new run that belongs to `self.owner`."""
+        config = with_changes(template, {"run.owner": self.owner.peer_id})
+        write_run_file(config, self.folder / RUN_FILE)
+        save_key(self.owner, self.folder / OWNER_KEY)
+        founder.options = replace(founder.options, run_file=self.folder / RUN_FILE)
+        self._code = make_invite_code(run_id(config), (founder.address,), None)
+        return config
+
+    def invite(self) -> InviteCode:
+        """Return a code with the owner's invitation for one machine."""
+        expires_ms = self.timeline.time_ms() + _YEAR_MS
+        voucher = make_voucher(self.code.run_id, self.owner, expires_ms, 1, self.rng)
+        return replace(self.code, voucher=voucher)
+
+    def join(self, machine: Machine, code: InviteCode | None = None) -> Machine:
+        """Start a machine's peer as `psyche-peer join` does; by default with a new invitation."""
+        code = code or self.invite()
+        machine.start(bootstrap=addresses_of(code), run=code.run_id.hex(), invite_code=code)
+        return machine
+
+    def start_run(self, template: RunConfig) -> RunConfig:
+        """Have the first machine found a run that waits for all trainers, and the others join."""
+        founder, *others = self.machines
+        trainers = sum(not machine.options.is_witness for machine in self.machines)
+        template = with_changes(template, {"members.init_min_members": trainers})
+        config = self.create_run(template, founder)
+        founder.start()
+        for machine in others:
+            self.join(machine)
+        return config
+
+    def partition(self, *apart: Machine) -> None:
+        """Cut these machines off from all others; without any, heal the network."""
+        for machine in self.machines:
+            machine.link.side = int(machine in apart)
+
+    # Passing time
+
+    def until(self, condition: Callable[[], ResultT], within_s: float = _PATIENCE_S) -> ResultT:
+        """Pass time until a condition holds, and return its value."""
+        deadline_s = self.now_s + within_s
+        while not (value := condition()):
+            for machine in self.machines:
+                if machine.process is not None and machine.process.done():
+                    machine.process.result()
+            if self.now_s >= deadline_s:
+                raise TimeoutError(f"not within {within_s:g} s of virtual time")
+            self._await_news()
+        return value
+
+    def wait(self, seconds: float) -> None:
+        end_s = self.now_s + seconds
+        self.until(lambda: self.now_s >= end_s, seconds)
+
+    def until_round(self, index: int) -> None:
+        """Pass time until the first machine sees this round closed."""
+        self.until(lambda: self.last_round >= index)
+
+    def pass_rounds(self, count: int) -> None:
+        self.until_round(self.last_round + count)
+
+    def until_training(self, *machines: Machine) -> None:
+        """Pass time until rounds that are not open yet have accepted each machine's work."""
+        first, wanted = self.last_round + 3, {machine.id for machine in machines}
+
+        def have_trained() -> bool:
+            later = (closed.trainers for index, closed in self.rounds.items() if index >= first)
+            return not wanted.difference(*later)
+
+        self.until(have_trained)
+
+    def until_exit(self, machine: Machine) -> Any:
+        """Pass time until a machine's process ends; return its result or raise its error."""
+        process = machine.process
+        assert process is not None, f"{machine} is off"
+        self.until(process.done)
+        machine.kill()
+        return process.result()
+
+    def expect_one_root(self) -> None:
+        """Pass time until all running, honest trainers hold agreed weights of a coming round."""
+        trainers = [m for m in self.machines if m.is_running and not m.options.is_witness]
+        honest, known = [machine for machine in trainers if machine.is_honest], self.last_round + 1
+
+        def is_level(machine: Machine) -> bool:
+            applied = {event.param_round for event in machine.seen(events.Applied)}
+            agreed = {event.param_round for event in machine.seen(events.RootAgreed)}
+            return max(applied & agreed, default=0) > known
+
+        assert honest, "no honest trainer is running"
+        self.until(lambda: all(map(is_level, honest)))
+
+    def visit(self, action: Callable[[LightClient], Awaitable[ResultT]]) -> ResultT:
+        """Act through a light client on another machine, as the owner's commands do."""
+        visitor = self.add(None)
+
+        async def act() -> ResultT:
+            async with visit(addresses_of(self.code), self.code.run_id.hex(), visitor) as client:
+                return await action(client)
+
+        visitor.launch(act())
+        result: ResultT = self.until_exit(visitor)
+        return result
+
+    def describe(self) -> str:
+        """Return the seed and the end of each machine's log, for the report of a failure."""
+        lines = [f"seed {self.seed}, after {self.now_s:.3f} s and round {self.last_round}"]
+        for machine in self.machines:
+            lines += [f"--- {machine} ({machine.id})", *machine.log[-_TAIL_LINES:]]
+        return "\n".join(lines)
+
+    # Invariants
+
+    def _note(self, machine: Machine, news: events.Event | BaseException) -> None:
+        self._news.append((machine, news))
+
+    def _await_news(self) -> None:
+        poll_s = self.now_s + _POLL_S
+        self.timeline.schedule(poll_s, lambda: None)
+        while not self._news and self.now_s < poll_s:
+            self.timeline.step()
+        while self._news:
+            machine, news = self._news.pop(0)
+            if isinstance(news, BaseException):
+                raise AssertionError(f"a task of {machine} has failed unnoticed") from news
+            if isinstance(news, _TRACED):
+                self.trace.append((self.now_s, machine, news))
+            if machine.is_honest and not self._is_safe(news):
+                raise AssertionError(f"an invariant is broken: {machine} reports {news}")
+
+    def _is_safe(self, event: events.Event) -> bool:
+        """Check an honest machine's event against all earlier ones, and remember it."""
+        match event:
+            case events.RoundClosed():
+                return self.rounds.setdefault(event.round, event) == event
+            case events.Applied() | events.RootAgreed():
+                return all(
+                    self._roots.setdefault((event.param_round, level), root) == root
+                    for level, root in enumerate(event.roots)
+                    if int(root, 16)  # zeros stand for a tier that no member holds
+                )
+            case (
+                events.PeerFaulted()
+                | events.Audited(verdict="fail")
+                | events.MemberChanged(what="ejected")
+            ):
+                return not any(m.is_honest and m.id == event.peer for m in self.machines)
+            case _:
+                return not isinstance(event, events.Diverged)
+
+
+@contextmanager
+def open_world(seed: int) -> Iterator[World]:
+    """Yield an empty world in a temporary directory, in memory if possible: peers fsync a lot."""
+    has_room = _RAM_DISK.is_dir() and shutil.disk_usage(_RAM_DISK).free > 2 * _STORE_BYTES
+    with tempfile.TemporaryDirectory(dir=_RAM_DISK if has_room else None) as folder:
+        world = World(Path(folder), seed)
+        with _logging_to(_MachineLogs(world)):
+            try:
+                yield world
+            finally:
+                for machine in world.machines:
+                    if machine.process is not None:
+                        machine.kill()
+
+
+class _MachineLogs(logging.Handler):
+    """Sorts log lines by the machine whose loop is running, and stamps them in virtual time."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _, _, text = HumanFormatter().format(record).partition(" ")
+        for machine in self._world.machines:
+            if machine.process is not None and machine.port.loop.is_running():
+                machine.log.append(f"{self._world.now_s:8.3f} {text}")
+
+
+@contextmanager
+def _logging_to(handler: logging.Handler) -> Iterator[None]:
+    logger = logging.getLogger(ROOT_LOGGER)
+    handlers, propagate, level = logger.handlers, logger.propagate, logger.level
+    logger.handlers, logger.propagate = [handler], False
+    logger.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        logger.handlers, logger.propagate = handlers, propagate
+        logger.setLevel(level)
