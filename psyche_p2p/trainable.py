@@ -23,7 +23,7 @@ import click
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config import DataConfig, run_id
+from psyche_p2p.config import DataConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.samples import NumberedSamples
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -119,7 +119,7 @@ def _make_create(trainable: Trainable) -> click.Command:
         config = pin_initial_weights(config, open_checkpoint(out / CHECKPOINT_FOLDER))
         config = add_owner(config, out)
         run_file = write_run_file(out, config)
-        click.echo(f"run {config.run.name}, id {run_id(config).hex()}")
+        click.echo(f"run {config.run.name}")
         click.echo(f"begin it with: python {sys.argv[0]} start {run_file.parent}")
         click.echo(f"others, who need this program, too: python {sys.argv[0]} join psyche:...")
 

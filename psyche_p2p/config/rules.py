@@ -75,6 +75,7 @@ def _shorten(text: str) -> str:
 def find_contradictions(config: RunConfig) -> list[Problem]:
     """Return every violated cross-key rule, in section order."""
     return [
+        *_founding(config),
         *_resume(config),
         *_members(config),
         *_rounds(config),
@@ -214,6 +215,11 @@ def has_tiers(model: ModelConfig) -> bool:
     return {name for name in names if _FEED_FORWARD in name} == _GATED_FFN_WEIGHTS
 
 
+def _founding(config: RunConfig) -> Iterator[Problem]:
+    if bool(config.run.founder) != bool(config.run.nonce):
+        yield Problem("run.nonce", config.run.nonce, "must be set if and only if run.founder is")
+
+
 def _resume(config: RunConfig) -> Iterator[Problem]:
     resume, total = config.resume, config.run.total_tokens
     if resume.tokens >= total:
@@ -223,10 +229,6 @@ def _resume(config: RunConfig) -> Iterator[Problem]:
         value = getattr(resume, key)
         if value and not resume.param_root:
             yield Problem(f"resume.{key}", value, "must be 0 unless resume.param_root is set")
-    roots, tiers = resume.tier_roots, config.model.max_tier if resume.param_root else 0
-    if roots and len(roots) != tiers:
-        allowed = f"must have {tiers} entries, one for each smaller tier, or none"
-        yield Problem("resume.tier_roots", list(roots), allowed)
 
 
 def _members(config: RunConfig) -> Iterator[Problem]:

@@ -75,7 +75,7 @@ FilePattern = Annotated[
 ]
 MirrorAddress = Annotated[str, Field(max_length=512), AfterValidator(_require_mirror)]
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
-RootText = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+
 TensorLine = Annotated[
     str,
     Field(
@@ -99,14 +99,14 @@ class Section(BaseModel):
 
 
 class RunSection(Section):
-    """The run's name, owner, seed and length."""
+    """The run's name, owner, founder, seed and length."""
 
     # A factory, so that a written run file does not mark the key as a default that can be left out.
     protocol_version: Annotated[int, Field(ge=1, le=MAX_PROTOCOL_VERSION)] = Field(
         default_factory=lambda: PROTOCOL_VERSION
     )
-    """The protocol version that every peer must speak. Without this key a file is a template: it
-    takes the version of the software that reads it, and so has another run id in each version."""
+    """The protocol version that every peer must speak. Without this key a file takes the version
+    of the software that reads it."""
     name: Name
     """The run's human-readable name: lower-case letters, digits, dots, dashes and underscores."""
     description: Annotated[str, Field(max_length=500), AfterValidator(_require_printable)] = ""
@@ -118,9 +118,13 @@ class RunSection(Section):
     sample counts as `data.sequence_length` tokens, and as one token with a custom model.
     """
     owner: PeerIdText | Literal[""] = ""
-    """The peer id of the owner key, which signs the genesis and invitations and can pause the run
-    or ban peers. Empty for a run without an owner.
+    """The peer id of the owner key, which signs invitations and can pause the run or ban peers.
+    If it is empty in a template whose run needs invitations, the founder becomes the owner.
     """
+    founder: PeerIdText | Literal[""] = ""
+    """The id of the peer that signs the genesis. Empty in a template: the first peer sets it."""
+    nonce: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")] = ""
+    """The founder's random number, which makes the run id unique. Empty in a template."""
 
 
 class CarriedCredit(Section):
@@ -144,10 +148,6 @@ class ResumeConfig(Section):
     """The param root (hash) of the full model's initial weights. If empty, the weights are
     initialized from `run.seed`.
     """
-    tier_roots: Annotated[tuple[RootText, ...], Field(strict=False, max_length=MAX_TIER)] = ()
-    """The param roots of the smaller tiers' initial weights, smallest model first. With these the
-    run can start when only one peer has the checkpoint.
-    """
     round: Count = 0
     """The index of the first round: the number of rounds the initial weights were trained for."""
     sample: Count = 0
@@ -162,7 +162,9 @@ class MembersConfig(Section):
     """Admission of peers, and the minimum and maximum number of members."""
 
     init_min_members: Annotated[int, Field(ge=1, le=256)] = 1
-    """The number of ready members required to start the run."""
+    """The number of trainers that round 0 waits for, the founder included. Only invited and
+    allowlisted ones count, and they vote from round 0. With authorities, any peer counts.
+    """
     min_members: Annotated[int, Field(ge=1, le=256)] = 1
     """The number of members required to keep training. With fewer, the current membership epoch
     closes and no new one opens.
@@ -592,6 +594,16 @@ class RunConfig(Section):
     distillation: DistillationConfig = DistillationConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     network: NetworkConfig = NetworkConfig()
+
+    @property
+    def is_template(self) -> bool:
+        """True until a founder has made a run of this configuration."""
+        return not self.run.founder
+
+    def as_template(self) -> RunConfig:
+        """Return this configuration without its founder and nonce."""
+        run = self.run.model_copy(update={"founder": "", "nonce": ""})
+        return self.model_copy(update={"run": run})
 
     @property
     def round_tokens(self) -> int:

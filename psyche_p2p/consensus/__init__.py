@@ -14,12 +14,6 @@ from psyche_p2p.consensus.effects import (
     Verdict,
     WalRecord,
 )
-from psyche_p2p.consensus.genesis import (
-    GenesisCeremony,
-    find_genesis_certificate_fault,
-    find_genesis_fault,
-    find_needed_owner,
-)
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
 from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown
 from psyche_p2p.consensus.wal import WalState, decode_record, encode_record
@@ -49,8 +43,4 @@ __all__ = [
     "verify_chain",
     "find_decided_fault",
     "InvalidChain",
-    "GenesisCeremony",
-    "find_genesis_certificate_fault",
-    "find_needed_owner",
-    "find_genesis_fault",
 ]

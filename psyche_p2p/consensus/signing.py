@@ -31,7 +31,7 @@ class IdentitySigner:
     identity: Identity
     run_id: RunId
     genesis: BlockHash | None = None
-    """None before genesis."""
+    """None for a signer of joins only."""
 
     @property
     def peer(self) -> PeerId:
@@ -51,7 +51,7 @@ class SignatureChecker:
     """Checks the signatures that certificates carry without their envelopes."""
 
     scope: RunId | BlockHash
-    """The genesis hash, or the run id for the signatures over the genesis itself."""
+    """The hash that the signatures are bound to: in a run, that of its genesis."""
     verify: Verify = verify_signature
 
     def is_signed(self, vote: Vote, voter: PeerId, signature: bytes) -> bool:

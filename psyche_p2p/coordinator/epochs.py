@@ -54,7 +54,7 @@ def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State
     require_epoch(state, command.epoch)
     if state.enough_since_ms is None:
         enough = state.fewest_applicants
-        ready = len(state.applicants)
+        ready = state.count_ready(state.applicants)
         tier = state.largest_known_tier
         raise Rejected(
             f"{ready} peers are ready, {enough} are needed, including a trainer of tier {tier}",
@@ -369,6 +369,8 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     They must be enough, hold the largest known model, and include a quorum of the current voters.
     Without the last rule a proposer could censor the others' statements and begin alone.
     """
+    if state.is_gathering_voters and state.count_ready(members) < state.fewest_applicants:
+        return False
     working = [member for member in members if member.status is MemberStatus.ACTIVE]
     entering = {entrant.peer for entrant in state.entrants}
     incumbents = entering.intersection(voter.peer for voter in state.active_voters)

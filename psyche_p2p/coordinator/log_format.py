@@ -3,7 +3,7 @@
 frame 1   "psyche-p2p log 1"
 frame 2   the run's configuration, canonical
 frame 3   Genesis
-frame 4   the founders' Certificate over the genesis; empty in a run with authorities
+frame 4   the founder's signature over the genesis hash
 frame 5.. a DecidedBlock, or "A", two heights, a checksum and an Anchor
 
 Blocks follow each other from height 1 on. An anchor of a later height skips there.
@@ -16,19 +16,22 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
-from psyche_p2p.coordinator.state.replicated import State, genesis_state
+from psyche_p2p.coordinator.state.replicated import State, genesis_hash, genesis_state
 from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireCode, WireError
 from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.identity import Identity
 from psyche_p2p.identity import verify as verify_signature
+from psyche_p2p.ids import PeerId, Signature
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.framing import encode_frame
-from psyche_p2p.wire.messages import Anchor, Certificate, DecidedBlock
+from psyche_p2p.wire.messages import Anchor, DecidedBlock
 
 LOG_MAGIC = b"psyche-p2p log 1"
 MAX_LOG_FRAME_BYTES = max_encoded_bytes(Genesis)
 ANCHOR_HEADER = struct.Struct("<cQQ8s")
+_GENESIS_CONTEXT = "genesis"
 _ANCHOR_MARK = b"A"  # no DecidedBlock begins with this tag
 
 
@@ -43,17 +46,21 @@ class BrokenLog(RemoteError):
 
 @dataclass(frozen=True, slots=True)
 class LogHead:
-    """The start of a log: configuration, genesis and genesis certificate."""
+    """The start of a log: configuration, genesis and the founder's signature."""
 
     config: RunConfig
     genesis: Genesis
-    founding: Certificate | None
+    signature: Signature
+
+
+def sign_genesis(config: RunConfig, genesis: Genesis, founder: Identity) -> LogHead:
+    """Sign a genesis with the key of `run.founder`."""
+    return LogHead(config, genesis, founder.sign(_GENESIS_CONTEXT, genesis_hash(genesis)))
 
 
 def encode_log_head(head: LogHead) -> bytes:
     """Encode the first four frames of a log."""
-    founding = b"" if head.founding is None else encode(head.founding)
-    parts = (LOG_MAGIC, canonical_bytes(head.config), encode(head.genesis), founding)
+    parts = (LOG_MAGIC, canonical_bytes(head.config), encode(head.genesis), head.signature)
     return b"".join(encode_frame(part) for part in parts)
 
 
@@ -94,8 +101,7 @@ def decode_log_head(frames: Iterator[bytes]) -> LogHead:
             raise BrokenLog(0, "this is not the log of a run")
         config = decode_run_config(next(frames, b""), "the log's configuration")
         genesis = decode(Genesis, next(frames, b""))
-        founding = next(frames, b"")
-        return LogHead(config, genesis, decode(Certificate, founding) if founding else None)
+        return LogHead(config, genesis, Signature(next(frames, b"")))
     except VersionError:
         raise  # the log is not broken
     except (WireError, ConfigError) as error:
@@ -124,6 +130,9 @@ def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock | Ancho
 
 def begin_log(head: LogHead, verify: Verify = verify_signature) -> State:
     """Return a log's genesis state. Raises BrokenLog if the genesis is invalid."""
+    founder, signed = PeerId(head.config.run.founder), genesis_hash(head.genesis)
+    if not founder or not verify(founder, _GENESIS_CONTEXT, signed, head.signature):
+        raise BrokenLog(0, "the run's founder has not signed the genesis")
     try:
         return genesis_state(head.config, head.genesis, verify)
     except Rejected as rejected:

@@ -4,7 +4,7 @@ A trainer needs `min(H, k) * step + k * sample` for k samples in H local steps. 
 the trainer that would finish it first, so one more machine never makes a round longer, and a
 machine that is too slow for a single sample gets none.
 
-Speeds are claims, and samples are weight in the aggregate. Founders and the owner's invitees are
+Speeds are claims, and samples are weight in the aggregate. The founder and invited members are
 believed. Any other trainer takes at most the share that it has proven in an audit. Unproven samples
 come on top of the round's own, and together stay below a third of the whole.
 """

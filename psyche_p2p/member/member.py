@@ -255,7 +255,7 @@ class Member:
     def _on_message(self, envelope: Envelope) -> bool:
         """Handle an envelope. Return False if it has no effects, as with most gossip."""
         if not envelope.is_of(self.state.genesis):
-            return False  # from an earlier genesis of the same configuration
+            return False  # from another genesis of a Byzantine founder
         if isinstance(envelope.message, (Vote, Proposal)):
             if envelope.sender == self._me or not self._voting.take(envelope):
                 return False

@@ -9,27 +9,28 @@ import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.clock import Clock
-from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.consensus import IdentitySigner
+from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import Rules, rules_of
-from psyche_p2p.errors import Rejected
+from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.consent import Confirm, count_pending_bytes, obtain_consent
+from psyche_p2p.node.founding import BEGIN_ANEW, found_run, require_can_found
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
-from psyche_p2p.node.network.admission import Inviter, Joiner, find_ticket, require_may_begin
+from psyche_p2p.node.network.admission import Inviter, Joiner, find_ticket, require_may_found
 from psyche_p2p.node.network.join import (
     find_config,
     find_own_config,
     find_owner_key,
-    load_config,
+    require_asked_for,
     require_own_run,
     seek_admission,
 )
@@ -38,7 +39,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.stopped_run import require_unedited
+from psyche_p2p.node.sync.stopped_run import resolve_run_file
 from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
 from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
 from psyche_p2p.node.training.trainer_client import TrainerClient
@@ -68,11 +69,10 @@ class LocalPeer:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """This peer's credentials for a run; `owner` and `inviter` need the owner's key."""
+    """This peer's credentials for a run; `inviter` needs the owner's key."""
 
     rules: Rules
     ticket: Ticket | None
-    owner: IdentitySigner | None
     inviter: Inviter | None
 
 
@@ -106,9 +106,10 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
     if options.tier is not None:  # start it early: its imports take seconds, whatever the run is
         client = TrainerClient(partial(local.host.make_trainer, options.trainer_command))
         trainer = await stack.enter_async_context(client)
-    config = find_own_config(options) if run_file is None else load_config(run_file, options.run)
-    if run_file is not None and config is not None:
-        await asyncio.to_thread(require_unedited, config, run_file, local.home)
+    if run_file is None:
+        config = find_own_config(options)
+    else:
+        config = await asyncio.to_thread(_open_run_file, local, options, run_file)
     emit, trust = local.dispatcher.emit, MemberTrust(local.clock)
     if config is None:
         network = await local.host.enter_network(stack, options, local.identity, emit)
@@ -132,6 +133,24 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
     return Connection(network, trust, admission, run)
 
 
+def _open_run_file(local: LocalPeer, options: PeerOptions, run_file: Path) -> RunConfig:
+    """Return the run that a file stands for. A template that is new to this home is founded."""
+    home = local.home
+    config = resolve_run_file(load_run_config(run_file), run_file, home)
+    if config.is_template:
+        config = found_run(config, home, local.host.entropy)
+    require_asked_for(config, options.run)
+    folder = home.locate_run(run_id(config))
+    knows_peers = options.bootstrap or home.read_peer_cache(run_id(config).hex())
+    if not (folder.log.exists() or folder.read_permit() or knows_peers):
+        raise ConfigError(
+            f"run {config.run.name} has been founded already, and {str(options.home)!r} has no "
+            "log of it",
+            f"give its --home, or one of its peers with --bootstrap; or {BEGIN_ANEW}",
+        )
+    return config
+
+
 def _make_lookup(
     local: LocalPeer, network: Network, trust: MemberTrust, wanted: RunId
 ) -> PeerDirectory:
@@ -140,17 +159,17 @@ def _make_lookup(
 
 
 def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -> Admission:
-    """Find this peer's ticket. With no peers or log to ask, the rules alone must admit it."""
+    """Find this peer's ticket. A founder has no peers to ask: the rules alone must admit it."""
     rules, now_ms = rules_of(config), local.clock.time_ms()
-    key = find_owner_key(options.run_file, config)
-    owner = None if key is None else IdentitySigner(key, rules.run_id)
+    key = find_owner_key(options.run_file, config, local.identity)
     inviter = (
         None if key is None else Inviter(key, rules, local.clock, local.host.entropy, local.confirm)
     )
     ticket = find_ticket(options, rules, local.identity, key, now_ms)
-    if not options.bootstrap and not local.home.knows(rules.run_id):
-        require_may_begin(rules, local.peer_id, ticket, now_ms)
-    return Admission(rules, ticket, owner, inviter)
+    if local.home.locate_run(rules.run_id).read_permit():
+        require_can_found(config, options)
+        require_may_found(rules, local.peer_id, ticket, now_ms)
+    return Admission(rules, ticket, inviter)
 
 
 async def _seek_admission(

@@ -66,7 +66,7 @@ _log = get_logger(__name__)
 def restore_member(services: RunServices, synced: SyncedLog) -> Member:
     """Build the member's state machine from the synced log, the WAL and stored commitments."""
     state, wal, config, clock = synced.state, synced.wal, services.run.config, services.local.clock
-    if wal.has_founded(state.genesis) or not synced.is_returning:
+    if not synced.is_returning:
         wal.note_whole()
     may_be_lost = synced.is_returning and bool(state.open_rounds)
     commitments = synced.commitments.load(may_be_lost=may_be_lost)
@@ -128,8 +128,7 @@ class Driver:
         services.contributions.genesis = state.genesis
         self._model.start(tree)
         services.served.follow(state, View(0))
-        if state.height:
-            services.advertiser.publish_invite_code(self._get_trusted_block())
+        services.advertiser.publish_invite_code(self._get_trusted_block(), _count_awaited(state))
         if state.amendments:
             self._dispatch(amended_event(state))
         self._dispatcher.emit(phase_event(state))
@@ -215,7 +214,7 @@ class Driver:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
             services.advertiser.publish_invite_code(block)
         elif inviter is not None and inviter.take_spent_voucher(state.roster):
-            services.advertiser.publish_invite_code(block)
+            services.advertiser.publish_invite_code(block, _count_awaited(state))
         services.served.follow(state, self._member.view)
         if not self._is_active(state):
             self._released.set()
@@ -297,3 +296,10 @@ class Driver:
 
     def _now_ms(self) -> int:
         return int(self._clock.monotonic_s() * 1000)
+
+
+def _count_awaited(state: State) -> int:
+    """Return how many more peers round 0 waits for."""
+    if state.epoch or state.phase is not Phase.WAITING_FOR_MEMBERS:
+        return 0
+    return max(0, state.fewest_applicants - state.count_ready(state.applicants))

@@ -57,8 +57,6 @@ class Inbox:
         self._member: Member | None = None
         self.early: deque[Envelope] = deque(maxlen=_MAX_EARLY_ENVELOPES)
         """Envelopes that arrived before the member existed; they may never be sent again."""
-        self.on_early: Callable[[Envelope], None] | None = None
-        """Additional receiver of early envelopes, set during genesis."""
 
     def attach(self, member: Member) -> None:
         """Deliver the buffered envelopes, and all later ones, to the member."""
@@ -81,8 +79,6 @@ class Inbox:
             self._dispatcher.dispatch(MessageReceived(envelope))
             return
         self.early.append(envelope)
-        if self.on_early is not None:
-            self.on_early(envelope)
 
     def validate(self, envelope: Envelope) -> Validation:
         """Decide whether gossip accepts, ignores or rejects an envelope."""

@@ -1,35 +1,27 @@
-"""Third stage of a peer: find or create the genesis, then replay and fetch the block log."""
+"""Third stage of a peer: sign or fetch the genesis, then replay and fetch the block log."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 
-from psyche_p2p import events
 from psyche_p2p.config import run_id
-from psyche_p2p.consensus import IdentitySigner
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.log_format import LogHead, begin_log
+from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
 from psyche_p2p.coordinator.state.rules import require_supported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.node.network.invite_code import discover_lan_peers
+from psyche_p2p.node.founding import BEGIN_ANEW, record_founding
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.node.sync.catch_up import follow_one_log, replay_own
-from psyche_p2p.node.sync.genesis import Founder
-from psyche_p2p.node.sync.genesis_inputs import (
-    OtherPeers,
-    compute_genesis_inputs,
-    require_matching_genesis,
-)
+from psyche_p2p.node.sync.genesis import OtherPeers, make_genesis, require_matching_genesis
 from psyche_p2p.train.ipc.messages import Ready
-from psyche_p2p.wire import Envelope, Vote
 
+_POLL_S = 1.0
 _log = get_logger(__name__)
 
 
@@ -72,8 +64,7 @@ class Replay:
     def is_returning(self, state: State, started_ms: int) -> bool:
         """Return whether this identity took part before the process started at `started_ms`.
 
-        An account is dropped only after everything it could have signed for is long decided. An
-        account that this process requested itself, during genesis, does not count.
+        An account is dropped only after everything it could have signed for is long decided.
         """
         is_authority = self._peer in state.rules.authorities and state.height > 0
         return is_authority or (self._joined_ms is not None and self._joined_ms < started_ms)
@@ -87,14 +78,12 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
     ready = await services.run.model.wait_until_loaded(served)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
+    if folder.read_permit():
+        await _use_permit(services, ready, wal)
     if folder.log.exists():
         log = BlockLog.open(folder.log)
     else:
-        with activity("waiting for the run to begin"):
-            head = await run_genesis(services, ready, wal, others)
-        begin_log(head)  # validate first: never write a log that cannot be opened again
-        _log.info("the run has begun", founders=len(head.genesis.founders))
-        log = BlockLog.create(folder.log, head)
+        log = BlockLog.create(folder.log, await _wait_for_genesis(services, others))
     served.head, served.log = log.head, log
     state = replay_own(log, replay.on_state)
     if not config.run.owner:  # with an owner, a later block may admit or pardon this peer
@@ -109,7 +98,8 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
     services.follow(state)
     _require_welcome(services, state)
-    is_returning = replay.is_returning(state, started_ms)
+    is_founder = config.run.founder == services.local.peer_id
+    is_returning = is_founder or replay.is_returning(state, started_ms)
     return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning)
 
 
@@ -119,36 +109,39 @@ def _require_welcome(services: RunServices, state: State) -> None:
     state.roster.require_welcome(local.peer_id, services.admission.ticket, local.clock.time_ms())
 
 
-async def run_genesis(
-    services: RunServices, ready: Ready | None, wal: FileWal, others: OtherPeers
-) -> LogHead:
-    """Agree on a genesis with the other founders, or fetch the one that exists already."""
-    config, local, inbox = services.run.config, services.local, services.inbox
-    signer, join = IdentitySigner(local.identity, run_id(config)), services.make_join(ready)
-    founder = Founder(config, signer, join, partial(_publish, services), wal, others, local.clock)
-    inbox.on_early = founder.on_envelope
-    for envelope in inbox.early:  # received while the trainer was loading
-        founder.on_envelope(envelope)
-    lan_search = []
-    if services.run.options.advertises_on_lan:
-        on_found = services.network.discovery.add_known_addresses
-        lan_search.append(asyncio.create_task(discover_lan_peers(run_id(config), on_found)))
-    try:
-        head = await founder.run(lambda: compute_genesis_inputs(config, ready, services.schema))
-    finally:
-        await cancel_all(lan_search)
-    inbox.on_early = None
+async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) -> None:
+    """Sign and store the genesis. It is served only afterwards, so a crash may repeat any step."""
+    run, local = services.run, services.local
+    if not run.folder.log.exists():
+        assert ready is not None, "a founder is a trainer"
+        join = replace(services.make_join(ready), nonce=local.clock.time_ms())
+        genesis = await make_genesis(run.config, ready, local.identity, join)
+        head = sign_genesis(run.config, genesis, local.identity)
+        begin_log(head)  # validate first: never write a log that cannot be opened again
+        wal.note_whole()
+        BlockLog.create(run.folder.log, head).close()
+    if run.options.run_file is not None:
+        record_founding(run.options.run_file, run.config)
+    run.folder.delete_permit()
+    _log.info("the run is founded", run_id=run_id(run.config).hex())
+
+
+async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHead:
+    """Poll the run's peers until one has the founder's genesis."""
+    await services.directory.refresh_with_retries()
+    if (head := await others.fetch_genesis(services.local.host.entropy)) is not None:
+        return head
+    if services.run.config.run.founder == services.local.peer_id:
+        _log.warning(
+            "this peer founded the run and has lost its log: waiting for a peer that has it",
+            cure=f"if none is left, {BEGIN_ANEW}",
+        )
+    else:
+        _log.info("waiting for the run's founder")
+    with activity("waiting for the run's genesis"):
+        while head is None:
+            await asyncio.sleep(
+                _POLL_S * compute_slowdown(len(services.directory.join_endpoints()))
+            )
+            head = await others.fetch_genesis(services.local.host.entropy)
     return head
-
-
-def _publish(services: RunServices, message: Envelope | events.Event) -> None:
-    """Send a founder's envelope or emit its event. The owner's key, if here, co-signs each vote."""
-    if isinstance(message, events.Event):
-        services.local.dispatcher.dispatch(message)
-        return
-    services.outbox.send(message)
-    owner = services.admission.owner
-    if owner is not None and isinstance(message.message, Vote):
-        owner_vote = owner.seal(message.message)
-        services.outbox.send(owner_vote)
-        services.inbox.on_envelope(owner_vote)

@@ -17,7 +17,7 @@ from psyche_p2p.wire.messages import InviteCode
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
 BASE_FOLDER, RUN_FILE = "base", "run.toml"
-"""Names of the files that `run create` puts into a run directory, where founders find them."""
+"""Names of the files that `run create` puts into a run directory, where `start` finds them."""
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
 DEFAULT_KEPT_BLOCKS = 4096
@@ -76,7 +76,7 @@ class PeerOptions:
     helper: Helper | None = None
     """The part that a helper trains; `tier`, which it holds, is then 0."""
     checkpoint: Path | None = None
-    """The checkpoint that a resumed run starts from; its founders need it."""
+    """The checkpoint that a resumed run starts from; its founder needs it."""
     load_strategy: str = "auto"
     """The required form of `checkpoint`: `universal`, `sliced`, or `auto` for either."""
     result_dir: Path | None = None

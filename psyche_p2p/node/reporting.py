@@ -372,10 +372,11 @@ def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
         return "the owner has paused the run"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
         return None
-    ready, needed = len(state.applicants), state.fewest_applicants
+    ready, needed = state.count_ready(state.applicants), state.fewest_applicants
     if ready < needed:
         key = "min_members" if state.epoch else "init_min_members"
-        return f"{ready} of {needed} peers are ready (members.{key})"
+        who = "invited trainers" if state.is_gathering_voters else "peers"
+        return f"{ready} of {needed} {who} are ready (members.{key})"
     if any(state.is_keeper(applicant.join) for applicant in state.applicants):
         return "every trainer here is on probation: the run waits for an invited or voting trainer"
     tier = state.largest_known_tier

@@ -56,7 +56,7 @@ class Advertiser:
         self._endpoint = endpoint
         self._record = record
         self._block: TrustedBlock | None = None
-        self._has_published = False
+        self._awaited = 0
         self._shown: object = None
         self._advertise_on_lan = advertise_on_lan
 
@@ -69,8 +69,8 @@ class Advertiser:
                 await self._network.discovery.revise(run_id(self._config), self._record)
             if self._record.addresses != former.addresses:
                 _log.debug("this peer's addresses changed", to=", ".join(self._record.addresses))
-                if self._has_published:
-                    self.publish_invite_code(self._block)
+                if self._block is not None:
+                    self.publish_invite_code(self._block, self._awaited)
 
     def warn_if_unreachable(self) -> None:
         """Tell a founder that has no hub which port to forward."""
@@ -82,9 +82,12 @@ class Advertiser:
                 "--announce PUBLIC_IP, or name a peer that can be dialed with --bootstrap"
             )
 
-    def publish_invite_code(self, block: TrustedBlock | None) -> None:
-        """Publish the run's invite code. Only the terminal gets one that holds an invitation."""
-        self._block, self._has_published = block, True
+    def publish_invite_code(self, block: TrustedBlock, awaited: int = 0) -> None:
+        """Publish the run's invite code. Only the terminal gets one that holds an invitation.
+
+        It admits the `awaited` peers that round 0 still needs, and otherwise one.
+        """
+        self._block, self._awaited = block, awaited
         location = self._network.locate()
         addresses = (*location.multiaddrs, *location.hubs)
         code = make_invite_code(run_id(self._config), addresses, block)
@@ -92,11 +95,10 @@ class Advertiser:
             return
         members, inviter, text = self._config.members, self._inviter, format_invite_code(code)
         self._local.dispatcher.emit(events.Invited(text, "open" if members.open else "invitation"))
-        founders = 0 if block else members.init_min_members - 1
         voucher = None
-        if inviter is not None and (founders or not members.open):
-            voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, founders))
-        shown = (voucher, addresses, block is None)  # a code with an older block still works
+        if inviter is not None and (awaited or not members.open):
+            voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, awaited))
+        shown = (voucher, addresses)  # a code with an older block still works
         log, self._shown = _log.debug if shown == self._shown else _log.info, shown
         if voucher is not None:
             secret = format_invite_code(replace(code, voucher=voucher))
@@ -182,8 +184,6 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
         advertise_on_lan = await stack.enter_async_context(advertising_on_lan(local.peer_id))
     advertiser = Advertiser(local, connection, endpoint, record, advertise_on_lan)
     advertiser.warn_if_unreachable()
-    if options.run_file is not None and not run.folder.log.exists():
-        advertiser.publish_invite_code(None)  # genesis may need more founders
     return RunServices(
         local=local,
         network=network,

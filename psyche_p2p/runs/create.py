@@ -150,7 +150,7 @@ def create_run(
     _require_usable(out)
     base = None if pretrained is None else _open_pretrained(pretrained, lora_rank, progress)
     config = load_run_config(Path(run_file), None if base is None else base.config)
-    config = with_members(config, trainers, is_open=is_open)
+    config = with_members(config.as_template(), trainers, is_open=is_open)
     config = with_changes(config, choices.changes)
     if lora_rank is None:
         require_possible_size(config.model)

@@ -58,7 +58,7 @@ def add_owner(config: RunConfig, folder: Path) -> RunConfig:
 
 
 def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> RunConfig:
-    """Apply `--trainers` and `--open`. An open run begins alone: founders need invitations."""
+    """Apply `--trainers` and `--open`. An open run begins alone: it awaits only invitees."""
     members = config.members.model_dump()
     if is_open:
         members |= {"open": True, "init_min_members": config.members.min_members}
@@ -68,7 +68,6 @@ def with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> R
 
 
 def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
-    """Pin the checkpoint's param roots in `[resume]`, so the run starts from these weights."""
-    *smaller, root = (root.hex() for root in checkpoint.compute_roots(config.model))
-    roots = {"param_root": root, "tier_roots": tuple(smaller)}
-    return config.model_copy(update={"resume": config.resume.model_copy(update=roots)})
+    """Pin the checkpoint's param root in `[resume]`, so the run starts from these weights."""
+    root = {"param_root": checkpoint.compute_roots(config.model)[-1].hex()}
+    return config.model_copy(update={"resume": config.resume.model_copy(update=root)})

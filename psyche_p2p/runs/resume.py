@@ -154,7 +154,7 @@ def _make_config(
     tokens: int | None,
     name: str | None,
 ) -> RunConfig:
-    values = origin.config.model_dump()
+    values = origin.config.as_template().model_dump()
     if state is not None:
         values["members"] |= _carry_over_members(state)
         for amendment in state.amendments:
@@ -163,7 +163,6 @@ def _make_config(
             values["schedule"]["learning_rate"] = rate
     values["resume"] = {
         "param_root": origin.param_roots[-1].hex(),
-        "tier_roots": tuple(root.hex() for root in origin.param_roots[:-1]),
         "round": origin.param_round,
         "sample": origin.first_sample,
         "tokens": origin.tokens,

@@ -73,14 +73,17 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Genesis:
-    """The initial conditions of a run: weights, data and founding members."""
+    """The initial conditions of a run: weights, data and first voters.
+
+    A founder lists itself, or no peer in a run with authorities. All others join through the log.
+    """
 
     run_id: RunId
     time_ms: int
     schema_hash: SchemaHash
     param_roots: tuple[ParamRoot, ...]
     data_manifest: BlobHash
-    founders: tuple[Admit, ...]
+    members: tuple[Admit, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,7 +87,7 @@ class Envelope:
     """The hash of the envelope's bytes, independent of the peer that relayed it."""
     run_id: RunId
     genesis: BlockHash | None
-    """The genesis hash that it is bound to; None for joins and for messages before genesis."""
+    """The genesis hash that it is bound to; None for joins."""
     kind: Kind
     sender: PeerId
     message: Any
@@ -116,9 +116,9 @@ def seal(
 ) -> bytes:
     """Sign a message and return the bytes of its envelope.
 
-    After genesis the signature is bound to `genesis`: a run may be started twice with the same
-    configuration and keys, and a statement from the first must prove nothing in the second. A join
-    is bound only to the run id, since a joining peer may not know the genesis yet.
+    The signature is bound to `genesis`: a Byzantine founder may sign two for one run id, and an
+    honest peer's statement under the first must prove nothing under the second. A join is bound
+    only to the run id, since a joining peer may not know the genesis yet.
     """
     kind, body = _KINDS[type(message)], encode(message)
     bound_to = None if kind is Kind.JOIN else genesis
@@ -167,7 +167,7 @@ _encode_once = cached_by_identity(maxsize=64)(encode)  # a whole quorum may sign
 def bytes_to_sign(message: Any, scope: RunId | BlockHash, sender: PeerId) -> bytes:
     """Return the bytes that the sender of this message signs in the context "envelope".
 
-    The scope is the genesis hash, or the run id for joins and for messages before genesis.
+    The scope is the genesis hash, or the run id for joins.
     """
     public_key = public_key_from_peer_id(sender)
     return _signed_part(scope, _KINDS[type(message)], public_key, _encode_once(message))

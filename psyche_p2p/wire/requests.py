@@ -175,11 +175,11 @@ class LossReport:
 
 @dataclass(frozen=True, slots=True)
 class RunDescription:
-    """A peer's description of its run: canonical config, encoded genesis and its certificate."""
+    """A peer's description of its run: canonical config, encoded genesis and its signature."""
 
     config: bytes
     genesis: bytes | None
-    founding: bytes | None
+    signature: Signature | None
     height: Height
     offers: tuple[ParameterOffer, ...]
     losses: tuple[LossReport, ...] = ()

@@ -23,7 +23,6 @@ from psyche_p2p.net.streams.hub import PUNCH_LIMITS, SPLICE_LIMITS
 from psyche_p2p.net.transport.protocol import MAX_DESCRIPTION_PIECES, MIB
 from psyche_p2p.node.network import bulk_endpoint
 from psyche_p2p.node.network.peer_directory import MAX_NON_MEMBERS
-from psyche_p2p.node.sync import genesis
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -168,7 +167,6 @@ def test_threat_model_states_the_resource_bounds_of_the_code() -> None:
     bounds = [
         f"{gossip.messages_per_s:.0f} messages and {gossip.bytes_per_s / MIB:.0f} MiB a second",
         f"{MAX_APPLICANTS}; {MAX_ACCOUNTS:,}, closed {JOIN_LIFE_MS // 60_000} minutes after",
-        f"{genesis.MAX_READY:,}, {genesis.MAX_DOCUMENTS} and {genesis.EARLY_VOTES}",
         f"{MAX_KEYS} keys with {MAX_ENTRIES} entries of 4 KiB: {MAX_KEYS * MAX_ENTRIES >> 8} MiB",
         f"{MAX_NON_MEMBERS} at a time, of {MAX_DESCRIPTION_PIECES} MiB",
         f"with {guests.total_calls} calls of 4 MiB: {4 * guests.total_calls} MiB",

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.config import canonical_bytes, decode_run_config, load_run_config, run_id
+from psyche_p2p.config import canonical_bytes, decode_run_config, load_run_config
 from psyche_p2p.config.load import SHIPPED, parse_run_config, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.log_format import LOG_MAGIC
 from psyche_p2p.errors import ExitCode, Rejected, VersionError
 from psyche_p2p.hashing import hash_bytes
@@ -23,9 +19,8 @@ from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.net.bulk import services
 from psyche_p2p.net.transport.protocol import Misbehaviour
-from psyche_p2p.node.network import invite_code as invitation
 from psyche_p2p.node.network.find_run import describe
-from psyche_p2p.node.network.invite_code import choose_run, discover_lan_peers, parse_invite_code
+from psyche_p2p.node.network.invite_code import choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame
@@ -36,7 +31,6 @@ from tests.support.cli import shell
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 from tests.support.net.builders import FixedDescription, member_client, serve_members
 from tests.unit.cli.test_run_continue import write_taken
-from tests.unit.node.test_genesis import OUR_HASH, TIMEOUT_S, TWO, Stage
 from tests.unit.node.test_invite_code import HOME, RUN, invited
 
 NEXT = PROTOCOL_VERSION + 1
@@ -121,21 +115,6 @@ def test_lan_run_of_another_version_is_reported_but_hides_no_other() -> None:
     assert choose_run([NEWER_CODE, invited(HOME)]).run_id == parse_invite_code(invited(HOME)).run_id
 
 
-async def test_founder_is_warned_of_a_lan_peer_of_another_version(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    announced = [[NEWER_CODE]]
-
-    async def discover_on_lan() -> list[str]:
-        return announced.pop()
-
-    monkeypatch.setattr(invitation, "discover_on_lan", discover_on_lan)
-    monkeypatch.setattr(invitation, "_LAN_QUERY_INTERVAL_S", 0.0)
-    with caplog.at_level(logging.WARNING), pytest.raises(IndexError):
-        await discover_lan_peers(RUN, lambda _: pytest.fail("a peer of another version was met"))
-    assert "another version" in caplog.text
-
-
 # Descriptions from peers
 
 
@@ -212,16 +191,3 @@ def test_log_admits_no_join_of_another_version(version: int, who_updates: str) -
     ):
         world.decide(admit(identity(2), replace(join, protocol_version=version), world.run_id))
     world.decide(admit(identity(2), join, world.run_id))
-
-
-async def test_genesis_leaves_out_a_join_of_another_version(tmp_path: Path) -> None:
-    first, second = Stage(1, tmp_path), Stage(2, tmp_path)
-    first.send, second.send = second.receive, first.receive
-    newer = IdentitySigner(identity(3), run_id(TWO))
-    join = replace(make_join(nonce=SystemClock().time_ms()), schema_hash=OUR_HASH)
-    for founder in (first, second):
-        founder.receive(newer.seal(replace(join, protocol_version=NEXT)))
-    heads = await asyncio.wait_for(asyncio.gather(first.run(), second.run()), TIMEOUT_S)
-    assert {founder.peer for founder in heads[0].genesis.founders} == {first.peer, second.peer}
-    assert [refused.peer for refused in first.refused] == [newer.peer]
-    assert f"speaks protocol version {NEXT}" in first.refused[0].reason

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.consensus import InvalidChain, SignatureChecker, find_genesis_fault
+from psyche_p2p.consensus import InvalidChain
 from psyche_p2p.consensus.anchors import verify_entries
 from psyche_p2p.coordinator import AnyCommand, State, decode_command, state_root
 from psyche_p2p.coordinator.log_format import (
@@ -116,9 +116,6 @@ def verify_log(
     with _read_frames(path) as frames:
         head = decode_log_head(frames)
         state = begin_log(head)
-        unfounded = find_genesis_fault(head, SignatureChecker(state.run_id))
-        if unfounded is not None:
-            raise BrokenLog(0, unfounded)
         try:
             states = verify_entries(state, decode_log_entries(frames))
             for state in states:

@@ -1,4 +1,4 @@
-"""`psyche-peer run status|genesis|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
+"""`psyche-peer run status|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.report import report_run, run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.clock import SystemClock
-from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.invitations import MAX_USES
 from psyche_p2p.errors import ConfigError, IdentityError, Rejected, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, load_key
@@ -55,7 +54,6 @@ from psyche_p2p.node.sync.light_client import (
     give_order,
     require_owner,
     revoke_invitation,
-    sign_founding,
     visit,
 )
 from psyche_p2p.observe.event_log import follow_events
@@ -131,44 +129,6 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
         click.echo(json.dumps(report))
     else:
         print_sheets(run_sheets(report), sys.stdout)
-
-
-@click.command(epilog="Example: psyche-peer run genesis --key owner.key --bootstrap /ip4/...")
-@_owners_options
-def genesis(
-    bootstrap: tuple[str, ...],
-    run: str | None,
-    key_path: Path,
-    wait_s: float,
-    home: Path,
-    as_json: bool,
-) -> None:
-    """Start a run as its owner, by co-signing the genesis of the peer at --bootstrap.
-
-    A run with an owner starts only with the owner's signature, so that no other peer can start it
-    first. A trainer with owner.key beside its --run-file signs automatically; use this command if
-    the key is kept elsewhere. The peer at --bootstrap, by default this machine's, must be a trainer
-    that you trust.
-
-    Exit codes: 6: no such run, or it did not start in time. 7: the key is not the owner's.
-    """
-    key = load_owner_key(key_path)
-    addresses, run = find_run(bootstrap, run, home, trust_lan=False)
-    state = asyncio.run(_sign_genesis(addresses, run, key, wait_s, home))
-    values = {"run_id": state.run_id.hex(), "founders": [member.peer for member in state.members]}
-    click.echo(
-        json.dumps(values)
-        if as_json
-        else f"the run has begun, founded by {', '.join(values['founders'])}"
-    )
-
-
-async def _sign_genesis(
-    addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, wait_s: float, home: Path
-) -> State:
-    trusted = [address.peer for address in addresses if address.peer is not None]
-    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
-        return await sign_founding(visitor, key, trusted, wait_s)
 
 
 @click.command(epilog="Example: psyche-peer run pause --key owner.key --bootstrap /ip4/...")

@@ -15,7 +15,7 @@ import click
 
 from psyche_p2p.cli.activity import CLEAR_LINE, show_activity
 from psyche_p2p.cli.options import PATH, allow_host_option, changes_option, open_option
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import parse_changes
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.progress import Progress, Tracker
@@ -152,7 +152,7 @@ def create(as_json: bool, **options: Any) -> None:
         click.echo(json.dumps(_describe_run(run)))
         return
     config = run.config
-    click.echo(f"run {config.run.name}, id {run_id(config).hex()}")
+    click.echo(f"run {config.run.name}")
     for line in (*run.summary.lines, *_describe_sharing(config)):
         click.echo(line)
     _print_next_steps(request.out, config, request.data_dir)
@@ -167,7 +167,7 @@ def _require_consistent(request: _Request) -> None:
     if (request.private_data and not has_data) or (request.data_dir is not None and has_data):
         raise click.UsageError("--private-data is for --data SOURCE, --data-dir for FILE")
     if has_model and request.no_checkpoint:
-        raise click.UsageError("--no-checkpoint: the first peers need the checkpoint of --from.")
+        raise click.UsageError("--no-checkpoint: the founder needs the checkpoint of --from.")
 
 
 def _show_through(relabel: Callable[[str], None]) -> Progress:
@@ -229,7 +229,6 @@ def _describe_run(run: CreatedRun) -> dict[str, str | float | None]:
     """Return the object that `--json` prints."""
     config = run.config
     return {
-        "run_id": run_id(config).hex(),
         "name": config.run.name,
         "param_root": run.param_root.hex(),
         "data_manifest": run.data_manifest.hex(),

@@ -11,7 +11,7 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config, run_id, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.errors import ConfigError, ExitCode
 
 _file = click.argument("path", metavar="FILE", type=PATH)
 
@@ -27,9 +27,6 @@ _LAZY = {
     ),
     "status": LazyCommand(
         "psyche_p2p.cli.run.control:status", "Show a run's progress and members."
-    ),
-    "genesis": LazyCommand(
-        "psyche_p2p.cli.run.control:genesis", "Sign a run's genesis from another machine (owner)."
     ),
     "pause": LazyCommand("psyche_p2p.cli.run.control:pause", "Pause a run (owner)."),
     "resume": LazyCommand("psyche_p2p.cli.run.control:resume", "Resume a paused run (owner)."),
@@ -70,15 +67,23 @@ def validate(path: Path) -> int:
         for problem in error.problems:
             click.echo(f"error: {path}: {problem}", err=True)
         return error.exit_code
-    click.echo(f"{path}: run {config.run.name} is valid, id {run_id(config).hex()}")
+    kind = "a template" if config.is_template else f"id {run_id(config).hex()}"
+    click.echo(f"{path}: run {config.run.name} is valid, {kind}")
     return ExitCode.OK
 
 
-@run.command("id", epilog="Example: psyche-peer run id configs/nano.toml")
+@run.command("id", epilog="Example: psyche-peer run id my-run/run.toml")
 @_file
 def show_id(path: Path) -> None:
-    """Print the run id of the run file FILE, in hexadecimal."""
-    click.echo(run_id(load_run_config(path)).hex())
+    """Print the run id of the run file FILE, in hexadecimal.
+
+    Exit codes: 3: FILE is invalid, or a template, which has no id.
+    """
+    config = load_run_config(path)
+    if config.is_template:
+        cause = f"{path} is a template: a run gets its id when its founder starts it"
+        raise ConfigError(cause, "for the run of this machine's peer, see: psyche-peer run status")
+    click.echo(run_id(config).hex())
 
 
 @run.command(epilog="Example: psyche-peer run show configs/nano.toml")
@@ -87,10 +92,11 @@ def show_id(path: Path) -> None:
 def show(path: Path, as_json: bool) -> None:
     """Print the complete configuration of the run file FILE, with default values marked."""
     config = load_run_config(path)
+    shown_id = None if config.is_template else run_id(config).hex()
     if as_json:
-        values = {"run_id": run_id(config).hex(), "config": config.model_dump(mode="json")}
+        values = {"run_id": shown_id, "config": config.model_dump(mode="json")}
         click.echo(json.dumps(values, indent=2))
         return
-    click.echo(f"# run id {run_id(config).hex()}")
+    click.echo(f"# run id {shown_id}" if shown_id else "# a template")
     for line in toml_lines(config):
         click.echo(line)

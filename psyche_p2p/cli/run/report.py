@@ -31,7 +31,7 @@ def report_run(
         "total_tokens": config.run.total_tokens,
         "learning_rate": config.schedule.learning_rate,
         "phase": _NOT_BEGUN,
-        "standstill": f"it begins with {config.members.init_min_members} trainers",
+        "standstill": "no peer that answers has the founder's genesis",
         "answered": dict(sorted(heights.items())),
         "members": [],
     }

@@ -11,7 +11,7 @@ import click
 
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config import MembersConfig, run_id
+from psyche_p2p.config import MembersConfig
 from psyche_p2p.model.checkpoint.peft import read_base_name
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.resume import resume_from_checkpoint
@@ -41,8 +41,8 @@ def continue_run(
     are checked against the param root in the earlier run's log.
 
     OUT/run.toml can be edited until the run starts. Members, points and amendments carry over if
-    the earlier run's log is beside CHECKPOINT or in --home. The first peers need the checkpoint
-    (`psyche-peer start --checkpoint`); the others download the weights from them.
+    the earlier run's log is beside CHECKPOINT or in --home. The founder needs the checkpoint
+    (`psyche-peer start --checkpoint`); the others download the weights from it.
 
     Exit codes: 3: no tokens remain, or --name is invalid. 8: CHECKPOINT was not written by a peer,
     is not the full model, or does not match the log.
@@ -50,7 +50,6 @@ def continue_run(
     run = resume_from_checkpoint(folder, out, total_tokens=tokens, name=name, home=home)
     config, origin, path = run.config, run.origin, run.run_file
     values = {
-        "run_id": run_id(config).hex(),
         "name": config.run.name,
         "continues": origin.run_id.hex(),
         "height": origin.height,
@@ -62,7 +61,7 @@ def continue_run(
     if as_json:
         click.echo(json.dumps(values))
         return
-    click.echo(f"run {config.run.name}, id {values['run_id']}")
+    click.echo(f"run {config.run.name}")
     click.echo(
         f"continues run {values['continues']} after {origin.param_round} rounds and "
         f"{origin.tokens:,} tokens, as block {origin.height} agreed"

@@ -148,8 +148,8 @@ class Roster:
         used = self.with_record(replace(record, admitted=(*record.admitted, peer)), time_ms)
         return replace(used, accounts=self.accounts.updated(changed))
 
-    def admit_founder(self, peer: PeerId, ticket: Ticket | None, time_ms: int) -> Roster:
-        """Admit a peer at genesis. Every founder gets a vote, so a delegate is Rejected."""
+    def admit_at_genesis(self, peer: PeerId, ticket: Ticket | None, time_ms: int) -> Roster:
+        """Admit a peer at genesis. It gets a vote, so a delegate is Rejected."""
         self.require_welcome(peer, ticket, time_ms)
         admitted = self.redeem(peer, ticket, time_ms)
         account = admitted.accounts.find(peer)

@@ -155,6 +155,23 @@ class State(StateRecord):
         return self.rules.min_members if self.epoch else self.rules.init_min_members
 
     @property
+    def is_gathering_voters(self) -> bool:
+        """True before round 0, unless authorities decide."""
+        is_early = self.epoch == 0 and self.phase in (Phase.WAITING_FOR_MEMBERS, Phase.WARMUP)
+        return is_early and not self.rules.authorities
+
+    def count_ready(self, peers: Sequence[MemberT]) -> int:
+        """Return how many of these peers count towards `fewest_applicants`.
+
+        A run that waits for n trainers is to begin with n voters. Keys are free, so strangers and
+        a member's further machines neither get those votes nor end the wait.
+        """
+        if not self.is_gathering_voters:
+            return len(peers)
+        trainers = (entry.peer for entry in peers if Role.TRAINER in entry.join.roles)
+        return len({self.principal_of(peer) for peer in trainers if self.is_trusted(peer)})
+
+    @property
     def largest_known_tier(self) -> Tier:
         """The tier of the largest model whose root is still known."""
         return Tier(self.rules.max_tier + 1 - max(1, count_known(self.param_roots)))
@@ -221,7 +238,7 @@ class State(StateRecord):
     def is_granted(self, peer: PeerId) -> bool:
         """Return True if this peer's share of a round has no limit.
 
-        That holds for founders and the owner's invitees, unless they are convicted or suspect.
+        That holds for the founder and the owner's invitees, unless they are convicted or suspect.
         """
         account = self.find_account(peer)
         if account is None or account.failed_round is not None or account.is_suspect:
@@ -265,19 +282,19 @@ def _index_members(members: tuple[Member, ...]) -> dict[PeerId, Member]:
 
 
 def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_signature) -> State:
-    """Build the state before the first block, with the founders as voters and applicants.
+    """Build the state before the first block, whose members are voters and applicants.
 
-    The founders' signatures over `genesis_hash` are not checked here.
+    The founder's signature is checked by `log_format.begin_log`.
 
     Raises:
-        Rejected: The genesis belongs to another run, or a founder's join is invalid.
+        Rejected: The genesis belongs to another run, or a member's join is invalid.
     """
     rules = rules_of(config)
-    roster = _admit_founders(rules, genesis, verify)
+    roster = _admit_first_members(rules, genesis, verify)
     require_whole_vector(rules, genesis.param_roots)
     _require_resume_root(rules, genesis)
     block_hash = genesis_hash(genesis)
-    joins = tuple((founder.peer, founder.join) for founder in genesis.founders)
+    joins = tuple((admit.peer, admit.join) for admit in genesis.members)
     state = State(
         run_id=rules.run_id,
         schema_hash=genesis.schema_hash,
@@ -336,7 +353,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
 
 
 def genesis_hash(genesis: Genesis) -> BlockHash:
-    """Return the hash that founders sign and the first block has as its `prev_hash`."""
+    """Return the hash that the founder signs and the first block has as its `prev_hash`."""
     return BlockHash(hash_parts("genesis", encode(genesis)))
 
 
@@ -353,7 +370,7 @@ def note_enough(state: State) -> State:
     """
     is_enough = (
         state.phase is Phase.WAITING_FOR_MEMBERS
-        and len(state.applicants) >= state.fewest_applicants
+        and state.count_ready(state.applicants) >= state.fewest_applicants
         and any(state.is_keeper(applicant.join) for applicant in state.applicants)
         and any(
             Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)
@@ -423,21 +440,21 @@ def _require_resume_root(rules: Rules, genesis: Genesis) -> None:
         )
 
 
-def _admit_founders(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
-    """Check the founders' joins, and redeem their invitations."""
+def _admit_first_members(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
+    """Check the joins in a genesis, and redeem their invitations."""
     if genesis.run_id != rules.run_id:
         raise Rejected("this is the genesis of another run", "use the configuration of that run")
-    peers = [founder.peer for founder in genesis.founders]
+    peers = [admit.peer for admit in genesis.members]
     if peers != sorted(set(peers)):
-        raise Rejected("founders must be unique and sorted by public key")
+        raise Rejected("the members of a genesis must be unique and sorted by public key")
     if len(peers) > rules.max_members:
-        raise Rejected(f"{len(peers)} founders, this run takes {rules.max_members} members")
+        raise Rejected(f"{len(peers)} members at genesis, this run takes {rules.max_members}")
     if not peers and not rules.authorities:
-        raise Rejected("a run without authorities needs at least one founder")
+        raise Rejected("a run without authorities needs at least one member at genesis")
     roster = Roster(rules)
-    for founder in genesis.founders:
-        roster = roster.admit_founder(founder.peer, founder.join.ticket, genesis.time_ms)
-        require_admissible(rules, genesis.schema_hash, founder, verify)
+    for admit in genesis.members:
+        roster = roster.admit_at_genesis(admit.peer, admit.join.ticket, genesis.time_ms)
+        require_admissible(rules, genesis.schema_hash, admit, verify)
     return roster
 
 

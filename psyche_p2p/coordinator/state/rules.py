@@ -31,8 +31,8 @@ JOIN_LIFE_MS = 600_000
 """Maximum age of a join in a block. A waiting peer renews its join every few seconds."""
 JOIN_AHEAD_MS = 10_000
 """Clock skew allowance: how far a join or withdrawal may be ahead of the block's time."""
-MAX_FOUNDER_BYTES = 4096
-"""Upper bound on the encoded size of one founder in a genesis."""
+MAX_ADMIT_BYTES = 4096
+"""Upper bound on the encoded size of one member in a genesis."""
 MAX_CONTRIBUTIONS = 264
 """Contributions per round that fit in a block with the largest committee's attestations."""
 MAX_TRANSFER_PERCENT = (1 << 14) - 1

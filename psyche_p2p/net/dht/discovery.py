@@ -181,11 +181,6 @@ class Discovery:
         """Connect to some peers of a run without announcing it, so that our gossip reaches them."""
         await self._connect_neighbours(await self.lookup(run_id))
 
-    def add_known_addresses(self, addresses: Iterable[Multiaddr]) -> None:
-        """Add fallback addresses, dialed like those of peers known from earlier sessions."""
-        new = (address for address in addresses if address.peer != self._daemon.peer_id)
-        self._met_before += tuple(address for address in new if address not in self._met_before)
-
     def _require_dht(self) -> Dht:
         if self._dht is None:
             raise daemon_gone()

@@ -1,6 +1,6 @@
 """Fetching and verifying a run's description: the first step of a joining peer.
 
-The config must hash to the run id, and the genesis must carry its founders' signatures. Height and
+The config must hash to the run id, and the genesis must carry its founder's signature. Height and
 offers are claims that are verified when they are used; losses are only displayed.
 """
 
@@ -12,16 +12,15 @@ from dataclasses import dataclass
 from statistics import median, median_low
 
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.consensus import SignatureChecker, find_genesis_fault
 from psyche_p2p.coordinator import genesis_hash
 from psyche_p2p.coordinator.log_format import BrokenLog, LogHead, begin_log
-from psyche_p2p.coordinator.state.rules import MAX_FOUNDER_BYTES
+from psyche_p2p.coordinator.state.rules import MAX_ADMIT_BYTES
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import MAX_TIER, BlockHash, Height, RunId, Tier, short_id
+from psyche_p2p.ids import MAX_TIER, BlockHash, Height, RunId, Signature, Tier, short_id
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour
-from psyche_p2p.wire import Certificate, decode
+from psyche_p2p.wire import decode
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 
@@ -53,7 +52,7 @@ async def fetch_description(
     _require_config(contact, described.config, run_id)
     config = decode_run_config(described.config, f"the configuration from {short_id(contact.peer)}")
     _require_possible_size(contact, described, config)
-    # in a thread: verifying hundreds of founders' signatures would block the event loop
+    # in a thread: a hostile founder's genesis may hold hundreds of signed joins
     head = await asyncio.to_thread(_read_head, contact, described, config, run_id)
     if len(described.offers) > MAX_OFFERS or any(
         offer.tier > MAX_TIER for offer in described.offers
@@ -82,8 +81,8 @@ def median_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]
 def most_common_head(descriptions: Sequence[Description]) -> LogHead | None:
     """Return the log head that most peers describe; ties go to the longest log.
 
-    A single peer can sign its own genesis and claim any height, so it must not be able to decide
-    which chain a joining peer follows.
+    A Byzantine founder can sign a second genesis and claim any height, so no single peer may
+    decide which chain a joining peer follows.
     """
     by_genesis: dict[BlockHash, list[Description]] = {}
     for description in descriptions:
@@ -111,7 +110,7 @@ def _require_possible_size(contact: Contact, described: RunDescription, config: 
     """Check the size of a genesis first: decoding it costs 1,000 times as much as sending it."""
     size_bytes, limit = (
         len(described.genesis or b""),
-        config.members.max_members * MAX_FOUNDER_BYTES,
+        config.members.max_members * MAX_ADMIT_BYTES,
     )
     if size_bytes > limit:
         cause = f"a genesis that cannot be read: {size_bytes} bytes, at most {limit} are possible"
@@ -125,15 +124,11 @@ def _read_head(
         return None
     try:
         genesis = decode(Genesis, described.genesis)
-        founding = None if described.founding is None else decode(Certificate, described.founding)
     except WireError as error:
         raise _misbehaviour(contact, f"a genesis that cannot be read: {error.cause}") from error
     if genesis.run_id != run_id:
         raise _misbehaviour(contact, f"the genesis of run {short_id(genesis.run_id)}")
-    head = LogHead(config, genesis, founding)
-    unfounded = find_genesis_fault(head, SignatureChecker(run_id))
-    if unfounded is not None:
-        raise _misbehaviour(contact, f"a genesis that founds nothing: {unfounded}")
+    head = LogHead(config, genesis, described.signature or Signature(b""))
     try:
         begin_log(head)
     except BrokenLog as error:

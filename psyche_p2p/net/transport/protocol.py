@@ -29,7 +29,7 @@ MAX_ANCHOR_PIECES = 9
 """Pieces of 1 MiB: a response ends with the anchor that fills its first piece."""
 MAX_HASHES_PER_CALL = 1024
 MAX_DESCRIPTION_PIECES = 3
-"""Pieces of 1 MiB; a config and a genesis of 256 founders may take one each."""
+"""Pieces of 1 MiB; a config and a genesis of 256 members may take one each."""
 MAX_DOCUMENT_PIECES = 10
 """Pieces of a data manifest or a schema."""
 MAX_DATA_PIECES = 64

@@ -53,19 +53,12 @@ def find_ticket(
     return make_ticket(*open_voucher(code.run_id, code.voucher), me)
 
 
-def require_may_begin(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms: int) -> None:
-    """Raise an error with its remedy unless this peer may be the first one of a run."""
-    denial = Roster(rules).find_denial(peer, ticket, now_ms)
-    if denial is Denial.NOT_INVITED and rules.owner is not None:
+def require_may_found(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms: int) -> None:
+    """Raise Rejected unless the rules admit this founder. An owner must invite or list it."""
+    if rules.owner is not None and ticket is None and not rules.names(peer):
         cure = f"put {OWNER_KEY} beside the run file, or join a running peer: psyche-peer join"
-        raise Rejected(explain_denial(denial, peer, rules).cause, cure)
-    if denial is Denial.NOT_INVITED and not rules.allowlist:
-        raise ConfigError(
-            "this run admits no peer: it has no owner to invite one, and members.open is false",
-            "make a run of the file, with an owner: psyche-peer run create FILE --out my-run",
-        )
-    if denial is not None:
-        raise explain_denial(denial, peer, rules)
+        raise Rejected(explain_denial(Denial.NOT_INVITED, peer, rules).cause, cure)
+    Roster(rules).require_welcome(peer, ticket, now_ms)
 
 
 def make_pass(

@@ -110,11 +110,10 @@ class ServedRun:
         if wanted is not None:
             self.offers.note_wanted(wanted)
         head = self.head
-        founding = head.founding if head is not None else None
         return RunDescription(
             config=canonical_bytes(self.config),
             genesis=None if head is None else encode(head.genesis),
-            founding=None if founding is None else encode(founding),
+            signature=None if head is None else head.signature,
             height=self.height,
             offers=self.offers.current(),
             losses=report_losses(self.history),

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from datetime import datetime, timezone
 from itertools import chain, zip_longest
 from random import Random
@@ -17,7 +16,6 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
-from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
@@ -33,8 +31,6 @@ _MAX_CHARACTERS = 1500  # of a message of 1 KiB
 _MAX_ADDRESSES = 3
 _MAX_ENDPOINTS = 4
 _HUB_BYTES = 300  # of all addresses but the first peer's; a DNS name can take 256
-_LAN_QUERY_INTERVAL_S = 60.0
-"""Can be long, because a peer that starts later finds the earlier ones at once."""
 _log = get_logger(__name__)
 _CURE = "copy the whole invite code that a peer of the run prints"
 
@@ -149,32 +145,6 @@ def choose_run(texts: Iterable[str]) -> InviteCode:
     return next(iter(by_run.values()))
 
 
-async def discover_lan_peers(
-    run_id: RunId, on_found: Callable[[Iterable[Multiaddr]], None]
-) -> None:
-    """Pass the addresses of the run's LAN peers to `on_found`, until cancelled.
-
-    Founders that were each started from the run file have no other way to find each other.
-    """
-    while True:
-        for text in await discover_on_lan():
-            invitation = _read_announcement(text)
-            if invitation is not None and invitation.run_id == run_id:
-                on_found(addresses_of(invitation))
-        await asyncio.sleep(_LAN_QUERY_INTERVAL_S)
-
-
-def _read_announcement(text: str) -> InviteCode | None:
-    """Parse a LAN peer's invite code; warn of another version, which no founder should wait for."""
-    try:
-        return parse_invite_code(text)
-    except VersionError as error:
-        _log.warning("a LAN peer of another version is ignored", cause=str(error))
-    except ConfigError as error:
-        _log.debug("a LAN peer's invite code is invalid", cause=error.cause)
-    return None
-
-
 def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
     """Return an invite code's bootstrap addresses, or raise ValueError if it has none."""
     addresses = []
@@ -188,7 +158,7 @@ def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
 
 
 def trusted_block_of(invitation: InviteCode) -> TrustedBlock | None:
-    """Return an invite code's trusted block; None if it was made before genesis."""
+    """Return an invite code's trusted block; None if it names none."""
     height, block_hash = invitation.height, invitation.block_hash
     return None if height is None or block_hash is None else TrustedBlock(height, block_hash)
 

@@ -11,7 +11,7 @@ from typing import Literal
 
 from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
 from psyche_p2p.coordinator import Roster
 from psyche_p2p.errors import ConfigError, LocalError, ModelError
@@ -36,15 +36,10 @@ from psyche_p2p.wire.messages import Role, Ticket
 _log = get_logger(__name__)
 
 
-def load_config(path: Path, wanted: str | None) -> RunConfig:
-    """Load a run file and check that it matches --run."""
-    config = load_run_config(path)
-    require_asked_for(config, wanted)
-    return config
-
-
-def find_owner_key(run_file: Path | None, config: RunConfig) -> Identity | None:
-    """Load the owner's key if it is next to the run file."""
+def find_owner_key(run_file: Path | None, config: RunConfig, own: Identity) -> Identity | None:
+    """Return the owner's key if it is this peer's own, or next to the run file."""
+    if own.peer_id == config.run.owner:
+        return own
     path = None if run_file is None else run_file.with_name(OWNER_KEY)
     if path is None or not config.run.owner or not path.exists():
         return None
@@ -166,10 +161,13 @@ def require_asked_for(config: RunConfig, wanted: str | None) -> None:
 async def require_no_namesake(
     network: Network, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
 ) -> None:
-    """Raise an error that names the difference if another run has the same name."""
+    """Raise an error that names the difference if only another run has this one's name."""
     ours = run_id(config)
-    for run in await network.discovery.find_runs():
-        if run.name == config.run.name and run.run_id != ours:
+    runs = await network.discovery.find_runs()
+    if any(run.run_id == ours for run in runs):
+        return
+    for run in runs:
+        if run.name == config.run.name:
             directory = directory_of(run.run_id)
             await directory.look()
             async with network.rpc.make_client() as client:
@@ -187,8 +185,13 @@ def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
         hashes = schema_hash(there).hex(), schema_hash(here).hex()
         cause = f"schema mismatch: {run} has {hashes[0]}, the run file {hashes[1]}"
         return ModelError(f"{cause}; {field}", _CURE)
-    key, (there_value, here_value) = next(iter(list_differences(theirs, ours).items()))
-    cause = f"{run} is {run_id(theirs).hex()}, the run file's {run_id(ours).hex()}"
+    cause = f"{run} has been founded already, as {run_id(theirs).hex()}"
+    differences = list_differences(theirs.as_template(), ours.as_template())
+    if ours.run.owner == ours.run.founder:  # the file need not name this owner
+        differences.pop("run.owner", None)
+    if not differences:
+        return ConfigError(cause, _CURE)
+    key, (there_value, here_value) = next(iter(differences.items()))
     return ConfigError(f"{cause}; {key} is {there_value!r} there, {here_value!r} here", _CURE)
 
 

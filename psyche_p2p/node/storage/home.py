@@ -5,6 +5,7 @@ certificate       first valid day of the TLS certificate, which is derived from 
 lock              locked while a peer runs here; holds its pid
 runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), commitments, store/,
                   checkpoints/, consent, speed.json, *.receipt, and the downloads: data/ and base/
+                  founding: the permit to sign the genesis, until the founder has used it
 events.jsonl      the event log
 page-port         the dashboard's last port
 port              the libp2p daemon's last port
@@ -24,13 +25,14 @@ from pathlib import Path
 from psyche_p2p.certificate import TlsCertificate, make_certificate
 from psyche_p2p.clock import Clock
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.identity import Identity, load_key, save_key
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 DEFAULT_HOME = Path("~/.psyche-p2p")
 EVENTS = "events.jsonl"
+_PERMIT = "founding"
 _DAY_S = 86400
 _PID_BYTES = 32
 _RENEWED_AFTER_DAYS = 335
@@ -90,6 +92,22 @@ class RunFolder:
     def find_latest_checkpoint(self) -> Path | None:
         """Return the newest checkpoint whose root the log has agreed on."""
         return max(self.checkpoints.glob("round-*"), default=None)
+
+    def write_permit(self, nonce: str) -> None:
+        """Permit this home's peer to sign the genesis of the run with this new nonce."""
+        write_atomically(self.root / _PERMIT, nonce.encode(), mode=0o600)
+
+    def read_permit(self) -> str:
+        """Return the run's nonce if its genesis may be signed here, else ''."""
+        return _read_text(self.root / _PERMIT)
+
+    def delete_permit(self) -> None:
+        """Delete the permit, so that it stays deleted after a power failure."""
+        try:
+            (self.root / _PERMIT).unlink()
+            sync_folder(self.root)
+        except OSError as error:
+            raise storage_error("cannot remove", self.root / _PERMIT, error) from error
 
 
 class Home:
@@ -174,11 +192,13 @@ class Home:
             raise storage_error("cannot create", root, error) from error
         return RunFolder(root)
 
+    def list_runs(self) -> list[RunFolder]:
+        """List the runs that have a directory here."""
+        return [RunFolder(root) for root in sorted(self._root.glob("runs/*"))]
+
     def known_runs(self) -> list[RunFolder]:
         """List the runs that have a block log here."""
-        folder = self._root / "runs"
-        roots = sorted(folder.iterdir()) if folder.is_dir() else []
-        return [RunFolder(root) for root in roots if (root / "log").exists()]
+        return [run for run in self.list_runs() if run.log.exists()]
 
     def newest_run(self) -> RunFolder | None:
         """Return the run whose block log was written last."""

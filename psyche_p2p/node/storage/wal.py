@@ -24,7 +24,7 @@ from psyche_p2p.consensus.wal import decode_record, encode_record
 from psyche_p2p.errors import StorageError, WireError
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlockHash, Height, RunId
+from psyche_p2p.ids import Height, RunId
 from psyche_p2p.log import get_logger
 from psyche_p2p.wire import Commitment, FrameDecoder, decode, encode, encode_frame
 
@@ -71,11 +71,6 @@ class FileWal:
             sync_folder(self._incomplete_marker.parent)
         except OSError as error:
             raise storage_error("cannot remove", self._incomplete_marker, error) from error
-
-    def has_founded(self, genesis: BlockHash) -> bool:
-        """Return whether the WAL holds this peer's vote for `genesis`, and so predates the run."""
-        founding = [record.own.message for record in self.load() if record.height == 0]
-        return any(vote.block_hash == genesis for vote in founding)
 
     def append(self, record: WalRecord) -> None:
         """Append a record and fsync it."""

@@ -7,7 +7,7 @@ owner's commands are sent through it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -29,21 +29,20 @@ from psyche_p2p.errors import PsycheError, Rejected, Unavailable
 from psyche_p2p.files import write_atomically
 from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height, PeerId, RunId, Signature, View, short_id
+from psyche_p2p.ids import Height, PeerId, RunId, Signature, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, Validation, ignore
+from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.sync.anchor_fetch import fetch_epochs
 from psyche_p2p.net.sync.run_description import median_losses, most_common_head
-from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.sync.catch_up import catch_up
-from psyche_p2p.wire import Envelope, FrameDecoder, Vote, encode_frame, open_envelope, seal
+from psyche_p2p.wire import Envelope, FrameDecoder, encode_frame, open_envelope, seal
 from psyche_p2p.wire.commands import OwnerCommand, Revoke
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 from psyche_p2p.wire.requests import LossReport
@@ -238,58 +237,8 @@ async def require_begun(client: LightClient) -> State:
     """Return the state at the head of the log. Raises Unavailable before genesis."""
     state = await client.look()
     if state is None:
-        raise Unavailable("the run has not begun", "wait until its founders are there")
+        raise Unavailable("the run has not begun", "wait until its founder has loaded the model")
     return state
-
-
-async def sign_founding(
-    client: LightClient, key: Identity, trusted: Collection[PeerId], wait_s: float
-) -> State:
-    """Co-sign, as the owner, the genesis that a `trusted` peer signs, until the run has begun.
-
-    Only a trainer can compute the initial weights and the data manifest, so the owner relies on
-    one.
-    """
-    require_owner(client.config, key)
-    signed: set[View] = set()
-
-    def validate(envelope: Envelope) -> Validation:
-        vote = envelope.message
-        is_wanted = isinstance(vote, Vote) and vote.height == 0 and vote.view not in signed
-        return ACCEPTED if is_wanted and envelope.sender in trusted else ignore("not asked for")
-
-    async def co_sign(gossip: Gossip) -> None:
-        while True:
-            vote = (await gossip.receive()).message
-            if vote.view not in signed:  # two documents in one attempt would be refused
-                signed.add(vote.view)
-                await gossip.publish(vote)
-
-    give_up_at = asyncio.get_running_loop().time() + wait_s
-    mesh = client.network.open_mesh(client.run_id)
-    async with Gossip(mesh, key, client.run_id, validate) as gossip:
-        signing = asyncio.create_task(co_sign(gossip))
-        try:
-            while (state := await client.look()) is None:
-                await _ensure_connected(client, gossip)
-                if signing.done():
-                    signing.result()
-                if asyncio.get_running_loop().time() >= give_up_at:
-                    raise Unavailable(*_why_not_founded(signed, trusted, wait_s))
-                await asyncio.sleep(_POLL_S)
-        finally:
-            await cancel_all([signing])
-    return state
-
-
-def _why_not_founded(
-    signed: Collection[View], trusted: Collection[PeerId], wait_s: float
-) -> tuple[str, str]:
-    if signed:
-        return f"the run has not begun after {wait_s:.0f} s", "wait until more founders are there"
-    peers = ", ".join(map(short_id, trusted))
-    cause = f"{peers} signed no genesis within {wait_s:.0f} s"
-    return cause, "give --bootstrap the address of a peer of yours that trains"
 
 
 async def _submit(

@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.credit.payouts import mark_paid
 from psyche_p2p.coordinator.log_format import BrokenLog
 from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
 from psyche_p2p.files import write_atomically
+from psyche_p2p.node.founding import fill_template, records_founding
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
@@ -68,12 +69,15 @@ def open_receipt(receipt: bytes, state: State) -> Payout:
 def find_original(config: RunConfig, home: Home) -> RunConfig:
     """Return the configuration with which a run file's run began in this home, else `config`.
 
-    An edited file has another run id. Its run is recognized by name, owner and first round; the
-    last tells it from a run that `run continue` made.
+    The file may have been edited. Its run is recognized by the nonce, and that of a template by
+    name, owner and first round; the last tells it from a run that `run continue` made.
     """
 
-    def identify(of: RunConfig) -> tuple[str, str, int]:
-        return of.run.name, of.run.owner, of.resume.round
+    def identify(of: RunConfig) -> tuple[str, str, int] | str:
+        if not config.is_template:
+            return of.run.nonce
+        is_implied = not config.run.owner and of.run.owner == of.run.founder
+        return of.run.name, "" if is_implied else of.run.owner, of.resume.round
 
     folders = [] if home.knows(run_id(config)) else home.known_runs()
     for folder in sorted(folders, key=lambda run: -run.log.stat().st_mtime):
@@ -84,15 +88,25 @@ def find_original(config: RunConfig, home: Home) -> RunConfig:
     return config
 
 
-def require_unedited(config: RunConfig, run_file: Path, home: Home) -> None:
-    """Raise ConfigError if a run file was edited, and starting it would abandon trained rounds."""
+def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig:
+    """Return the run that a file stands for in this home, or the template to found a new one of.
+
+    Raises:
+        ConfigError: The file was edited, and starting it would abandon trained rounds.
+    """
+    if config.is_template and records_founding(run_file):
+        return config
     original = find_original(config, home)
     if original is config:
-        return
+        return config
+    filled = fill_template(config, original.run.founder, original.run.nonce)
+    edits = list_differences(original, filled)
+    if not edits:
+        return original
     state = read_local_state(home.locate_run(run_id(original)))
-    if state.closed_count == state.rules.first_round:
-        return
-    edits = list_differences(original, config)
+    if state.closed_count == state.rules.first_round or "run.name" in edits:
+        template = config.as_template()
+        return config if config.is_template else resolve_run_file(template, run_file, home)
     changes = (f"{key} from {old!r:.40} to {new!r:.40}" for key, (old, new) in edits.items())
     raise ConfigError(
         f"{run_file} was edited after round {state.closed_count}, and would start from the "

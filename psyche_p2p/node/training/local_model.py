@@ -38,7 +38,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import log_configuration, write_model_card
 from psyche_p2p.node.storage.capacity import require_room
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.sync.genesis_inputs import require_checkpoint
+from psyche_p2p.node.sync.genesis import require_checkpoint
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.training.contributions import Contributions

@@ -178,20 +178,20 @@ class LossReport(_message.Message):
     def __init__(self, tier: _Optional[int] = ..., rounds: _Optional[int] = ..., loss: _Optional[float] = ...) -> None: ...
 
 class RunDescription(_message.Message):
-    __slots__ = ("config", "genesis", "founding", "height", "offers", "losses")
+    __slots__ = ("config", "genesis", "signature", "height", "offers", "losses")
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     GENESIS_FIELD_NUMBER: _ClassVar[int]
-    FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     config: bytes
     genesis: bytes
-    founding: bytes
+    signature: bytes
     height: int
     offers: _containers.RepeatedCompositeFieldContainer[ParameterOffer]
     losses: _containers.RepeatedCompositeFieldContainer[LossReport]
-    def __init__(self, config: _Optional[bytes] = ..., genesis: _Optional[bytes] = ..., founding: _Optional[bytes] = ..., height: _Optional[int] = ..., offers: _Optional[_Iterable[_Union[ParameterOffer, _Mapping]]] = ..., losses: _Optional[_Iterable[_Union[LossReport, _Mapping]]] = ...) -> None: ...
+    def __init__(self, config: _Optional[bytes] = ..., genesis: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., height: _Optional[int] = ..., offers: _Optional[_Iterable[_Union[ParameterOffer, _Mapping]]] = ..., losses: _Optional[_Iterable[_Union[LossReport, _Mapping]]] = ...) -> None: ...
 
 class DescribedConfig(_message.Message):
     __slots__ = ("config",)

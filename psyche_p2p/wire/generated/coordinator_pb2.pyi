@@ -85,20 +85,20 @@ class Admit(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Genesis(_message.Message):
-    __slots__ = ("run_id", "time_ms", "schema_hash", "param_roots", "data_manifest", "founders")
+    __slots__ = ("run_id", "time_ms", "schema_hash", "param_roots", "data_manifest", "members")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
     DATA_MANIFEST_FIELD_NUMBER: _ClassVar[int]
-    FOUNDERS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     time_ms: int
     schema_hash: bytes
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     data_manifest: bytes
-    founders: _containers.RepeatedCompositeFieldContainer[Admit]
-    def __init__(self, run_id: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., data_manifest: _Optional[bytes] = ..., founders: _Optional[_Iterable[_Union[Admit, _Mapping]]] = ...) -> None: ...
+    members: _containers.RepeatedCompositeFieldContainer[Admit]
+    def __init__(self, run_id: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., data_manifest: _Optional[bytes] = ..., members: _Optional[_Iterable[_Union[Admit, _Mapping]]] = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("kind", "body")

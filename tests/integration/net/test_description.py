@@ -10,11 +10,10 @@ import pytest
 
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.coordinator import genesis_hash
-from psyche_p2p.coordinator.log_format import LogHead
+from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
 from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, View, short_id
+from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.net.bulk.services import DescriptionSource
 from psyche_p2p.net.sync.run_description import (
     Description,
@@ -24,10 +23,15 @@ from psyche_p2p.net.sync.run_description import (
 )
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.version import PROTOCOL_VERSION
-from psyche_p2p.wire import Certificate, Vote, VoteSignature, VoteStep, encode
+from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 from tests.support.coordinator.recorded import Recorded
-from tests.support.coordinator.world import World, make_config, make_genesis, make_join, sign
+from tests.support.coordinator.world import (
+    identity,
+    make_config,
+    make_head,
+    make_join,
+)
 from tests.support.net.builders import (
     FixedDescription,
     joiner_client,
@@ -42,10 +46,9 @@ SERVER, ALICE = make_person("server"), make_person("alice")
 CONFIG = make_config(run={"total_rounds": 1})
 RUN = run_id(CONFIG)
 HEAD = Recorded(CONFIG).head
-assert HEAD.founding is not None
 OFFER = ParameterOffer(Tier(1), RoundIndex(7), BlobHash(b"o" * 32), 4096)
 DESCRIPTION = RunDescription(
-    canonical_bytes(CONFIG), encode(HEAD.genesis), encode(HEAD.founding), Height(5), (OFFER,)
+    canonical_bytes(CONFIG), encode(HEAD.genesis), HEAD.signature, Height(5), (OFFER,)
 )
 
 
@@ -139,6 +142,10 @@ def _of_another_run(valid: RunDescription) -> RunDescription:
     return replace(valid, genesis=encode(replace(HEAD.genesis, run_id=RunId(b"o" * 32))))
 
 
+def _signed_by_a_member(valid: RunDescription) -> RunDescription:
+    return replace(valid, signature=sign_genesis(CONFIG, HEAD.genesis, identity(2)).signature)
+
+
 def _later(valid: RunDescription) -> RunDescription:
     return replace(valid, genesis=encode(replace(HEAD.genesis, time_ms=1)))
 
@@ -159,10 +166,10 @@ def _offer_of_tier_9(valid: RunDescription) -> RunDescription:
     ("corrupt", "reason"),
     [
         (lambda valid: replace(valid, genesis=b"junk"), "genesis that cannot be read"),
-        (lambda valid: replace(valid, founding=b"\xff"), "genesis that cannot be read"),
-        (lambda valid: replace(valid, founding=None), "founders have not signed"),
+        (_signed_by_a_member, "founder has not signed"),
+        (lambda valid: replace(valid, signature=None), "founder has not signed"),
         (_of_another_run, "the genesis of run"),
-        (_later, "certificate is of another genesis"),
+        (_later, "founder has not signed"),
         (_many_offers, "offers of parameters"),
         (_offer_of_tier_9, "offers of parameters"),
         (_many_losses, "more losses than a run has"),
@@ -175,42 +182,19 @@ async def test_invalid_description_is_rejected(
         await ask(tmp_path, FixedDescription(RUN, corrupt(DESCRIPTION)))
 
 
-@pytest.mark.parametrize(
-    ("members", "reason"),
-    [
-        ({"min_members": 4, "init_min_members": 5}, "4 founders, it takes 5"),
-        ({"allowlist": [ALICE.peer]}, "is not invited"),
-    ],
-)
-async def test_genesis_with_too_few_or_uninvited_founders_is_rejected(
-    members: dict[str, object], reason: str, tmp_path: Path
-) -> None:
+async def test_genesis_with_an_uninvited_member_is_rejected(tmp_path: Path) -> None:
     """A single description is followed if no other peer has a genesis, so it must be valid."""
-    config = make_config(run={"total_rounds": 1}, members=members)
-    joins = {index: make_join() for index in range(1, 5)}
-    genesis = make_genesis(config, joins)
-    founders = [founder.peer for founder in genesis.founders]
-    world = World.start(make_config(run={"total_rounds": 1}), joins)
-    vote = Vote(Height(0), View(0), VoteStep.PRECOMMIT, genesis_hash(genesis))
-    signatures = (sign(world.people[peer], vote, run_id(config)) for peer in founders)
-    founding = Certificate(
-        vote.height,
-        vote.view,
-        genesis_hash(genesis),
-        tuple(VoteSignature(envelope.sender, envelope.signature) for envelope in signatures),
+    config = make_config(members={"allowlist": [ALICE.peer]})
+    head = make_head(config, {1: make_join()})
+    served = RunDescription(
+        canonical_bytes(config), encode(head.genesis), head.signature, Height(0), ()
     )
-    served = replace(
-        DESCRIPTION,
-        config=canonical_bytes(config),
-        genesis=encode(genesis),
-        founding=encode(founding),
-    )
-    with pytest.raises(Misbehaviour, match=reason):
+    with pytest.raises(Misbehaviour, match="is not invited"):
         await ask(tmp_path, FixedDescription(run_id(config), served), run_id(config))
 
 
 async def test_description_larger_than_one_message_arrives(tmp_path: Path) -> None:
-    """A genesis of many founders: this one is rejected for its content, not its size."""
+    """A genesis of many members: this one is rejected for its content, not its size."""
     with pytest.raises(Misbehaviour, match="genesis that cannot be read"):
         await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, genesis=bytes(5 << 19))))
 
@@ -224,9 +208,9 @@ async def test_description_size_is_bounded(tmp_path: Path) -> None:
 async def test_oversized_genesis_is_rejected_before_decoding(
     tmp_path: Path,
 ) -> None:
-    """Decoding a genesis of 36,000 founders would block the reader for seconds."""
-    founders = HEAD.genesis.founders * 1500
-    genesis = encode(replace(HEAD.genesis, founders=founders))
+    """Decoding a genesis of 36,000 members would block the reader for seconds."""
+    members = HEAD.genesis.members * 1500
+    genesis = encode(replace(HEAD.genesis, members=members))
     reason = f"{len(genesis)} bytes, at most {256 * 4096} are possible"
     with pytest.raises(Misbehaviour, match=reason):
         await ask(tmp_path, FixedDescription(RUN, replace(DESCRIPTION, genesis=genesis)))

@@ -408,19 +408,6 @@ async def test_restarted_peer_joins_through_known_peers_without_bootstrap(
             await until(is_found)
 
 
-async def test_isolated_peers_connect_after_adding_known_address() -> None:
-    async with (
-        daemon_of("alice") as alice,
-        daemon_of("bob") as bob,
-        discovery_of(alice) as at_alice,
-        discovery_of(bob) as at_bob,
-    ):
-        await announce(bob, at_bob)
-        at_alice.add_known_addresses([address_of(alice), address_of(bob)])
-        assert at_alice._met_before == (address_of(bob),), "its own address is skipped"
-        await until(partial(finds, at_alice, bob))
-
-
 async def test_partitions_merge_through_previously_known_peers() -> None:
     """Carol is not alone, so she redials previously known peers only periodically."""
 

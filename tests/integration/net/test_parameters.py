@@ -110,8 +110,7 @@ class Donor:
             self.offers.note_wanted(wanted)
         offers = self.offers.current()
         config = canonical_bytes(CONFIG)
-        founding = None if HEAD.founding is None else encode(HEAD.founding)
-        return RunDescription(config, encode(HEAD.genesis), founding, Height(0), offers)
+        return RunDescription(config, encode(HEAD.genesis), HEAD.signature, Height(0), offers)
 
     def give(self, sealed: SealedBlob, param_round: int, *, is_held: bool = True) -> ParameterOffer:
         """Offer a blob, and store it unless `is_held` is false."""

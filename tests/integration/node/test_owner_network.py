@@ -13,10 +13,10 @@ from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.clock import SystemClock
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import rounds
 from psyche_p2p.coordinator.state.budget import count_committed
-from psyche_p2p.errors import ExitCode, Rejected, Unavailable
+from psyche_p2p.errors import ExitCode, Rejected
 from psyche_p2p.events import (
     Amended,
     CheckpointWritten,
@@ -36,7 +36,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.light_client import LightClient, give_order, sign_founding, visit
+from psyche_p2p.node.sync.light_client import LightClient, give_order, visit
 from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -79,7 +79,7 @@ async def test_owner_pauses_pays_resumes_and_amends_a_run(
     ) as first:
         address = await first.address()
         async with living(tmp_path / "b", SECOND, **_follow(await first.until(Invited))) as second:
-            await _let_it_begin(address)
+            config = load_run_config(run_file)  # with its founder and nonce
             later = await first.until(Invited, lambda event: _follow(event)["trusted_block"])
             assert _follow(later)["run"] == run_id(config).hex()
             await second.until(RoundClosed, lambda event: event.round == 2)
@@ -178,18 +178,6 @@ def _follow(event: Invited) -> dict[str, Any]:
         "run": invitation.run_id.hex(),
         "trusted_block": trusted_block_of(invitation),
     }
-
-
-async def _let_it_begin(address: Multiaddr) -> None:
-    """Sign the genesis remotely: no trainer has the owner's key, and no other key works."""
-    assert address.peer is not None
-    async with visit((address,), None, SystemHost()) as client:
-        with pytest.raises(Rejected, match=f"obeys {OWNER.peer_id} alone"):
-            await sign_founding(client, STRANGER, [address.peer], 1.0)
-        with pytest.raises(Unavailable, match="signed no genesis within 1 s"):
-            await sign_founding(client, OWNER, [STRANGER.peer_id], 1.0)
-        state = await sign_founding(client, OWNER, [address.peer], 60.0)
-    assert len(state.members) == 2
 
 
 async def _refuse_the_blocked(home: Path, address: Multiaddr) -> None:

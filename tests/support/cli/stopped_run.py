@@ -10,7 +10,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.identity import save_key
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.stopped_run import require_unedited
+from psyche_p2p.node.sync.stopped_run import resolve_run_file
 from psyche_p2p.wire import DecidedBlock, Phase
 from tests.support.cli import shell
 from tests.support.coordinator.recorded import JOINS, Recorded, certify_last
@@ -60,5 +60,4 @@ class StoppedRun:
         values[section] |= changes
         config = check_run_config(values, "the edited file")
         path = write_run_file(config, self.folder / "run.toml")
-        require_unedited(config, path, Home(self.home))
-        return config
+        return resolve_run_file(config, path, Home(self.home))

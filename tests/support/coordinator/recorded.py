@@ -6,28 +6,24 @@ from functools import cached_property
 from pathlib import Path
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator import State, committee_at, compute_block_hash, genesis_hash
-from psyche_p2p.coordinator.log_format import LogHead, encode_log_entry, encode_log_head
+from psyche_p2p.coordinator import State, committee_at, compute_block_hash
+from psyche_p2p.coordinator.log_format import encode_log_entry, encode_log_head
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Certificate, DecidedBlock, Join, Phase, Vote, VoteSignature, VoteStep
-from tests.support.coordinator.world import World, make_genesis, make_join, quorum_at
+from tests.support.coordinator.world import World, make_head, make_join, quorum_at
 
 JOINS = {index: make_join() for index in range(1, 5)}
 
 
 class Recorded:
-    """The run of a configuration with four founders, from genesis to its end.
+    """The run of a configuration with four voters, from genesis to its end.
 
     It is played lazily, because every test worker imports the test modules.
     """
 
     def __init__(self, config: RunConfig, joins: dict[int, Join] = JOINS) -> None:
         self._world = World.start(config, joins)
-        genesis = make_genesis(config, joins)
-        owner = filter(None, [self._world.state.rules.owner])
-        founders = sorted({*(founder.peer for founder in genesis.founders), *owner})
-        founding = certify(self._world, Height(0), View(0), genesis_hash(genesis), founders)
-        self.head = LogHead(config, genesis, founding)
+        self.head = make_head(config, joins)
 
     @property
     def world(self) -> World:

@@ -33,6 +33,7 @@ from psyche_p2p.coordinator import (
     ready_statement,
     warm_statement,
 )
+from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
 from psyche_p2p.coordinator.refusals import refusal_of
 from psyche_p2p.coordinator.rollbacks import find_next_step, select_confirmers
 from psyche_p2p.coordinator.rounds import count_awaited
@@ -61,7 +62,6 @@ from psyche_p2p.wire import (
     Phase,
     Role,
     Verdict,
-    Vote,
     open_envelope,
     seal,
 )
@@ -83,7 +83,12 @@ def identity(index: int) -> Identity:
 def make_config(**sections: dict[str, Any]) -> RunConfig:
     """A small run, open unless it has an allowlist; keywords override keys of its sections."""
     values: dict[str, dict[str, Any]] = {
-        "run": {"name": "test", "total_rounds": 20},
+        "run": {
+            "name": "test",
+            "total_rounds": 20,
+            "founder": identity(1).peer_id,
+            "nonce": "0" * 32,
+        },
         "members": {"waiting_for_members_extra_s": 1.0},
         "rounds": {
             "epoch_s": 1000.0,
@@ -149,8 +154,13 @@ def make_genesis(config: RunConfig, joins: dict[int, Join]) -> Genesis:
         schema_hash=SCHEMA,
         param_roots=param_roots(0, config.model.max_tier + 1),
         data_manifest=BlobHash(hash_bytes(b"data")),
-        founders=tuple(sorted(founders, key=lambda founder: founder.peer)),
+        members=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
+
+
+def make_head(config: RunConfig, joins: dict[int, Join]) -> LogHead:
+    """Return the start of a log, signed by the founder that `make_config` names."""
+    return sign_genesis(config, make_genesis(config, joins), identity(1))
 
 
 def param_roots(rounds: int, count: int = 3) -> tuple[ParamRoot, ...]:
@@ -241,9 +251,7 @@ class World:
         return self.state.run_id
 
     def sign(self, peer: PeerId, message: Any) -> Signed:
-        is_genesis_vote = isinstance(message, Vote) and message.height == 0
-        is_of_run = is_genesis_vote or isinstance(message, Join)
-        scope = self.run_id if is_of_run else self.state.genesis
+        scope = self.run_id if isinstance(message, Join) else self.state.genesis
         return sign(self.people[peer], message, scope)
 
     def envelope(self, peer: PeerId, message: Any) -> Envelope:

@@ -155,8 +155,6 @@ def _descriptions(identity: Identity) -> dict[str, Any]:
     """Encode a run before genesis, and one with a genesis, two offers and two losses."""
     config = canonical_bytes(make_config())
     signature = identity.sign("envelope", b"not over this genesis")
-    signatures = (wire.VoteSignature(identity.peer_id, signature),)
-    founding = wire.Certificate(Height(0), View(0), BlockHash(b"\x22" * 32), signatures)
     offers = tuple(
         bulk.ParameterOffer(Tier(tier), RoundIndex(300), BlobHash(bytes([tier]) * 32), 4096)
         for tier in (0, 2)
@@ -165,14 +163,11 @@ def _descriptions(identity: Identity) -> dict[str, Any]:
         bulk.LossReport(None, RoundIndex(301), 2.5),
         bulk.LossReport(Tier(0), RoundIndex(300), 2.75),
     )
-    begun = bulk.RunDescription(
-        config, b"genesis", wire.encode(founding), Height(9), offers, losses
-    )
+    begun = bulk.RunDescription(config, b"genesis", signature, Height(9), offers, losses)
     return {
         "ask": wire.encode(bulk.DescribeRequest(RUN, None)).hex(),
         "ask_for_tier_0": wire.encode(bulk.DescribeRequest(RUN, Tier(0))).hex(),
         "not_begun": wire.encode(bulk.RunDescription(config, None, None, Height(0), ())).hex(),
-        "founding": wire.encode(founding).hex(),
         "begun_genesis_is_ascii_genesis": wire.encode(begun).hex(),
     }
 

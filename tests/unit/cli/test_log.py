@@ -22,7 +22,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.log_format import encode_log_head
 from psyche_p2p.errors import ExitCode, StorageError
-from psyche_p2p.ids import Tier, View, short_id
+from psyche_p2p.ids import Signature, Tier, View, short_id
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
 from psyche_p2p.wire.commands import CloseRound, OpenEpoch, RefusedTargets
 from tests.support.coordinator.recorded import JOINS, Recorded, certify
@@ -161,10 +161,10 @@ def test_truncated_log_is_detected(tmp_path: Path) -> None:
     assert run("show", path).return_value == ExitCode.INVALID
 
 
-def test_genesis_without_founder_signatures_is_invalid(tmp_path: Path) -> None:
+def test_genesis_without_the_founders_signature_is_invalid(tmp_path: Path) -> None:
     path = tmp_path / "run.log"
-    path.write_bytes(encode_log_head(replace(RECORDED.head, founding=None)))
-    assert fault_of(path) == (0, "its founders have not signed the genesis")
+    path.write_bytes(encode_log_head(replace(RECORDED.head, signature=Signature(b""))))
+    assert fault_of(path) == (0, "the run's founder has not signed the genesis")
 
 
 @pytest.mark.parametrize("junk", [b"", b"junk", encode_frame(b"psyche-p2p log 1"), b"\xff" * 20])

@@ -14,9 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from psyche_p2p.cli.main import cli
-from psyche_p2p.config import load_run_config, parse_run_config
+from psyche_p2p.config import load_run_config, parse_run_config, run_id, toml_lines
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import PeerId, public_key_from_peer_id
+from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT
 
 CONFIGS = ROOT / "configs"
@@ -102,15 +103,23 @@ def test_a_folder_that_takes_no_files_is_one_line_and_exit_code_5() -> None:
     assert "cannot write '/proc/peer.key'" in line
 
 
-def test_run_id_is_alone_on_its_line() -> None:
-    result = peer("run", "id", CONFIGS / "nano.toml")
-    assert len(bytes.fromhex(result.stdout.removesuffix("\n"))) == 32
-    assert result.stdout.strip() in peer("run", "validate", CONFIGS / "nano.toml").stdout
+def test_run_id_is_alone_on_its_line(tmp_path: Path) -> None:
+    path, config = tmp_path / "run.toml", make_config()
+    path.write_text("\n".join(toml_lines(config)))
+    assert peer("run", "id", path).stdout == f"{run_id(config).hex()}\n"
+    for command in ("validate", "show"):
+        assert run_id(config).hex() in peer("run", command, path).stdout
+
+
+def test_a_template_has_no_run_id() -> None:
+    code, line = refused("run", "id", CONFIGS / "nano.toml")
+    assert code is ExitCode.CONFIG
+    assert "is a template" in line
 
 
 def test_run_show_output_loads_as_the_same_run() -> None:
     shown = peer("run", "show", CONFIGS / "nano.toml").stdout
-    assert peer("run", "id", CONFIGS / "nano.toml").stdout.strip() in shown
+    assert shown.startswith("# a template")
     written, original = (
         parse_run_config(text.encode(), "shown")
         for text in (shown, (CONFIGS / "nano.toml").read_text())
@@ -124,7 +133,7 @@ def test_run_show_as_json_agrees_with_the_file() -> None:
     shown = json.loads(peer("run", "show", CONFIGS / "small.toml", "--json").stdout)
     original = load_run_config(CONFIGS / "small.toml").model_dump(mode="json")
     assert shown["config"] == original
-    assert shown["run_id"] == peer("run", "id", CONFIGS / "small.toml").stdout.strip()
+    assert shown["run_id"] is None
 
 
 def test_validate_lists_every_mistake(tmp_path: Path) -> None:

@@ -77,8 +77,8 @@ def test_edited_run_file_is_refused_with_the_command_that_has_its_effect(
 def test_other_edits_must_be_undone_or_get_a_new_name(stopped: StoppedRun) -> None:
     with pytest.raises(ConfigError, match=r"undo the change of run\.seed, which no amendment"):
         stopped.start_edited("run", seed=7, total_tokens=9 * ROUND)
-    assert stopped.start_edited("run", seed=7, name="other").run.seed == 7
-    assert stopped.start_edited("resume", param_root="1" * 64, round=2).resume.round == 2
+    renamed = stopped.start_edited("run", seed=7, name="other")
+    assert (renamed.run.seed, renamed.is_template) == (7, True)
 
 
 def test_run_file_may_change_until_a_round_is_trained(tmp_path: Path) -> None:

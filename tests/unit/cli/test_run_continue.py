@@ -67,11 +67,11 @@ def test_run_continues_at_the_checkpoints_round_and_sample(
     assert run(taken, "--out", tmp_path / "again", "--json") == ExitCode.OK
     values = json.loads(capsys.readouterr().out)
     config = load_run_config(tmp_path / "again" / "run.toml")
-    assert values["run_id"] == run_id(config).hex() != run_id(CONFIG).hex() == values["continues"]
-    *smaller, root = (root.hex() for root in initial_roots(CONFIG.model, 0))
+    assert config.is_template
+    assert run_id(CONFIG).hex() == values["continues"]
+    *_, root = (root.hex() for root in initial_roots(CONFIG.model, 0))
     assert config.resume.model_dump() == {
         "param_root": root,
-        "tier_roots": tuple(smaller),
         "round": ROUND,
         "sample": SAMPLE,
         "tokens": ROUND * CONFIG.round_tokens,
@@ -83,7 +83,7 @@ def test_run_continues_at_the_checkpoints_round_and_sample(
     )
     assert config.data.manifest == DATA.hex()
     assert (config.run, config.model, config.schedule) == (
-        CONFIG.run,
+        CONFIG.as_template().run,
         CONFIG.model,
         CONFIG.schedule,
     )

@@ -170,5 +170,5 @@ def test_report_before_genesis_has_no_members() -> None:
     assert report["phase"] == "NOT_BEGUN"
     facts, members = run_sheets(report)
     assert ("answered (height)", "none") in facts.rows
-    assert ("stalled", "it begins with 1 trainers") in facts.rows
+    assert ("stalled", "no peer that answers has the founder's genesis") in facts.rows
     assert members.rows == ()

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import start
-from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.identity import load_key
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -28,7 +28,7 @@ def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_pat
     assert result.exit_code == 0, result.output
     values = json.loads(result.stdout)
     config = load_run_config(tmp_path / "run" / "run.toml")
-    assert run_id(config).hex() == values["run_id"]
+    assert config.is_template
     assert config.data.manifest == values["data_manifest"]
     checkpoint = open_checkpoint(tmp_path / "run" / "checkpoint")
     assert checkpoint.manifest is not None

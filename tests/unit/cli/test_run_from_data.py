@@ -16,7 +16,7 @@ from torch import Tensor
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import _add_files_beside
-from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError, StorageError
 from psyche_p2p.identity import load_key
@@ -180,7 +180,7 @@ def test_chat_data_gets_a_completion_only_loss_mask(tmp_path: Path, model: Path)
     result = create(model, chats, tmp_path / "run", "--private-data", "--json")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
-    assert run_id(config).hex() == json.loads(result.stdout)["run_id"]
+    assert config.resume.param_root == json.loads(result.stdout)["param_root"]
     assert not config.data.serve_to_peers
     rows = load_samples(config, tmp_path / "run" / "tokens").heldout_samples(0, 1)
     assert (rows < 0).any()

@@ -14,6 +14,7 @@ import pytest
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import save_key
+from psyche_p2p.node.founding import fill_template
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import Phase, open_envelope, seal
 from tests.support.cli import shell
@@ -109,7 +110,8 @@ def test_points_and_what_was_paid_survive_run_continue(
         options = ("--tokens", 8 * ROUND, "--out", name, "--home", finished.home)
         assert shell.run("run", "continue", taken, *options) == ExitCode.OK
         config = load_run_config(tmp_path / name / "run.toml")
-        stub = {"param_root": param_roots(0)[-1].hex(), "tier_roots": ()}  # as in test geneses
+        config = fill_template(config, CONFIG.run.founder, "1" * 32)
+        stub = {"param_root": param_roots(0)[-1].hex()}  # as in test geneses
         config = config.model_copy(update={"resume": config.resume.model_copy(update=stub)})
         again = StoppedRun.create(tmp_path / name, Phase.FINISHED, 8, config)
         capsys.readouterr()

@@ -32,6 +32,7 @@ from psyche_p2p.wire.commands import (
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
+from tests.support.coordinator.invited import join_with, make_code
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -68,8 +69,41 @@ def test_the_pipeline_keeps_its_depth(depth: int) -> None:
         assert len({opened.seed for opened in world.state.open_rounds}) == depth + 1
 
 
+WAITS_FOR_THREE = {
+    "init_min_members": 3,
+    "open": True,
+    "allowlist": [identity(number).peer_id for number in (2, 3, 4)],
+}
+
+
+def test_only_invited_trainers_end_the_wait_for_round_0_and_no_stranger_votes() -> None:
+    world = World.start(make_config(members=WAITS_FOR_THREE), 1)
+    for number in (2, 10, 11, 12):
+        world.decide(admit(identity(number), make_join(), world.run_id))
+    world.decide(admit(identity(4), make_join([Role.WITNESS]), world.run_id))
+    join_with(world, identity(20), make_code(world.run_id, inviter=identity(2)))
+    world.wait(100)
+    assert not world.step()
+    world.decide(admit(identity(3), make_join(), world.run_id))
+    world.run_until(Phase.TRAIN)
+    assert {voter.peer for voter in world.state.voters} == {
+        identity(n).peer_id for n in range(1, 5)
+    }
+
+
+def test_round_0_does_not_begin_without_an_awaited_trainer_that_fails_to_warm_up() -> None:
+    world = World.start(make_config(members=WAITS_FOR_THREE), 1)
+    for number in (2, 3, 10):
+        world.decide(admit(identity(number), make_join(), world.run_id))
+    world.run_until(Phase.WARMUP)
+    world.dead.add(identity(3).peer_id)
+    world.wait(100)
+    assert world.step()
+    assert world.state.phase is Phase.WAITING_FOR_MEMBERS
+
+
 def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
-    config = make_config(members={"init_min_members": 3, "waiting_for_members_extra_s": 2.0})
+    config = make_config(members=WAITS_FOR_THREE | {"waiting_for_members_extra_s": 2.0})
     world = World.start(config, 2)
     world.wait(100)
     assert not world.step()

@@ -317,12 +317,12 @@ def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
     with pytest.raises(Rejected, match="another run"):
         genesis_state(make_config(run={"name": "other", "total_rounds": 3}), genesis)
     with pytest.raises(Rejected, match="sorted by public key"):
-        genesis_state(config, replace(genesis, founders=genesis.founders[::-1]))
-    with pytest.raises(Rejected, match="at least one founder"):
-        genesis_state(config, replace(genesis, founders=()))
-    forged = replace(genesis.founders[0], join=make_join(nonce=9))
+        genesis_state(config, replace(genesis, members=genesis.members[::-1]))
+    with pytest.raises(Rejected, match="at least one member"):
+        genesis_state(config, replace(genesis, members=()))
+    forged = replace(genesis.members[0], join=make_join(nonce=9))
     with pytest.raises(Rejected, match="did not sign this Join"):
-        genesis_state(config, replace(genesis, founders=(forged,)))
+        genesis_state(config, replace(genesis, members=(forged,)))
 
 
 def test_inadmissible_peer_gets_the_reason() -> None:

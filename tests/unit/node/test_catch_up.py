@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import compute_block_hash
-from psyche_p2p.coordinator.log_format import LogHead, begin_log
+from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.node.options import TrustedBlock, parse_trusted_block
@@ -28,7 +28,13 @@ from psyche_p2p.node.sync.forks import (
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.recorded import JOINS, Recorded, certify_last
-from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
+from tests.support.coordinator.world import (
+    World,
+    identity,
+    make_config,
+    make_head,
+    make_join,
+)
 from tests.support.member.follower import Follower
 
 CONFIG = make_config(run={"total_rounds": 70})
@@ -151,7 +157,7 @@ class LogPeer:
 
 def compare(folder: Path, *others: Sequence[DecidedBlock]) -> None:
     """Run the fork check with the true log against peers that have these logs."""
-    log = BlockLog.create(folder / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
+    log = BlockLog.create(folder / "log", make_head(ALONE, FOUNDER))
     for decided in TRUE:
         log.append(decided)
     contacts: Any = [LogPeer(blocks) for blocks in others]
@@ -177,7 +183,7 @@ def test_first_restarted_peer_checks_for_forks_once_others_appear(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forks, "_FORK_CHECK_DELAY_S", 0.0)
-    log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
+    log = BlockLog.create(tmp_path / "log", make_head(ALONE, FOUNDER))
     for decided in TRUE:
         log.append(decided)
     directory: Any = Directory([LogPeer(history(30, other_from=7))])
@@ -211,7 +217,7 @@ def follow(
     folder: Path, trusted: TrustedBlock | None, *logs: Sequence[DecidedBlock]
 ) -> Sequence[DecidedBlock]:
     """Sync a joining peer from peers with these logs, and return its blocks."""
-    log = BlockLog.create(folder / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
+    log = BlockLog.create(folder / "log", make_head(ALONE, FOUNDER))
     peers = [identity(10 + number).peer_id for number in range(len(logs))]
     contacts: Any = [LogPeer(blocks, peer) for blocks, peer in zip(logs, peers, strict=True)]
     client: Any = contacts[0] if contacts else None
@@ -252,7 +258,7 @@ def test_missing_trusted_block_stops_sync_before_any_block_is_stored(tmp_path: P
 
 
 def test_local_log_without_the_trusted_block_is_refused(tmp_path: Path) -> None:
-    log = BlockLog.create(tmp_path / "log", LogHead(ALONE, make_genesis(ALONE, FOUNDER), None))
+    log = BlockLog.create(tmp_path / "log", make_head(ALONE, FOUNDER))
     for decided in FALSE:
         log.append(decided)
     require_trusted_block(log, block_of(TRUE, 6))

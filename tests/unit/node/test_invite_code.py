@@ -7,11 +7,9 @@ import pytest
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, RunId, base58_encode
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.network.invite_code import (
     addresses_of,
     choose_run,
-    discover_lan_peers,
     make_invite_code,
     parse_invite_code,
     trusted_block_of,
@@ -123,24 +121,6 @@ def test_lan_codes_of_one_run_are_merged() -> None:
     assert code.run_id == RUN
     assert {address.peer for address in addresses_of(code)} == {ME, OTHER}
     assert trusted_block_of(code) is None
-
-
-async def test_lan_peers_of_the_same_run_are_discovered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Peers of other runs are ignored."""
-    from psyche_p2p.node.network import invite_code as invitation
-
-    other = str(write_code(RunId(b"o" * 32), [f"{DOCKER}/p2p/{OTHER}"], None))
-    responses = [[], ["nonsense", other, invited(HOME)]]
-
-    async def ask() -> list[str]:
-        return responses.pop(0)
-
-    monkeypatch.setattr(invitation, "discover_on_lan", ask)
-    monkeypatch.setattr(invitation, "_LAN_QUERY_INTERVAL_S", 0.0)
-    met: list[Multiaddr] = []
-    with pytest.raises(IndexError):  # the fake has no more responses
-        await discover_lan_peers(RUN, met.extend)
-    assert {address.peer for address in met} == {ME}
 
 
 def test_no_run_or_several_runs_on_the_lan_is_an_error() -> None:

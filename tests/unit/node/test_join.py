@@ -9,6 +9,7 @@ import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.node.host import find_announced
 from psyche_p2p.node.network.join import explain_difference, require_asked_for
 from psyche_p2p.node.options import Listen
 from tests.support.node.living import options_of
@@ -30,12 +31,11 @@ def test_a_model_that_differs_is_a_schema_mismatch_with_the_field() -> None:
     assert error.cause.endswith("config.num_layers is 5 there, 4 here")
 
 
-def test_any_other_value_is_named_with_both_ids() -> None:
+def test_any_other_value_is_named_with_the_runs_id() -> None:
     theirs = changed("rounds", epoch_s=17.0)
     error = explain_difference(NANO, theirs)
     assert isinstance(error, ConfigError)
-    for part in (run_id(NANO).hex(), run_id(theirs).hex()):
-        assert part in error.cause
+    assert run_id(theirs).hex() in error.cause
     assert error.cause.endswith("rounds.epoch_s is 17.0 there, 600.0 here")
 
 
@@ -51,7 +51,7 @@ def test_announced_host_may_be_an_address_or_a_dns_name(
     host: str | None, expected: list[str]
 ) -> None:
     options = options_of(Path("home"), listen=Listen("0.0.0.0", 4001), announce=host)
-    assert list(map(str(options))) == expected
+    assert list(map(str, find_announced(options))) == expected
 
 
 @pytest.mark.parametrize("wanted", [None, "nano", run_id(NANO).hex()])

@@ -135,7 +135,7 @@ def test_forged_bookmark_is_not_extended(tmp_path: Path) -> None:
     """The local disk is trusted, but no block that does not follow the state is applied."""
     forged = Recorded(make_config(run={"total_rounds": 20}, members={"max_members": 9}))
     state = forged.world.state
-    head = LogHead(forged.head.config, RECORDED.head.genesis, RECORDED.head.founding)
+    head = LogHead(forged.head.config, RECORDED.head.genesis, RECORDED.head.signature)
     Bookmarks(tmp_path / "bookmarks").keep(head, Bookmark(state, state))
     synced, first = look(tmp_path / "store", tmp_path / "bookmarks", RECORDED, half())
     assert synced is not None

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.coordinator import compute_block_hash, genesis_hash
-from psyche_p2p.coordinator.log_format import LogHead
+from psyche_p2p.coordinator import compute_block_hash
 from psyche_p2p.errors import ExitCode, Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, View
@@ -21,7 +20,13 @@ from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import Certificate, DecidedBlock, Vote, VoteStep
 from psyche_p2p.wire.commands import EjectForVotes
-from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
+from tests.support.coordinator.world import (
+    World,
+    identity,
+    make_config,
+    make_head,
+    make_join,
+)
 from tests.support.node.living import living, write_run_file
 
 ME, ANOTHER = identity(1), identity(2)
@@ -52,14 +57,12 @@ def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
 def test_peer_excluded_by_the_config_is_refused(
     tmp_path: Path, members: dict[str, list[str]], reason: str
 ) -> None:
-    refused = refusal(tmp_path / "home", make_config(members=members), ME)
+    config = make_config(members=members)
+    folder = Home(tmp_path / "home").run_folder(run_id(config))
+    BlockLog.create(folder.log, make_head(config, {2: make_join()})).close()
+    refused = refusal(tmp_path / "home", config, ME)
     assert re.search(reason, str(refused))
     assert refused.exit_code == ExitCode.REJECTED
-
-
-def test_first_peer_of_an_owned_run_needs_the_owners_key(tmp_path: Path) -> None:
-    config = make_config(run={"owner": ANOTHER.peer_id}, members={"open": False})
-    assert "put owner.key beside the run file" in refusal(tmp_path / "home", config, ME).cure
 
 
 def test_ejected_peer_is_refused_on_restart(tmp_path: Path) -> None:
@@ -71,9 +74,9 @@ def test_ejected_peer_is_refused_on_restart(tmp_path: Path) -> None:
 
 
 def write_log_that_ejects(home: Path, config: RunConfig, culprit: Identity) -> None:
-    """Write a log in which the culprit is a founder and is ejected for equivocation."""
+    """Write a log in which the culprit is a voter and is ejected for equivocation."""
     joins = {index: make_join() for index in range(1, 5)}
-    world, genesis = World.start(config, joins), make_genesis(config, joins)
+    world = World.start(config, joins)
     first, second = (
         world.sign(culprit.peer_id, Vote(Height(1), View(0), VoteStep.PRECOMMIT, BlockHash(of)))
         for of in (b"a" * 32, b"b" * 32)
@@ -85,8 +88,7 @@ def write_log_that_ejects(home: Path, config: RunConfig, culprit: Identity) -> N
     )
     (block,) = world.blocks
     unchecked = Certificate(Height(1), View(0), compute_block_hash(block), ())
-    founding = Certificate(Height(0), View(0), genesis_hash(genesis), ())
     folder = Home(home).run_folder(run_id(config))
-    log = BlockLog.create(folder.log, LogHead(config, genesis, founding))
+    log = BlockLog.create(folder.log, make_head(config, joins))
     log.append(DecidedBlock(block, unchecked))
     log.close()

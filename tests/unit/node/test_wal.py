@@ -10,7 +10,7 @@ import pytest
 
 from psyche_p2p.consensus.effects import WalRecord
 from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import BatchInterval, BlobHash, BlockHash, EpochIndex, Height, RoundIndex, RunId
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Height, RoundIndex, RunId
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.wire import Commitment, VoteStep
 from tests.support.consensus.toy import RUN, make_vote, signers
@@ -150,14 +150,6 @@ def test_lost_wal_stays_incomplete_across_restarts(
         assert not open_wal(path, RUN).is_whole
     open_wal(path, RUN).note_whole()
     assert open_wal(path, RUN).is_whole
-
-
-def test_has_founded_requires_a_vote_for_that_genesis(path: Path) -> None:
-    ours, others = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
-    wal = open_wal(path, RUN)
-    wal.append(WalRecord(Height(0), make_vote(SIGNERS[0], VoteStep.PRECOMMIT, ours, 0, 0), ()))
-    assert wal.has_founded(ours)
-    assert not wal.has_founded(others)
 
 
 COMMITMENTS = tuple(

@@ -96,7 +96,7 @@ def _make_genesis(config: RunConfig, ready: Ready, donors: list[str]) -> Genesis
         schema_hash=ready.schema_hash,
         param_roots=ready.roots,
         data_manifest=ready.data_manifest,
-        founders=tuple(sorted(founders, key=lambda founder: founder.peer)),
+        members=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
 
 

@@ -18,6 +18,8 @@ from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.identity import save_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
+from psyche_p2p.node.founding import found_run
+from psyche_p2p.node.storage.home import Home
 
 KEY_FILE = "peer.key"
 RUN_FILE = "run.toml"
@@ -63,9 +65,10 @@ class LocalNetwork:
         self.peers: list[Peer] = []
 
     def assemble(self) -> list[Peer]:
-        """Create every peer's home directory and key, without starting any."""
-        write_run_file(self.config, self.folder / RUN_FILE)
+        """Create every peer's home directory and key, and found the run; no peer is started."""
         self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
+        self.config = found_run(self.config, Home(self.peers[0].home), random.SystemRandom())
+        write_run_file(self.config, self.folder / RUN_FILE)
         return self.peers
 
     def add(self, tier: int) -> Peer:

@@ -72,20 +72,19 @@ def make_run_config(
 
     `rounds` sets the token budget to that many rounds of the configured batch size.
     """
-    values = base.model_dump()
+    values = base.as_template().model_dump()
     suffix = f"{time.time_ns() // 1_000_000:x}-{os.getpid():x}"  # no other network has this name
     values["run"]["name"] = f"{base.run.name[: _MAX_NAME - len(suffix) - 1]}-{suffix}"
     values["run"]["seed"] += plan.seed
     values["run"]["owner"] = ""  # a local trial needs no owner key
-    # witnesses take no part in genesis: only a sole authority can wait for them
+    # only a run with authorities waits for witnesses too
     values["members"]["init_min_members"] = plan.peers if plan.has_authority else len(plan.tiers)
     if plan.has_authority:
         values["committee"]["authorities"] = (identity_of(plan.seed, 0).peer_id,)
-    if plan.has_authority or plan.witnesses or plan.latecomers:  # not every peer is a founder
-        numbers = range(plan.peers + plan.latecomers)
-        values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
+    numbers = range(plan.peers + plan.latecomers)
+    values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
     # open admission is safe: the network listens on this machine only
-    values["members"]["open"] = not values["members"]["allowlist"]
+    values["members"]["open"] = not (plan.has_authority or plan.witnesses or plan.latecomers)
     apply_changes(values, parse_changes(changes))
     config = check_run_config(values, _SOURCE)
     if rounds is not None:

@@ -338,6 +338,8 @@ def make_config(schedule: Schedule) -> RunConfig:
             "name": "simulated",
             "total_tokens": schedule.rounds * batch * SEQUENCE_LENGTH,
             "owner": owner,
+            "founder": make_identity(0).peer_id,
+            "nonce": hash_bytes(b"nonce %d" % schedule.seed)[:16].hex(),
         },
         "members": {
             "waiting_for_members_extra_s": 0.1,
@@ -379,7 +381,7 @@ def make_config(schedule: Schedule) -> RunConfig:
 def make_genesis_state(
     config: RunConfig, keys: list[Keys], joins: list[Join], notary: Notary
 ) -> State:
-    """Build the genesis state with the given founders."""
+    """Build the genesis state with these first voters."""
     founders = [
         Admit(peer_keys.peer, join, peer_keys.seal(join).signature)
         for peer_keys, join in zip(keys, joins, strict=True)
@@ -390,6 +392,6 @@ def make_genesis_state(
         schema_hash=duties.SCHEMA,
         param_roots=duties.stub_param_roots(0),
         data_manifest=BlobHash(hash_bytes(b"data")),
-        founders=tuple(sorted(founders, key=lambda founder: founder.peer)),
+        members=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
     return genesis_state(config, genesis, notary.verify)

@@ -22,6 +22,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
+from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.network.invite_code import addresses_of, make_invite_code, make_voucher
 from psyche_p2p.node.options import OWNER_KEY, RUN_FILE, PeerOptions, parse_listen
 from psyche_p2p.node.storage.home import EVENTS
@@ -105,7 +106,8 @@ class World:
 
     def create_run(self, template: RunConfig, founder: Machine) -> RunConfig:
         """Give `founder` the directory of a new run that belongs to `self.owner`."""
-        config = with_changes(template, {"run.owner": self.owner.peer_id})
+        owned = with_changes(template, {"run.owner": self.owner.peer_id})
+        config = found_run(owned, founder.open_home(), founder.entropy)
         write_run_file(config, self.folder / RUN_FILE)
         save_key(self.owner, self.folder / OWNER_KEY)
         founder.options = replace(founder.options, run_file=self.folder / RUN_FILE)

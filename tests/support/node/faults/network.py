@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import sys
@@ -16,7 +15,7 @@ from typing import TypeVar
 from lab.localnet.network import LocalNetwork
 from lab.localnet.outcome import find_differences
 from lab.localnet.peer import Peer, end_all
-from lab.localnet.plan import Plan, identity_of, make_run_config
+from lab.localnet.plan import Plan, make_run_config
 from lab.processes import children
 from lab.wan.network import Wan
 from typing_extensions import Self
@@ -82,10 +81,7 @@ class Network:
             program=PEER,
         )
         self._honest = range(len(tiers)) if is_honest is None else is_honest
-        # an honest peer that starts too late for genesis is spared probation; the run stays open
-        trusted = (*self._honest, *range(len(tiers), plan.peers))
-        allowed = json.dumps([identity_of(plan.seed, number).peer_id for number in trusted])
-        changes = (f"members.allowlist={allowed}", _FIXED_ROUND_SIZE, *_SMALL_MODEL, *changes)
+        changes = (_FIXED_ROUND_SIZE, *_SMALL_MODEL, *changes)
         # more rounds than there will be time for
         endless = ["run.total_tokens=1000000000", "schedule.warmup_tokens=6144", *changes]
         config = make_run_config(load_run_config(NANO), plan, None, endless)

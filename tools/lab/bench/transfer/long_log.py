@@ -18,7 +18,11 @@ from psyche_p2p import coordinator
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus.anchors import AnchorBuilder
 from psyche_p2p.coordinator import Signed, State, Statements
-from psyche_p2p.coordinator.log_format import LogHead, encode_log_entry, encode_log_head
+from psyche_p2p.coordinator.log_format import (
+    encode_log_entry,
+    encode_log_head,
+    sign_genesis,
+)
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RoundIndex, View
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
@@ -45,18 +49,17 @@ _WHOLE_EPOCHS = 6
 
 
 class LongRun:
-    """A run of honest founders that never miss a round."""
+    """A run of honest members that never miss a round."""
 
     def __init__(self, config: RunConfig, peers: int) -> None:
         self._keys = {key.peer_id: key for key in map(make_identity, range(peers))}
         schema, run = schema_hash(model_schema(config.model)), run_id(config)
         join = replace(duties.make_join(_START_MS, 0), schema_hash=schema)
-        founders = (Admit(p, join, self._sign(p, join, run).signature) for p in sorted(self._keys))
+        members = (Admit(p, join, self._sign(p, join, run).signature) for p in sorted(self._keys))
         roots = duties.stub_param_roots(0)
-        genesis = Genesis(run, _START_MS, schema, roots, BlobHash(bytes(32)), tuple(founders))
+        genesis = Genesis(run, _START_MS, schema, roots, BlobHash(bytes(32)), tuple(members))
         self.state = coordinator.genesis_state(config, genesis)
-        founding = self._certify(Height(0), self.state.genesis, sorted(self._keys), run)
-        self._head = LogHead(config, genesis, founding)
+        self._head = sign_genesis(config, genesis, self._keys[PeerId(config.run.founder)])
         self._clock_ms = _START_MS
 
     def write(self, path: Path, blocks: int) -> None:

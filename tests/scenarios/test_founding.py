@@ -1,0 +1,132 @@
+"""One founder signs the genesis, all others join, and no run id ever gets a second log."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from lab.localnet.plan import write_run_file
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.events import RunFound
+from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.wire.commands import Genesis
+from psyche_p2p.wire.messages import InviteCode
+from tests.scenarios.runs import start_run, tiny_run
+
+
+def list_geneses(machine: Machine) -> list[Genesis]:
+    return [read_log_head(run.log).genesis for run in machine.open_home().known_runs()]
+
+
+def find_printed_code(machine: Machine) -> InviteCode | None:
+    lines = (line for line in machine.log if "psyche-peer join psyche:" in line)
+    return next((parse_invite_code(line.split()[-1]) for line in lines), None)
+
+
+def start_on_template(world: World, name: str, *changes: str) -> Machine:
+    write_run_file(tiny_run(*changes), world.folder / name)
+    founder = world.add(run_file=world.folder / name)
+    founder.start()
+    return founder
+
+
+def test_run_waits_for_three_trainers_and_then_survives_its_founder(world: World) -> None:
+    founder = start_on_template(world, "run.toml", "members.init_min_members=3")
+    code = world.until(lambda: find_printed_code(founder))
+    second = world.join(world.add(), code)
+    world.wait(30)
+    assert not world.rounds
+    third = world.join(world.add(), code)
+    world.until_round(0)
+    assert set(world.rounds[0].trainers) == {founder.id, second.id, third.id}
+    founder.kill()
+    world.until_training(second, third)
+    world.expect_one_root()
+
+
+def test_joiner_waits_for_a_founder_that_starts_later(world: World) -> None:
+    founder, joiner = world.add(), world.add()
+    world.create_run(tiny_run("members.init_min_members=2"), founder)
+    world.join(joiner)
+    world.wait(10)
+    founder.start()
+    world.until_round(0)
+    assert list_geneses(joiner) == list_geneses(founder)
+
+
+def test_copy_of_the_run_directory_with_the_owners_key_only_joins(world: World) -> None:
+    founder, second = world.add(), world.add()
+    world.create_run(tiny_run("members.init_min_members=2"), founder)
+    second.start(run_file=founder.options.run_file)
+    with pytest.raises(ConfigError, match="has been founded already"):
+        world.until_exit(second)
+    second.start(bootstrap=(founder.address,))
+    world.wait(60)
+    assert second.has_logged("waiting for the run's founder")
+    assert not list_geneses(second)
+    founder.start()
+    world.until_round(0)
+    assert list_geneses(second) == list_geneses(founder)
+
+
+def test_second_founder_of_a_template_is_told_to_join(world: World) -> None:
+    founder, second = start_on_template(world, "tiny.toml"), world.add()
+    world.until_round(0)
+    second.start(run_file=founder.options.run_file, bootstrap=(founder.address,))
+    with pytest.raises(ConfigError, match=r"has been founded already, as \w+; join it"):
+        world.until_exit(second)
+    assert not list_geneses(second)
+
+
+@pytest.mark.parametrize("name", ["run.toml", "tiny.toml"])
+def test_same_command_resumes_before_and_after_the_genesis(world: World, name: str) -> None:
+    founder = start_on_template(world, name)
+    world.until(lambda: founder.seen(RunFound))
+    assert not list_geneses(founder)
+    for index in (0, 3):
+        founder.kill()
+        founder.start()
+        world.until_round(index)
+    assert len({event.run_id for event in founder.seen(RunFound)}) == 1
+
+
+def test_lone_founder_that_lost_its_home_is_refused(world: World) -> None:
+    founder = start_on_template(world, "run.toml")
+    world.until_round(0)
+    founder.kill()
+    shutil.rmtree(founder.options.home)
+    founder.start()
+    with pytest.raises(ConfigError, match=r"has no log of it.*delete run\.founder"):
+        world.until_exit(founder)
+    assert not list_geneses(founder)
+
+
+def test_founder_that_lost_its_log_waits_for_the_others_and_fetches_it(world: World) -> None:
+    founder, *others = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    signed = list_geneses(founder)
+    for machine in world.machines:
+        machine.kill()
+    founder.open_home().locate_run(world.code.run_id).log.unlink()
+    founder.start(bootstrap=(others[0].address,))
+    world.wait(60)
+    assert founder.has_logged("has lost its log")
+    assert not list_geneses(founder)
+    for machine in others:
+        machine.start()
+    world.until_training(founder, *others)
+    assert list_geneses(founder) == signed
+    world.expect_one_root()
+
+
+def test_sole_authority_founds_a_centralized_run_and_needs_no_other_voter(world: World) -> None:
+    server, client = world.add(), world.add()
+    world.start_run(tiny_run(f'committee.authorities=["{server.id}"]'))
+    world.until_round(0)
+    assert set(world.rounds[0].trainers) == {server.id, client.id}
+    client.kill()
+    world.until_training(server)

@@ -1,0 +1,115 @@
+"""From a template to a run: its id, the permit, and the run that a file stands for later."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.errors import ConfigError, Rejected
+from psyche_p2p.identity import save_key
+from psyche_p2p.node.founding import fill_template, found_run, record_founding, require_can_found
+from psyche_p2p.node.network.admission import require_may_found
+from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.sync.stopped_run import resolve_run_file
+from tests.support.coordinator.world import identity, make_config, make_head, make_join
+from tests.support.node.living import options_of, write_run_file
+
+ME, OTHER = identity(1).peer_id, identity(2).peer_id
+TEMPLATE = make_config(members={"open": False}).as_template()
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    save_key(identity(1), Home(tmp_path).key_path)
+    return Home(tmp_path)
+
+
+def begin(home: Home) -> RunConfig:
+    """Found a run, and use its permit."""
+    config = found_run(TEMPLATE, home, random.Random(0))
+    folder = home.locate_run(run_id(config))
+    BlockLog.create(folder.log, make_head(config, {1: make_join()})).close()
+    folder.delete_permit()
+    return config
+
+
+def test_one_key_and_one_template_make_a_new_id_each_time(home: Home) -> None:
+    first = run_id(begin(home))
+    assert run_id(found_run(TEMPLATE, home, random.Random(1))) != first
+    assert not home.locate_run(first).read_permit()
+
+
+def test_interrupted_founding_keeps_its_id_unless_the_template_changed(home: Home) -> None:
+    entropy = random.Random(0)
+    first = found_run(TEMPLATE, home, entropy)
+    assert found_run(TEMPLATE, home, entropy) == first
+    edited = with_changes(TEMPLATE, {"run.seed": 7})
+    assert found_run(edited, home, entropy).run.nonce != first.run.nonce
+
+
+def test_template_resumes_its_run_but_a_new_run_directory_does_not(
+    home: Home, tmp_path: Path
+) -> None:
+    config = begin(home)
+    assert resolve_run_file(TEMPLATE, tmp_path / "nano.toml", home) == config
+    assert resolve_run_file(TEMPLATE, tmp_path / "run.toml", home).is_template
+    successor = with_changes(TEMPLATE, {"resume.param_root": "1" * 64, "resume.round": 2})
+    assert resolve_run_file(successor, tmp_path / "nano.toml", home) == successor
+
+
+@pytest.mark.parametrize("name", ["run.toml", "nano.toml"])
+def test_only_a_run_directory_records_its_founding(tmp_path: Path, name: str) -> None:
+    path, config = write_run_file(TEMPLATE, tmp_path / name), fill_template(TEMPLATE, ME, "1" * 32)
+    path.write_text(f"# mine\n{path.read_text()}")
+    record_founding(path, config)
+    assert load_run_config(path) == (config if name == "run.toml" else TEMPLATE)
+    assert path.read_text().startswith("# mine\n")
+
+
+@pytest.mark.parametrize(
+    ("changes", "owner"),
+    [
+        ({}, ME),
+        ({"run.owner": OTHER}, OTHER),
+        ({"members.open": True}, ""),
+        ({"members.open": True, "members.init_min_members": 2}, ME),
+        ({"members.allowlist": [ME, OTHER], "members.init_min_members": 2}, ""),
+        ({"members.allowlist": [ME, OTHER], "members.init_min_members": 3}, ME),
+    ],
+)
+def test_founder_owns_a_run_that_needs_invitations(changes: dict[str, Any], owner: str) -> None:
+    assert fill_template(with_changes(TEMPLATE, changes), ME, "1" * 32).run.owner == owner
+
+
+@pytest.mark.parametrize(
+    ("sections", "options", "cause"),
+    [
+        ({}, {"tier": None}, "a witness cannot found"),
+        ({"committee": {"authorities": [OTHER, ME]}}, {}, "only the first of committee"),
+        ({"resume": {"param_root": "1" * 64}}, {}, "give it with --checkpoint"),
+    ],
+)
+def test_peer_that_cannot_found_is_told_why(
+    tmp_path: Path, sections: dict[str, Any], options: dict[str, Any], cause: str
+) -> None:
+    with pytest.raises(ConfigError, match=cause):
+        require_can_found(make_config(**sections), options_of(tmp_path, **options))
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_founder_of_an_owned_run_needs_the_owners_key(is_open: bool) -> None:
+    rules = rules_of(make_config(run={"owner": OTHER}, members={"open": is_open}))
+    with pytest.raises(Rejected, match=r"put owner\.key beside the run file"):
+        require_may_found(rules, ME, None, 0)
+
+
+def test_founder_without_a_nonce_is_invalid() -> None:
+    with pytest.raises(ConfigError, match=r"run\.nonce"):
+        make_config(run={"nonce": ""})
