@@ -173,57 +173,16 @@ class Idle(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ExpertLoadMeasured(Event):
-    """Tokens per MoE expert in the last micro-batch, relative to the mean.
+class Metrics(Event):
+    """Numbers that this peer measured in a round, or `psyche-peer distill` in a step or batch.
 
-    `loads` holds the minimum, the deciles and the maximum over the experts of all layers.
+    The dashboard, Prometheus, OpenTelemetry and trackers take them whatever their names.
     """
 
-    NAME: ClassVar[str] = "expert_load"
+    NAME: ClassVar[str] = "metrics"
     round: int
-    loads: tuple[float, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class DeviceMemoryMeasured(Event):
-    """Free memory of the trainer's device after its last micro-batch, and its utilization."""
-
-    NAME: ClassVar[str] = "device_memory"
-    round: int
-    free_bytes: int
-    utilization: float = 0.0
-    """The fraction of the time since the last such event that was spent in training steps."""
-
-
-@dataclass(frozen=True, slots=True)
-class DistillStatsMeasured(Event):
-    """The terms of the distillation loss on this peer's last micro-batch."""
-
-    NAME: ClassVar[str] = "distill_stats"
-    round: int
-    ce: float
-    kd_raw: float
-    kd_scale: float
-    kd: float
-    beta_requested: float
-    beta: float
-    q_topk_mass: float
-    p_topk_mass: float
-
-
-@dataclass(frozen=True, slots=True)
-class RolloutStatsMeasured(Event):
-    """The student generated a batch of on-policy rollouts for a teacher to score.
-
-    Emitted by a run's teacher, and by `psyche-peer distill`, where `round` counts such batches.
-    """
-
-    NAME: ClassVar[str] = "rollout_stats"
-    round: int
-    modes: tuple[str, ...]
-    replies: tuple[int, ...]
-    lengths: tuple[float, ...]
-    whole: float
+    values: dict[str, float]
+    """By key: a name with its unit, and any labels, as in `rollout_tokens/mode=high`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -500,36 +459,6 @@ class DistillProgressed(Event):
     heldout: float
     canary: float
     """The loss on out-of-distribution text; null if there is none."""
-    expert_loads: tuple[float, ...]
-    """The expert loads of the last step, as in `expert_load`."""
-    free_bytes: int
-    """Free device memory, as in `device_memory`."""
-    utilization: float
-    """As in `device_memory`; low if the student waits for rollouts."""
-
-
-@dataclass(frozen=True, slots=True)
-class Scored(Event):
-    """The teacher's mean logprob on the data of `psyche-peer distill`, by span."""
-
-    NAME: ClassVar[str] = "scored"
-    reasoning: float
-    answer: float
-
-
-@dataclass(frozen=True, slots=True)
-class TeacherStatsMeasured(Event):
-    """The teacher scored the rollouts of this batch of `psyche-peer distill`.
-
-    Each gap is the teacher's mean logprob per token minus the student's.
-    """
-
-    NAME: ClassVar[str] = "teacher_stats"
-    round: int
-    reasoning_gap: float
-    answer_gap: float
-    waited_s: float
-    """The time that the student waited for these scores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,11 +483,14 @@ class Recorded:
 
 def encode_event(time_ms: int, event: Event) -> bytes:
     """Encode an event as one JSON line. Non-finite floats become null."""
-    values: dict[str, Any] = {"time_ms": time_ms, "event": event.NAME}
-    for name, value in asdict(event).items():
-        is_non_finite = isinstance(value, float) and not math.isfinite(value)
-        values[name] = None if is_non_finite else value
+    values = _encode_value({"time_ms": time_ms, "event": event.NAME, **asdict(event)})
     return json.dumps(values, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+
+
+def _encode_value(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _encode_value(item) for key, item in value.items()}
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def decode_event(line: bytes) -> Recorded:
@@ -583,6 +515,8 @@ def _decoders_of(name: str) -> tuple[tuple[str, Callable[[Any], Any]], ...]:
 def _decoder_of(hint: Any) -> Callable[[Any], Any]:
     if get_origin(hint) is tuple:
         return partial(_decode_tuple, _decoder_of(get_args(hint)[0]))
+    if get_origin(hint) is dict:
+        return _decode_numbers
     if get_origin(hint) is Literal:
         return partial(_decode_literal, get_args(hint))
     return {int: _decode_integer, float: _decode_number, str: _decode_text}[
@@ -594,6 +528,12 @@ def _decode_tuple(decode: Callable[[Any], Any], value: Any) -> tuple[Any, ...]:
     if not isinstance(value, list):
         raise ValueError(f"{value!r} is no list")
     return tuple(map(decode, value))
+
+
+def _decode_numbers(value: Any) -> dict[str, float]:
+    if not isinstance(value, dict):
+        raise ValueError(f"{value!r} is no mapping")
+    return {key: _decode_number(number) for key, number in value.items()}
 
 
 def _decode_literal(words: tuple[str, ...], value: Any) -> Any:

@@ -34,6 +34,15 @@ def show_count(number: float) -> str:
     return f"{number:g}"
 
 
+def show_bytes(size: float) -> str:
+    """Format a size with three significant digits and a decimal unit, such as 61.4 kB."""
+    size = float(f"{size:.3g}")
+    for least, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
+        if size >= least:
+            return f"{size / least:g} {unit}"
+    return f"{size:g} B"
+
+
 def make_printable(text: str) -> str:
     """Replace the control and hidden characters of one line of untrusted text."""
     return _UNPRINTABLE.sub("\N{REPLACEMENT CHARACTER}", text)

@@ -36,8 +36,16 @@ from psyche_p2p.log import (
     is_json,
 )
 from psyche_p2p.observe.dashboard import Watcher
-from psyche_p2p.observe.summary import RunView, Summary
-from psyche_p2p.text import make_printable, show_count, show_duration
+from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.summary import (
+    TRAINING_LOSS,
+    Row,
+    Summary,
+    describe_progress,
+    describe_wait,
+    summarize,
+)
+from psyche_p2p.text import make_printable, show_duration
 
 QUIET_S = 3.5
 """The time without a log line after which one reports the status, if there is no live panel."""
@@ -46,6 +54,9 @@ _MAX_WIDTH = 80
 """A wider panel would wrap, and leave lines behind, when the window is narrowed."""
 _MAX_MEMBERS, _BAR_WIDTH, _SPARK_WIDTH = 6, 16, 24
 _SPARKS = "▁▂▃▄▅▆▇█"
+_TONES = {"good": "bold green", "bad": "bold red", "own": "bold", "": ""}
+_COLUMNS = {"peer": 29, "role": 7, "device": 14, ">tokens/s": 8, ">this round": 10}
+"""The columns of the members' table that fit the panel, with their greatest widths."""
 _LABELS = {"ffn_width": "FFN width"}
 _STYLES = {logging.DEBUG: "dim", logging.WARNING: "yellow", logging.ERROR: "red"}
 _log = get_logger(PROGRESS_LOGGER)
@@ -114,14 +125,18 @@ class PeerView(logging.Handler):
     def _run(self) -> None:
         while not self._closed.wait(_TICK_S):
             if self._is_live:
-                self._draw(self._watcher.summarize_now())
+                self._draw(self._read_history())
             elif time.monotonic() - self._logged_s >= QUIET_S and not self._is_asking:
                 self._logged_s = time.monotonic()
                 if self._logger.isEnabledFor(logging.INFO):
-                    log_status(self._watcher.summarize_now(), current_activity())
+                    log_status(self._read_history(), current_activity())
 
-    def _draw(self, summary: Summary) -> None:
-        panel = render_status(summary, current_activity(), self.dashboard_url, self._width)
+    def _read_history(self) -> PeerHistory:
+        (history,) = self._watcher.read(list)  # no other thread uses this watcher
+        return history
+
+    def _draw(self, history: PeerHistory) -> None:
+        panel = render_status(history, current_activity(), self.dashboard_url, self._width)
         with self._drawing, suppress(OSError):
             if self._is_asking or not is_foreground(self._stream):
                 return
@@ -138,19 +153,17 @@ class PeerView(logging.Handler):
             self._panel.close()
 
 
-def log_status(summary: Summary, activity: Activity | None) -> None:
+def log_status(history: PeerHistory, activity: Activity | None) -> None:
     """Log one line about what the peer is doing and how far the run is."""
     fields: dict[str, Any] = {}
     if activity is not None:
         if activity.total:
             fields[activity.unit] = f"{activity.done}/{activity.total}"
         fields["seconds"] = round(time.monotonic() - activity.began_s)
-    if (run := _find_run(summary)) is not None and run.phase:
-        fields |= {"round": run.rounds, "tokens": f"{run.tokens}/{run.total_tokens}"}
-        if run.seconds_left:
-            fields["tokens_per_s"] = round(run.tokens_per_s)
-            fields["left"] = show_duration(run.seconds_left)
-    _log.info(_describe_doing(summary, activity), **fields)
+    seen = history.run_history
+    if seen.phase and not history.is_starting:
+        fields |= {"round": seen.rounds_closed, **describe_progress(seen)}
+    _log.info(activity.what if activity else describe_wait(history), **fields)
 
 
 def render_configuration(fields: dict[str, Any], width: int) -> Panel:
@@ -161,19 +174,21 @@ def render_configuration(fields: dict[str, Any], width: int) -> Panel:
     return Panel(grid, title="Configuration", title_align="left", width=width, border_style="dim")
 
 
-def render_status(summary: Summary, activity: Activity | None, url: str, width: int) -> Panel:
+def render_status(history: PeerHistory, activity: Activity | None, url: str, width: int) -> Panel:
     """Render the live panel."""
-    grid, run = _make_grid(), _find_run(summary)
-    grid.add_row("this peer", _render_activity(summary, activity))
+    if history.is_starting:  # until this process has connected, the events may be of another run
+        history = PeerHistory()
+    grid, summary = _make_grid(), summarize([history], history.seen_ms)
+    grid.add_row("this peer", _render_activity(activity) if activity else describe_wait(history))
     parts: list[RenderableType] = [grid]
-    if run is not None and run.phase:
-        for label, value in _describe_run(summary, run):
-            grid.add_row(label, value)
+    if history.run_history.phase:
+        for label, value in _render_run(summary):
+            grid.add_row(_text(label), value)
         if summary.members:
-            parts += [Text(), _render_members(summary)]
+            parts += [Text(), _render_members(summary.members)]
     return Panel(
         Group(*parts),
-        title=_text(run.name if run else "psyche-p2p", "bold"),
+        title=_text(summary.name or "psyche-p2p", "bold"),
         title_align="left",
         subtitle=Text(f"{url}  Ctrl-C leaves".lstrip()),
         subtitle_align="right",
@@ -182,28 +197,8 @@ def render_status(summary: Summary, activity: Activity | None, url: str, width: 
     )
 
 
-def _find_run(summary: Summary) -> RunView | None:
-    """Return this process's run; until it has connected, the event log may be of another."""
-    return None if summary.peers[0].state == "starting" else summary.run
-
-
-def _describe_doing(summary: Summary, activity: Activity | None) -> str:
-    run, (own,) = _find_run(summary), summary.peers
-    if activity is not None:
-        return activity.what
-    if run is None:
-        return "starting"
-    if run.phase != "TRAIN":
-        return run.doing
-    if own.state == "waiting":
-        return "waiting for the next epoch" if own.role == "witness" else "waiting to be given work"
-    return "verifying updates" if own.role == "witness" else "waiting for the round to close"
-
-
-def _render_activity(summary: Summary, activity: Activity | None) -> RenderableType:
-    doing = Text(_describe_doing(summary, activity))
-    if activity is None:
-        return doing
+def _render_activity(activity: Activity) -> RenderableType:
+    doing = Text(activity.what)
     elapsed = Text(show_duration(round(time.monotonic() - activity.began_s)), "dim")
     if not activity.total:
         return _side_by_side(doing, elapsed)
@@ -213,47 +208,27 @@ def _render_activity(summary: Summary, activity: Activity | None) -> RenderableT
     )
 
 
-def _describe_run(summary: Summary, run: RunView) -> Iterator[tuple[str, RenderableType]]:
-    bar = ProgressBar(run.total_tokens, run.tokens, _BAR_WIDTH, complete_style="blue")
-    done = f"{show_count(run.tokens)} of {show_count(run.total_tokens)} tokens"
-    yield "run", _side_by_side(Text(f"round {run.rounds:,}"), bar, Text(done))
-    if run.seconds_left:
-        left = f"about {show_duration(run.seconds_left)} left"
-        yield "speed", Text(f"{show_count(run.tokens_per_s)} tokens/s together, {left}")
-    if summary.first_heldout:
-        tier = min(summary.first_heldout)
-        first, last = summary.first_heldout[tier], summary.heldout[tier][-1]
-        when = f"at round {first.round:,}" if first.tokens else "before training"
-        text = Text(f"{first.loss:.3f} {when}")
-        if last.round != first.round:
-            style = "bold green" if last.loss < first.loss else "bold red"
-            text = Text.assemble(text, ", ", (f"{last.loss:.3f}", style))
-            text.append(f" at round {last.round:,}")
-        yield "held-out loss", text
-    if summary.last_loss is not None:
-        spark = Text(_draw_sparkline([point.loss for point in summary.loss]), "blue")
-        yield "training loss", _side_by_side(Text(f"{summary.last_loss:.3f}"), spark)
+def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
+    bar = ProgressBar(1, summary.done, _BAR_WIDTH, complete_style="blue")
+    yield "run", _side_by_side(Text(summary.progress), bar)
+    for label, value, note, tone in summary.figures:
+        text = Text.assemble(_text(value, _TONES[tone]), " ", _text(note))
+        if label == TRAINING_LOSS:
+            text.append(f" {_draw_sparkline([point.loss for point in summary.loss])}", "blue")
+        yield label, text
 
 
-def _render_members(summary: Summary) -> Table:
+def _render_members(members: Sequence[Row]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    table.add_column("peer", no_wrap=True, max_width=30)
-    table.add_column("role", no_wrap=True)
-    table.add_column("device", no_wrap=True, max_width=14)
-    for name in ("tokens/s", "share"):
-        table.add_column(name, justify="right", no_wrap=True)
-    own = summary.peers[0].peer
-    members = sorted(summary.members, key=lambda member: (member.peer != own, -member.tokens_per_s))
-    has_tiers = any(member.tier > 0 for member in members)
-    for member in members[:_MAX_MEMBERS]:
-        role = f"tier {member.tier}" if has_tiers else "trainer"
-        table.add_row(
-            _text(summary.names[member.peer], "bold" if member.peer == own else ""),
-            "witness" if member.tier < 0 else role,
-            _text(member.device),
-            show_count(member.tokens_per_s) if member.tier >= 0 else "",
-            f"{member.share:.0%}" if member.share else "",
+    for column, width in _COLUMNS.items():
+        table.add_column(
+            column.lstrip(">"),
+            justify="right" if column.startswith(">") else "left",
+            no_wrap=True,
+            max_width=width,
         )
+    for row in members[:_MAX_MEMBERS]:
+        table.add_row(*(_text(row[column].text, _TONES[row[column].tone]) for column in _COLUMNS))
     if len(members) > _MAX_MEMBERS:
         table.add_row(f"and {len(members) - _MAX_MEMBERS} more", style="dim")
     return table

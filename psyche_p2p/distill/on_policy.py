@@ -17,7 +17,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from psyche_p2p.config.schema import OnPolicyConfig
-from psyche_p2p.distill.stats import RolloutStats, summarize_rollouts
+from psyche_p2p.distill.stats import summarize_rollouts
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 TOLERANCE = 0.3
@@ -89,7 +89,7 @@ def join_rollouts(tokens_bt: Tensor, rollouts_bt: Tensor, config: OnPolicyConfig
     return joined_bt.masked_fill(is_over_bt, _PADDING)
 
 
-def measure_rollouts(joined_bt: Tensor, config: OnPolicyConfig) -> RolloutStats:
+def measure_rollouts(joined_bt: Tensor, config: OnPolicyConfig) -> dict[str, float]:
     """Compute length and completion statistics of a batch from `join_rollouts`."""
     effort_tokens = (
         dict(zip(config.reasoning_effort_tokens, _MODES, strict=True))

@@ -1,9 +1,9 @@
-"""Distillation statistics. Imports no torch, so that the node can read its trainer's reports."""
+"""The metrics of distillation: a student's loss terms, and the lengths of rollouts."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from statistics import fmean
 
 
@@ -28,6 +28,10 @@ class DistillationStats:
     p_topk_mass: float
     """The student's probability of the teacher's top-k tokens."""
 
+    def as_metrics(self) -> dict[str, float]:
+        terms = {f"distillation/term={name}": value for name, value in asdict(self).items()}
+        return {"teacher_divergence": self.kd_raw, **terms}
+
 
 def mean_statistics(parts: Sequence[tuple[DistillationStats, int]]) -> DistillationStats:
     """Average the statistics of micro-batches, weighted by their sample counts."""
@@ -39,22 +43,15 @@ def mean_statistics(parts: Sequence[tuple[DistillationStats, int]]) -> Distillat
     return DistillationStats(**means)
 
 
-@dataclass(frozen=True, slots=True)
-class RolloutStats:
-    """Statistics of a batch's rollouts; each tuple has an entry per reasoning effort in use."""
+def summarize_rollouts(lengths: Mapping[str, Sequence[int]], whole: int) -> dict[str, float]:
+    """Return the metrics of a batch of rollouts, from their lengths in tokens by mode.
 
-    modes: tuple[str, ...]
-    """Reasoning efforts: low, medium or high; `any` if the run leaves it to the data."""
-    replies: tuple[int, ...]
-    lengths: tuple[float, ...]
-    """Mean lengths in tokens."""
-    whole: float
-    """The fraction of rollouts that ended, and were well-formed if the format is known."""
-
-
-def summarize_rollouts(lengths: Mapping[str, Sequence[int]], whole: int) -> RolloutStats:
-    """Summarize rollouts from their lengths by mode and the number of complete ones."""
-    used = {mode: sizes for mode, sizes in lengths.items() if sizes}
-    replies = tuple(map(len, used.values()))
-    means = tuple(round(fmean(sizes), 1) for sizes in used.values())
-    return RolloutStats(tuple(used), replies, means, whole / max(1, sum(replies)))
+    A mode is a reasoning effort, or `any` if the run leaves it to the data. `whole` rollouts ended,
+    and were well-formed if the format is known.
+    """
+    metrics = {"rollouts_finished_ratio": whole / max(1, sum(map(len, lengths.values())))}
+    for mode, sizes in lengths.items():
+        if sizes:
+            metrics[f"rollouts/mode={mode}"] = len(sizes)
+            metrics[f"rollout_tokens/mode={mode}"] = round(fmean(sizes), 1)
+    return metrics

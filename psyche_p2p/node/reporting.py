@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
@@ -27,7 +26,8 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory
-from psyche_p2p.text import round_off, show_duration
+from psyche_p2p.observe.summary import describe_progress
+from psyche_p2p.text import round_off
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
 from psyche_p2p.wire.requests import LossReport
@@ -323,8 +323,10 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.info("evaluated", **fields)
             for warning in find_warnings(history, only_new=True):
                 _log.warning(warning)
-        case events.DistillStatsMeasured():
-            _progress_log.info("distillation stats", **asdict(event))
+        case events.Metrics():
+            parts = ((key.partition("/term="), value) for key, value in event.values.items())
+            if terms := {term: value for (name, _, term), value in parts if name == "distillation"}:
+                _progress_log.info("distillation stats", round=event.round, **terms)
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():
@@ -350,12 +352,7 @@ def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str
         fields["shards_without_sum"] = ",".join(map(str, closed.void_shards))
     if history.loss.last is not None and history.loss.last.round == closed.round:
         fields["loss"] = round(history.loss.last.loss, 3)
-    if history.run is not None:
-        fields["tokens"] = f"{closed.tokens}/{history.run.total_tokens}"
-    if history.seconds_left is not None:
-        fields["tokens_per_s"] = round(history.tokens_per_s)
-        fields["left"] = show_duration(history.seconds_left)
-    return fields
+    return fields | describe_progress(history)
 
 
 def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:

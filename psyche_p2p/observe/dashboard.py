@@ -15,9 +15,9 @@ import hashlib
 import json
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from email.message import Message
 from functools import partial
 from http import HTTPStatus
@@ -25,7 +25,7 @@ from http.server import BaseHTTPRequestHandler
 from itertools import chain
 from pathlib import Path
 from socketserver import ThreadingTCPServer
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from typing_extensions import Self
@@ -65,6 +65,7 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+T = TypeVar("T")
 _log = get_logger(__name__)
 
 
@@ -87,11 +88,15 @@ class Watcher:
 
     def summarize_now(self) -> Summary:
         """Read new events and summarize all that have been read."""
+        return self.read(partial(summarize, now_ms=self._clock.time_ms()))
+
+    def read(self, extract: Callable[[Sequence[PeerHistory]], T]) -> T:
+        """Read new events, and call `extract` while no other thread can change the histories."""
         with self._lock:
             until_s = self._clock.monotonic_s() + _READ_S
             for place, history in enumerate(self._histories):
                 self._catch_up(place, history, until_s)
-            return summarize(self._histories, self._clock.time_ms())
+            return extract(self._histories)
 
     def _catch_up(self, place: int, history: PeerHistory, until_s: float) -> None:
         for recorded in self._unread[place]:
@@ -167,10 +172,8 @@ def write_report(paths: Sequence[Path], target: Path) -> None:
     for path, history in zip(paths, histories, strict=True):
         for recorded in follow_events(path):
             history.on_event(recorded)
-    summary = summarize(histories, max(history.seen_ms for history in histories))
-    run = summary.run and replace(summary.run, invitation="", checkpoint="")
-    notices = [notice for notice in summary.notices if not notice.is_own]  # errors name paths
-    data = json.dumps(asdict(replace(summary, run=run, notices=notices)), allow_nan=False)
+    summary = summarize(histories, max(history.seen_ms for history in histories), is_report=True)
+    data = json.dumps(asdict(summary), allow_nan=False)
     page, style, chart, script = (
         (_FOLDER / name).read_text() for name in ("page.html", "page.css", "chart.js", "page.js")
     )
@@ -234,7 +237,7 @@ class _Handler(BaseHTTPRequestHandler):
             body = json.dumps(asdict(self.server.watcher.summarize_now()), allow_nan=False)
             self._respond(HTTPStatus.OK, "application/json", body.encode())
         elif path == "/metrics":
-            body = render_metrics(self.server.watcher.summarize_now())
+            body = self.server.watcher.read(render_metrics)
             self._respond(HTTPStatus.OK, "text/plain; version=0.0.4", body.encode())
         elif path in _FILES:
             name, kind = _FILES[path]

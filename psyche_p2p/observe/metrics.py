@@ -1,124 +1,137 @@
-"""The metrics of a peer's summary of its run, and their Prometheus text format (pure)."""
+"""The metrics of peers' histories, for Prometheus, OpenTelemetry and trackers (pure).
+
+Metrics are mappings from keys to numbers, as in `events.Metrics`. Whatever such an event holds is
+exported, and needs no declaration here.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Literal, NamedTuple
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
 
-from psyche_p2p.observe.summary import Summary
+from psyche_p2p.observe.run_history import PeerHistory, RunHistory, find_best_informed
 
-
-class MetricSpec(NamedTuple):
-    """The Prometheus type and help text of a metric."""
-
-    kind: Literal["counter", "gauge"]
-    help: str
-
-
-METRICS: Mapping[str, MetricSpec] = {
-    "psyche_rounds_total": MetricSpec("counter", "Settled rounds."),
-    "psyche_run_tokens": MetricSpec("gauge", "The run's token budget."),
-    "psyche_tokens_total": MetricSpec("counter", "Tokens that the run has trained on."),
-    "psyche_remaining_seconds": MetricSpec("gauge", "Estimated time until the run ends."),
-    "psyche_loss": MetricSpec("gauge", "Training loss of the last round, median over trainers."),
-    "psyche_heldout_loss": MetricSpec("gauge", "Latest held-out loss, by tier."),
-    "psyche_expert_load": MetricSpec("gauge", "Tokens per MoE expert over the mean, by quantile."),
-    "psyche_members": MetricSpec("gauge", "Members of the run."),
-    "psyche_member_tokens_per_second": MetricSpec("gauge", "Training throughput of a member."),
-    "psyche_member_points": MetricSpec("gauge", "Points credited to a member for its work."),
-    "psyche_sent_bytes_total": MetricSpec("counter", "Bytes sent by this peer."),
-    "psyche_received_bytes_total": MetricSpec("counter", "Bytes received by this peer."),
-    "psyche_forwarded_bytes_total": MetricSpec("counter", "Bytes relayed for others, as a hub."),
-    "psyche_paths": MetricSpec("gauge", "Paths to other peers, by kind: direct or relayed."),
-    "psyche_free_memory_bytes": MetricSpec("gauge", "Free memory on a trainer's device."),
-    "psyche_device_utilization_ratio": MetricSpec("gauge", "Fraction of time in training steps."),
-    "psyche_teacher_divergence": MetricSpec("gauge", "Distillation loss, in nats per token."),
-    "psyche_rollouts_finished_ratio": MetricSpec("gauge", "Fraction of rollouts not truncated."),
-    "psyche_rollouts": MetricSpec("gauge", "Rollouts in a teacher's last batch, by mode."),
-    "psyche_rollout_tokens": MetricSpec("gauge", "Mean rollout length in tokens, by mode."),
+HELP: Mapping[str, str] = {
+    "psyche_rounds_total": "Settled rounds.",
+    "psyche_run_tokens": "The run's token budget.",
+    "psyche_tokens_total": "Tokens that the run has trained on.",
+    "psyche_tokens_per_second": "The run's throughput, median over recent rounds.",
+    "psyche_remaining_seconds": "Estimated time until the run ends.",
+    "psyche_loss": "Training loss of the last round, median over trainers.",
+    "psyche_heldout_loss": "Latest held-out loss, by tier.",
+    "psyche_trainers": "Trainers whose updates the last round accepted.",
+    "psyche_members": "Members of the run.",
+    "psyche_member_tokens_per_second": "Training throughput of a member.",
+    "psyche_member_points": "Points credited to a member for its work.",
+    "psyche_sent_bytes_total": "Bytes sent by this peer.",
+    "psyche_received_bytes_total": "Bytes received by this peer.",
+    "psyche_forwarded_bytes_total": "Bytes relayed for others, as a hub.",
+    "psyche_paths": "Paths to other peers, by kind: direct or relayed.",
+    "psyche_free_memory_bytes": "Free memory on a trainer's device.",
+    "psyche_device_utilization_ratio": "Fraction of time in training steps.",
+    "psyche_expert_load": "Tokens per MoE expert over the mean, by quantile.",
+    "psyche_teacher_divergence": "Distillation loss, in nats per token.",
+    "psyche_distillation": "The parts and weights of a student's loss, by term.",
+    "psyche_rollouts_finished_ratio": "Fraction of rollouts not truncated.",
+    "psyche_rollouts": "Rollouts in a teacher's last batch, by mode.",
+    "psyche_rollout_tokens": "Mean rollout length in tokens, by mode.",
 }
-"""All exported metrics by name, in the order of rendering."""
+"""Optional descriptions, for a scrape and the reference."""
 
 
-class Sample(NamedTuple):
-    """One labelled value of a metric in `METRICS`."""
+@dataclass(slots=True)
+class Family:
+    """The labelled values of one metric."""
 
     name: str
-    labels: Mapping[str, str]
-    value: float
+    samples: list[tuple[dict[str, str], float]] = field(default_factory=list)
+
+    @property
+    def kind(self) -> Literal["counter", "gauge"]:
+        return "counter" if self.name.endswith("_total") else "gauge"
 
 
-def sample_metrics(summary: Summary) -> Iterator[Sample]:
-    """Yield the current values of all metrics."""
-    for sampler in (_sample_run, _sample_members, _sample_peers, _sample_distillation):
-        yield from sampler(summary)
+def measure_run(history: RunHistory) -> dict[str, float]:
+    """Return the metrics of the run's progress, which change with every round."""
+    if history.run is None:
+        return {}
+    values = {
+        "rounds_total": history.rounds_closed,
+        "run_tokens": history.run.total_tokens,
+        "tokens_total": history.tokens,
+        "tokens_per_second": history.tokens_per_s,
+        "remaining_seconds": history.seconds_left,
+        "loss": history.loss.last.loss if history.loss.last else None,
+        "trainers": history.last_closed.accepted if history.last_closed else None,
+        "members": len(history.members),
+    }
+    return {key: value for key, value in values.items() if value is not None}
 
 
-def render_metrics(summary: Summary) -> str:
-    """Render the response to a scrape. Metrics without a sample are omitted."""
-    series: dict[str, list[str]] = {name: [] for name in METRICS}
-    for name, labels, value in sample_metrics(summary):
-        series[name].append(f"{name}{_render_labels(labels)} {value}")
+def measure_heldout(history: RunHistory, tier: int) -> dict[str, float]:
+    """Return the latest held-out loss of a tier that was evaluated."""
+    last = history.heldout[tier].last
+    return {f"heldout_loss/tier={tier}": last.loss} if last else {}
+
+
+def measure_network(history: PeerHistory) -> dict[str, float]:
+    """Return the metrics of a peer's traffic and connections."""
+    return {
+        "sent_bytes_total": history.sent.total,
+        "received_bytes_total": history.received.total,
+        "forwarded_bytes_total": history.forwarded.total,
+        "paths/kind=direct": len(history.paths.direct),
+        "paths/kind=relayed": len(history.paths.relayed),
+    }
+
+
+def collect_metrics(histories: Sequence[PeerHistory]) -> list[Family]:
+    """Return the current values of all metrics of these peers and their run."""
+    families: dict[str, Family] = {}
+    for common, values in _measure_all(histories):
+        for key, value in values.items():
+            name, labels = _parse_key(key)
+            families.setdefault(name, Family(name)).samples.append((common | labels, value))
+    return list(families.values())
+
+
+def render_metrics(histories: Sequence[PeerHistory]) -> str:
+    """Render the response to a scrape, in Prometheus' text format."""
     lines = []
-    for name, spec in METRICS.items():
-        if series[name]:
-            lines += [f"# HELP {name} {spec.help}", f"# TYPE {name} {spec.kind}", *series[name]]
+    for family in collect_metrics(histories):
+        name = family.name
+        if name in HELP:
+            lines.append(f"# HELP {name} {HELP[name]}")
+        lines.append(f"# TYPE {name} {family.kind}")
+        lines += (f"{name}{_render_labels(labels)} {value}" for labels, value in family.samples)
     return "\n".join([*lines, ""])
 
 
-def _sample_run(summary: Summary) -> Iterator[Sample]:
-    run = summary.run
-    if run is None:
-        return
-    yield Sample("psyche_rounds_total", {}, run.rounds)
-    yield Sample("psyche_run_tokens", {}, run.total_tokens)
-    yield Sample("psyche_tokens_total", {}, run.tokens)
-    if run.seconds_left is not None:
-        yield Sample("psyche_remaining_seconds", {}, run.seconds_left)
-    if summary.last_loss is not None:
-        yield Sample("psyche_loss", {}, summary.last_loss)
-    for tier, points in summary.heldout.items():
-        if points:
-            yield Sample("psyche_heldout_loss", {"tier": str(tier)}, points[-1].loss)
-    for decile, load in enumerate(summary.expert_loads):
-        yield Sample("psyche_expert_load", {"quantile": str(decile / 10)}, load)
+def _measure_all(
+    histories: Sequence[PeerHistory],
+) -> Iterator[tuple[dict[str, str], dict[str, float]]]:
+    """Yield groups of metrics, each with the labels that it has in common."""
+    run_history = find_best_informed(histories).run_history
+    yield {}, measure_run(run_history)
+    for tier in sorted(run_history.heldout):
+        yield {}, measure_heldout(run_history, tier)
+    for peer, member in run_history.members.items():
+        yield (
+            {"peer": peer, "tier": str(member.tier)},
+            {"member_tokens_per_second": member.tokens_per_s, "member_points": member.points},
+        )
+    for history in histories:
+        if history.peer:
+            yield {"peer": history.peer}, measure_network(history) | history.run_history.metrics
 
 
-def _sample_members(summary: Summary) -> Iterator[Sample]:
-    yield Sample("psyche_members", {}, len(summary.members))
-    for member in summary.members:
-        labels = {"peer": member.peer, "tier": str(member.tier)}
-        yield Sample("psyche_member_tokens_per_second", labels, member.tokens_per_s)
-        yield Sample("psyche_member_points", labels, member.points)
-
-
-def _sample_peers(summary: Summary) -> Iterator[Sample]:
-    for peer in summary.peers:
-        if not peer.peer:
-            continue
-        labels = {"peer": peer.peer}
-        yield Sample("psyche_sent_bytes_total", labels, peer.sent_bytes)
-        yield Sample("psyche_received_bytes_total", labels, peer.received_bytes)
-        yield Sample("psyche_forwarded_bytes_total", labels, peer.forwarded_bytes)
-        yield Sample("psyche_paths", {**labels, "kind": "direct"}, peer.direct_paths)
-        yield Sample("psyche_paths", {**labels, "kind": "relayed"}, peer.relayed_paths)
-        if peer.free_bytes is not None:
-            yield Sample("psyche_free_memory_bytes", labels, peer.free_bytes)
-            yield Sample("psyche_device_utilization_ratio", labels, peer.utilization)
-
-
-def _sample_distillation(summary: Summary) -> Iterator[Sample]:
-    for peer in summary.peers:
-        if not peer.peer:
-            continue
-        labels = {"peer": peer.peer}
-        if peer.distill_stats:
-            yield Sample("psyche_teacher_divergence", labels, peer.distill_stats.kd_raw)
-        if stats := peer.rollout_stats:
-            yield Sample("psyche_rollouts_finished_ratio", labels, stats.whole)
-            for mode, count, length in zip(stats.modes, stats.replies, stats.lengths, strict=False):
-                yield Sample("psyche_rollouts", {**labels, "mode": mode}, count)
-                yield Sample("psyche_rollout_tokens", {**labels, "mode": mode}, length)
+def _parse_key(key: str) -> tuple[str, dict[str, str]]:
+    """Split a key into a name and labels that are valid, since one bad line fails a scrape."""
+    name, *labels = re.split(r"/([a-z][a-z0-9_]*)=", key)
+    name = re.sub(r"\W", "_", name, flags=re.ASCII)
+    return f"psyche_{name}", dict(zip(labels[::2], labels[1::2], strict=True))
 
 
 def _render_labels(labels: Mapping[str, str]) -> str:

@@ -19,12 +19,9 @@ from psyche_p2p.events import (
     Audited,
     CheckpointWritten,
     Continued,
-    DeviceMemoryMeasured,
-    DistillStatsMeasured,
     Diverged,
     Evaluated,
     Event,
-    ExpertLoadMeasured,
     Finished,
     FormerPoints,
     Idle,
@@ -32,6 +29,7 @@ from psyche_p2p.events import (
     JoinRefused,
     MemberChanged,
     MembersListed,
+    Metrics,
     PathsChanged,
     PeerFaulted,
     PhaseEntered,
@@ -39,7 +37,6 @@ from psyche_p2p.events import (
     Recorded,
     Restarted,
     Resynced,
-    RolloutStatsMeasured,
     RoundClosed,
     RunFound,
     Sampled,
@@ -57,6 +54,8 @@ _OPEN_ROUNDS = 8
 _MAX_NOTICES = 50
 _MOST_CREDITS = 1000
 _MOST_SAMPLES = 3
+_MOST_METRICS = 1000
+_NEAR_ROUNDS = 2
 _CATCH_UP_RATIO = 3
 """A round that seems this much faster than all members together was only learned of late."""
 _RATE_S = 60.0
@@ -163,11 +162,13 @@ class Notice:
     """True if only this peer reports it; False if all peers read it in the block log."""
 
 
-class Credit(NamedTuple):
-    """A contributor's name and points."""
+class Member(NamedTuple):
+    """An active member's entries in `MembersListed`."""
 
-    name: str
-    """Its most recent self-chosen name."""
+    tier: int
+    device: str
+    tokens_per_s: int
+    samples: int
     points: int
 
 
@@ -197,9 +198,9 @@ class RunHistory:
 
     def __init__(self) -> None:
         self.run: RunFound | None = None
-        self.phase: PhaseEntered | None = None
-        self.members: MembersListed | None = None
-        self.credits: dict[PeerId, Credit] = {}
+        self.phase = ""
+        self.members: dict[PeerId, Member] = {}
+        self.points: dict[PeerId, int] = {}
         """All peers with points, including former members but not ejected ones."""
         self.names: dict[PeerId, str] = {}
         """The self-chosen names of current and former members."""
@@ -208,8 +209,7 @@ class RunHistory:
         """Settled rounds, as far as the peer knows."""
         self.tokens = 0
         """Tokens that the run has trained on."""
-        self.learning_rate: float | None = None
-        """That of the newest closed round."""
+        self.last_closed: RoundClosed | None = None
         self.checkpoint: CheckpointWritten | None = None
         self.samples: list[Sampled] = []
         """The first generated text, and the newest ones."""
@@ -218,13 +218,8 @@ class RunHistory:
         """By tier."""
         self.general = Curve()
         """The loss on general text, of a pretrained model."""
-        self.expert_loads: tuple[float, ...] = ()
-        """MoE expert loads, as in `ExpertLoadMeasured`."""
-        self.distill_stats: DistillStatsMeasured | None = None
-        self.rollout_stats: RolloutStatsMeasured | None = None
-        self.free_bytes: int | None = None
-        """Free memory on the trainer's device."""
-        self.utilization = 0.0
+        self.metrics: dict[str, float] = {}
+        """The newest value of each key in `Metrics` events."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
@@ -253,7 +248,7 @@ class RunHistory:
         return median(self._rates) if self._rates else self._sum_speeds()
 
     def _sum_speeds(self) -> int:
-        return 0 if self.members is None else sum(self.members.tokens_per_s)
+        return sum(member.tokens_per_s for member in self.members.values())
 
     @property
     def seconds_left(self) -> float | None:
@@ -307,12 +302,19 @@ class RunHistory:
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]
             case CheckpointWritten():
                 self.checkpoint = event
-            case ExpertLoadMeasured():
-                self.expert_loads = event.loads
+            case Metrics():
+                self._on_metrics(event.values)
+
+    def _on_metrics(self, values: Mapping[str, float]) -> None:
+        """Replace each reported metric with all its labels, so that no stale one stays."""
+        reported = {key.partition("=")[0] for key in values}
+        kept = [item for item in self.metrics.items() if item[0].partition("=")[0] not in reported]
+        finite = [(key, value) for key, value in values.items() if math.isfinite(value)]
+        self.metrics = dict([*kept, *finite][-_MOST_METRICS:])
 
     def _on_phase(self, time_ms: int, phase: PhaseEntered) -> None:
         """Take the counts from the block log: this peer may have missed rounds."""
-        self.phase = phase
+        self.phase = phase.phase
         if phase.rounds > self.rounds_closed:
             self.rounds_closed, self.tokens = phase.rounds, phase.tokens
         self._opened = (self.rounds_closed, time_ms, self.tokens)
@@ -321,24 +323,26 @@ class RunHistory:
         if isinstance(event, PeerFaulted):
             self._accused.add(event.peer)
         else:
-            self.credits.pop(event.peer, None)
+            self.points.pop(event.peer, None)
 
     def _on_members(self, members: MembersListed) -> None:
-        self.members = members
+        work = members.tokens_per_s, members.samples, members.points
+        rows = map(Member, members.tiers, members.devices, *work)
+        self.members = dict(zip(members.peers, rows, strict=False))
         self.names |= dict(zip(members.peers, members.names, strict=False))
         if len(self.names) > 2 * _MOST_CREDITS:
-            known = (*self.credits, *members.peers)
+            known = (*self.points, *members.peers)
             self.names = {peer: self.names.get(peer, "") for peer in known}
-        for peer, points in zip(members.peers, members.points, strict=False):
-            self.note_points(peer, points)
+        for peer, member in self.members.items():
+            self.note_points(peer, member.points)
 
     def note_points(self, peer: PeerId, points: int) -> None:
         """Record a peer's points, as the block log has them now."""
-        self.credits[peer] = Credit(self.names.get(peer, ""), points)
+        self.points[peer] = points
         if not points:
-            del self.credits[peer]
-        while len(self.credits) > _MOST_CREDITS:
-            del self.credits[min(self.credits, key=lambda peer: self.credits[peer].points)]
+            del self.points[peer]
+        while len(self.points) > _MOST_CREDITS:
+            del self.points[min(self.points, key=lambda peer: self.points[peer])]
 
     def _on_update(self, time_ms: int, trainer: PeerId, update: Trained | Received) -> None:
         if update.round >= self.rounds_closed:
@@ -358,7 +362,7 @@ class RunHistory:
             if rate <= _CATCH_UP_RATIO * (self._sum_speeds() or rate):
                 self._rates.append(rate)
         self._opened = (closed.round + 1, time_ms, closed.tokens)
-        self.learning_rate = closed.learning_rate
+        self.last_closed = closed
         self.rounds.append(
             ClosedRound(closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens)
         )
@@ -429,6 +433,11 @@ class PeerHistory:
         self.run_history = RunHistory()
         """The history of its most recent run."""
 
+    @property
+    def peer(self) -> PeerId:
+        """Its id; empty until it has started."""
+        return self.started.peer if self.started is not None else PeerId("")
+
     def on_event(self, recorded: Recorded) -> None:
         """Add the next event."""
         time_ms, event = recorded.time_ms, recorded.event
@@ -454,14 +463,17 @@ class PeerHistory:
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)
                 self.forwarded.on_count(time_ms, event.forwarded_bytes)
-            case DistillStatsMeasured():
-                self.run_history.distill_stats = event
-            case RolloutStatsMeasured():
-                self.run_history.rollout_stats = event
-            case DeviceMemoryMeasured():
-                self.run_history.free_bytes = event.free_bytes
-                self.run_history.utilization = event.utilization
         self.is_starting |= isinstance(event, Restarted) and event.what == "node"
         self.ended = event if isinstance(event, Stopped) else None
-        peer = self.started.peer if self.started is not None else PeerId("")
-        self.run_history.on_event(time_ms, event, peer)
+        self.run_history.on_event(time_ms, event, self.peer)
+
+
+def find_best_informed(histories: Sequence[PeerHistory]) -> PeerHistory:
+    """Return the history with the most tiers and loss points among those that are up to date."""
+    furthest = max(history.run_history.rounds_closed for history in histories)
+    near = [
+        history
+        for history in histories
+        if history.run_history.rounds_closed >= furthest - _NEAR_ROUNDS
+    ]
+    return max(near, key=lambda seen: (len(seen.run_history.heldout), seen.run_history.loss.count))

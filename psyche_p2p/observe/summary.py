@@ -1,14 +1,28 @@
-"""Merge several peers' histories into one view of their run, for display (pure)."""
+"""The view model: what the terminal panel, the web page and `run status` say about a run (pure).
+
+Wording and number formats are decided here, and the three displays only lay them out. Any text may
+come from another peer, so a display must escape it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
 
-from psyche_p2p.events import DistillStatsMeasured, RolloutStatsMeasured, Sampled
 from psyche_p2p.ids import PeerId
-from psyche_p2p.observe.run_history import ClosedRound, Notice, PeerHistory, Point, RunHistory
+from psyche_p2p.observe.run_history import (
+    ClosedRound,
+    Curve,
+    Notice,
+    PeerHistory,
+    Point,
+    RunHistory,
+    find_best_informed,
+)
+from psyche_p2p.text import show_bytes, show_count, show_duration
 
+TRAINING_LOSS = "training loss"
 _SILENT_MS = 15_000
 """A running peer emits an event every 5 s."""
 _PHASES = {
@@ -19,239 +33,254 @@ _PHASES = {
     "PAUSED": "paused by its owner",
     "FINISHED": "finished",
 }
-_NEAR_ROUNDS = 2
+_STATES = {"silent": "not responding", "waiting": "waiting for the next epoch"}
 _MAX_NOTICES = 50
+_MAX_FORMER = 32
 
 
-@dataclass(frozen=True, slots=True)
-class RunView:
-    """The run, as seen by the best-informed peer."""
+class Fact(NamedTuple):
+    """A labelled value, with a note on when or how it was measured."""
 
-    run_id: str
-    name: str
-    description: str
-    model: str
-    data: str
-    peak_learning_rate: float
-    learning_rate: float | None
-    """That of the newest closed round."""
-    checkpoint: str
-    """The directory of the newest checkpoint; empty if there is none."""
-    phase: str
-    doing: str
-    """The phase in words."""
-    epoch: int
-    rounds: int
-    tokens: int
-    total_tokens: int
-    tokens_per_s: float
-    seconds_left: float | None
-    invitation: str
-    """The invite code; empty if there is none."""
+    label: str
+    value: str
+    note: str = ""
+    tone: str = ""
+    """`good`, `bad` or empty."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberView:
-    """A current member of the run."""
+class Cell(NamedTuple):
+    """The text of a table cell."""
 
-    peer: PeerId
-    name: str
-    tier: int
-    """-1 for a witness."""
-    device: str
-    tokens_per_s: int
-    share: float
-    """Its fraction of the newest round's samples."""
-    points: int
+    text: str
+    tone: str = ""
+    """`good`, `bad`, `own` for a local peer, or empty."""
+    peer: str = ""
+    """The id of the peer that it names."""
+    bar: float = 0.0
+    """A fraction to draw beside it."""
 
 
-@dataclass(frozen=True, slots=True)
-class FormerView:
-    """A contributor that has left the run."""
-
-    peer: PeerId
-    name: str
-    points: int
-
-
-@dataclass(frozen=True, slots=True)
-class PeerView:
-    """A local peer whose event log is watched."""
-
-    peer: PeerId
-    role: str
-    tier: int
-    state: str
-    """starting, waiting (for the next epoch), running, silent or stopped."""
-    sent_bytes: int
-    received_bytes: int
-    sent_per_s: float
-    received_per_s: float
-    forwarded_bytes: int
-    """The bytes that it relayed for others, as a hub."""
-    direct_paths: int
-    relayed_paths: int
-    free_bytes: int | None
-    """Free memory on its trainer's device."""
-    utilization: float
-    distill_stats: DistillStatsMeasured | None
-    """Its latest statistics as a student."""
-    rollout_stats: RolloutStatsMeasured | None
-    """Its latest rollout statistics as a teacher."""
+Row: TypeAlias = dict[str, Cell]
+"""Cells by column. Columns whose name starts with `>` are right-aligned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The data behind the dashboard and the metrics."""
+    """A run as the best-informed of some local peers saw it."""
 
-    time_ms: int
     seen_ms: int
     """The time of the newest event."""
-    run: RunView | None
+    name: str
+    """Empty until the run is found."""
+    phase: str
+    """In words; empty if it may be out of date."""
+    progress: str
+    done: float
+    """The fraction of the token budget that is trained."""
+    invitation: str
+    """The invite code; empty if there is none."""
+    facts: list[Fact]
+    figures: list[Fact]
     loss: list[Point]
-    last_loss: float | None
-    """The newest round's loss, without downsampling."""
-    heldout: dict[int, list[Point]]
-    first_heldout: dict[int, Point]
-    """The first point of each curve, without downsampling: before training if it has no tokens."""
-    general: list[Point]
-    """The loss of a pretrained model on general text; it rises as the model forgets."""
-    samples: list[Sampled]
-    names: dict[PeerId, str]
-    """The display name of every peer that the rest of the summary mentions."""
-    expert_loads: tuple[float, ...]
-    """Deciles of MoE expert load."""
-    members: list[MemberView]
-    former: list[FormerView]
-    """Sorted by points, highest first."""
+    heldout: dict[int, tuple[str, list[Point]]]
+    """The label and the curve of each tier."""
+    samples: list[tuple[str, str, str]]
+    """Generated texts: when, the prompt, and its continuation."""
+    members: list[Row]
+    former: str
+    """The contributors that have left."""
+    peers: list[Row]
+    """The local peers, whose event logs are watched."""
+    metrics: list[Row]
     rounds: list[ClosedRound]
     notices: list[Notice]
-    peers: list[PeerView]
+    names: dict[PeerId, str]
+    """The display name of every peer in `rounds` and `notices`."""
 
 
-def summarize(histories: Sequence[PeerHistory], now_ms: int) -> Summary:
-    """Summarize the histories of peers in one run."""
-    leader = _find_leader(histories)
-    run_history = leader.run_history
-    notices = [
-        notice
-        for history in histories
-        for notice in history.run_history.notices
-        if history is leader or notice.is_own
-    ]
+def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool = False) -> Summary:
+    """Summarize the histories of peers in one run. A report has no invite code or local paths."""
+    seen = find_best_informed(histories).run_history
+    is_live = not is_report and any(
+        _find_state(history, now_ms) not in ("stopped", "silent") for history in histories
+    )
+    notices = [notice for notice in seen.notices if not notice.is_own]
+    facts = list(describe_setup(seen))
+    if not is_report:  # a peer's own notices quote errors, which name paths
+        local = (notice for history in histories for notice in history.run_history.notices)
+        notices = [*(notice for notice in local if notice.is_own), *notices]
+        facts += [Fact("checkpoint", seen.checkpoint.folder)] if seen.checkpoint else []
     notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
-    members, former = _view_members(run_history), _view_former(run_history)
-    peers = [_view_peer(history, now_ms) for history in histories]
-    work = (work for closed in run_history.rounds for work in closed.work)
-    mentioned = {row.peer for rows in (members, former, peers, notices, work) for row in rows}
-    curves = sorted(run_history.heldout.items())
+    work = (work for closed in seen.rounds for work in closed.work)
+    mentioned = {row.peer for rows in (notices, work) for row in rows}
+    budget = seen.run.total_tokens if seen.run else 0
+    tokens = f"{show_count(seen.tokens)} of {show_count(budget)} tokens"
     return Summary(
-        time_ms=now_ms,
         seen_ms=max(history.seen_ms for history in histories),
-        run=_view_run(run_history),
-        loss=run_history.loss.points(),
-        last_loss=None if run_history.loss.last is None else run_history.loss.last.loss,
-        heldout={tier: curve.points() for tier, curve in curves},
-        first_heldout={tier: curve.first for tier, curve in curves if curve.first},
-        general=run_history.general.points(),
-        samples=list(run_history.samples),
-        names={peer: run_history.name_of(peer) for peer in mentioned},
-        expert_loads=run_history.expert_loads,
-        members=members,
-        former=former,
-        rounds=list(run_history.rounds),
+        name=seen.run.name if seen.run else "",
+        phase=_PHASES.get(seen.phase, "joining") if is_live or seen.phase == "FINISHED" else "",
+        progress=f"{seen.rounds_closed:,} rounds, {tokens}",
+        done=seen.tokens / max(1, budget),
+        invitation=seen.invitation if is_live else "",
+        facts=facts,
+        figures=[*describe_figures(seen), *(_describe_pace(seen, histories) if is_live else ())],
+        loss=seen.loss.points(),
+        heldout={
+            tier: (_name_heldout(seen, tier), curve.points())
+            for tier, curve in seen.heldout.items()
+        },
+        samples=[
+            (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
+            for made in seen.samples
+        ],
+        members=list(_list_members(seen, {history.peer for history in histories})),
+        former=_describe_former(seen),
+        peers=[_describe_peer(seen, history, now_ms) for history in histories],
+        metrics=[row for history in histories for row in _list_metrics(seen, history)],
+        rounds=list(seen.rounds),
         notices=notices,
-        peers=peers,
+        names={peer: seen.name_of(peer) for peer in mentioned},
     )
 
 
-def _find_leader(histories: Sequence[PeerHistory]) -> PeerHistory:
-    """Return the history with the most tiers and loss points among those that are up to date."""
-    furthest = max(history.run_history.rounds_closed for history in histories)
-    near = [
-        history
-        for history in histories
-        if history.run_history.rounds_closed >= furthest - _NEAR_ROUNDS
-    ]
-    return max(near, key=lambda seen: (len(seen.run_history.heldout), seen.run_history.loss.count))
+def describe_setup(seen: RunHistory) -> Iterator[Fact]:
+    """Yield what the run trains, and how."""
+    if (run := seen.run) is None:
+        return
+    yield Fact("model", run.model)
+    yield Fact("data", run.data)
+    rate = f"{run.learning_rate:.2g} at its peak"
+    if seen.last_closed is not None:
+        rate += f", {seen.last_closed.learning_rate:.2g} in the last round"
+    yield Fact("learning rate", rate)
 
 
-def _view_run(run_history: RunHistory) -> RunView | None:
-    if run_history.run is None:
-        return None
-    phase = run_history.phase.phase if run_history.phase else ""
-    return RunView(
-        run_id=run_history.run.run_id,
-        name=run_history.run.name,
-        description=run_history.run.description,
-        model=run_history.run.model,
-        data=run_history.run.data,
-        peak_learning_rate=run_history.run.learning_rate,
-        learning_rate=run_history.learning_rate,
-        checkpoint=run_history.checkpoint.folder if run_history.checkpoint else "",
-        phase=phase,
-        doing=_PHASES.get(phase, "joining"),
-        epoch=run_history.phase.epoch if run_history.phase else 0,
-        rounds=run_history.rounds_closed,
-        tokens=run_history.tokens,
-        total_tokens=run_history.run.total_tokens,
-        tokens_per_s=run_history.tokens_per_s,
-        seconds_left=run_history.seconds_left,
-        invitation=run_history.invitation,
-    )
+def describe_figures(seen: RunHistory) -> Iterator[Fact]:
+    """Yield the run's losses and speed, as far as they are known."""
+    for tier, curve in sorted(seen.heldout.items()):
+        yield from _describe_curve(_name_heldout(seen, tier), curve)
+    yield from _describe_curve("on general text", seen.general)
+    if (last := seen.loss.last) is not None:
+        yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
+    if seen.tokens_per_s:
+        yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
 
 
-def _view_members(run_history: RunHistory) -> list[MemberView]:
-    listed = run_history.members
-    if listed is None:
-        return []
-    identities = zip(listed.peers, listed.names, listed.tiers, listed.devices, strict=False)
-    work = zip(listed.tokens_per_s, listed.samples, listed.points, strict=False)
-    samples = max(1, sum(listed.samples))
-    return [
-        MemberView(*identity, speed, size / samples, points)
-        for identity, (speed, size, points) in zip(identities, work, strict=False)
-    ]
+def describe_progress(seen: RunHistory) -> dict[str, object]:
+    """Return the fields with which a log line says how far the run is."""
+    fields: dict[str, object] = {}
+    if seen.run is not None:
+        fields["tokens"] = f"{seen.tokens}/{seen.run.total_tokens}"
+    if seen.seconds_left is not None:
+        fields["tokens_per_s"] = round(seen.tokens_per_s)
+        fields["left"] = show_duration(seen.seconds_left)
+    return fields
 
 
-def _view_former(run_history: RunHistory) -> list[FormerView]:
-    present = () if run_history.members is None else run_history.members.peers
-    left = [
-        FormerView(peer, *credit)
-        for peer, credit in run_history.credits.items()
-        if peer not in present
-    ]
-    return sorted(left, key=lambda former: -former.points)
+def describe_wait(history: PeerHistory) -> str:
+    """Say what a running peer does while it has no activity of its own."""
+    phase = history.run_history.phase
+    if history.started is None or history.is_starting:
+        return "starting"
+    if phase != "TRAIN":
+        return _PHASES.get(phase, "joining")
+    if history.started.role == "witness":
+        return _STATES["waiting"] if _is_waiting(history) else "verifying updates"
+    return "waiting to be given work" if _is_waiting(history) else "waiting for the round to close"
 
 
-def _view_peer(history: PeerHistory, now_ms: int) -> PeerView:
-    started, sent, received = history.started, history.sent, history.received
-    return PeerView(
-        peer=started.peer if started else PeerId(""),
-        role=started.role if started else "",
-        tier=started.tier if started else 0,
-        state=_describe_state(history, now_ms),
-        sent_bytes=sent.total,
-        received_bytes=received.total,
-        sent_per_s=sent.per_s,
-        received_per_s=received.per_s,
-        forwarded_bytes=history.forwarded.total,
-        direct_paths=len(history.paths.direct),
-        relayed_paths=len(history.paths.relayed),
-        free_bytes=history.run_history.free_bytes,
-        utilization=history.run_history.utilization,
-        distill_stats=history.run_history.distill_stats,
-        rollout_stats=history.run_history.rollout_stats,
-    )
-
-
-def _describe_state(history: PeerHistory, now_ms: int) -> str:
+def _find_state(history: PeerHistory, now_ms: int) -> str:
+    """Return starting, waiting (for the next epoch), running, silent or stopped."""
     if history.ended is not None:
         return "stopped"
-    if history.started is None or history.is_starting:
+    if history.is_starting:
         return "starting"
     if now_ms - history.seen_ms > _SILENT_MS:
         return "silent"
-    phase, members = history.run_history.phase, history.run_history.members
-    is_out = members is not None and history.started.peer not in members.peers
-    return "waiting" if is_out and phase is not None and phase.phase == "TRAIN" else "running"
+    return "waiting" if _is_waiting(history) else "running"
+
+
+def _is_waiting(history: PeerHistory) -> bool:
+    seen = history.run_history
+    return seen.phase == "TRAIN" and bool(seen.members) and history.peer not in seen.members
+
+
+def _describe_curve(label: str, curve: Curve) -> Iterator[Fact]:
+    first, last = curve.first, curve.last
+    if first is None or last is None:
+        return
+    note, tone = _name_moment(last.tokens, last.round), ""
+    if first.round != last.round:
+        note += f", {first.loss:.3f} {_name_moment(first.tokens, first.round)}"
+        tone = "good" if last.loss < first.loss else "bad"
+    yield Fact(label, f"{last.loss:.3f}", note, tone)
+
+
+def _describe_pace(seen: RunHistory, histories: Sequence[PeerHistory]) -> Iterator[Fact]:
+    """Yield the figures that hold only while a peer runs."""
+    if seen.seconds_left:
+        yield Fact("time left", f"about {show_duration(seen.seconds_left)}")
+    sent = sum(history.sent.per_s for history in histories)
+    received = sum(history.received.per_s for history in histories)
+    yield Fact("traffic", f"{show_bytes(sent)}/s", f"sent, {show_bytes(received)}/s received")
+
+
+def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
+    """Yield the active members: the local ones first, then by their points."""
+    members = seen.members
+    has_tiers = any(member.tier > 0 for member in members.values())
+    samples, points = sum(member.samples for member in members.values()), sum(seen.points.values())
+    for peer in sorted(members, key=lambda peer: (peer not in local, -members[peer].points)):
+        member = members[peer]
+        role, work = (
+            f"tier {member.tier}" if has_tiers else "trainer",
+            member.points / (points or 1),
+        )
+        yield {
+            "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
+            "role": Cell("witness" if member.tier < 0 else role),
+            "device": Cell(member.device),
+            ">tokens/s": Cell(show_count(member.tokens_per_s) if member.tokens_per_s else ""),
+            ">this round": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
+            ">all work": Cell(f"{work:.0%}" if work else "", bar=work),
+        }
+
+
+def _describe_former(seen: RunHistory) -> str:
+    points, total = seen.points, sum(seen.points.values())
+    former = sorted(points.keys() - seen.members.keys(), key=lambda peer: (-points[peer], peer))
+    names = [
+        f"{seen.name_of(peer)} ({points[peer] / total:.0%} of all work)"
+        for peer in former[:_MAX_FORMER]
+    ]
+    if len(former) > len(names):
+        names.append(f"{len(former) - len(names)} more")
+    return f"Former contributors: {', '.join(names)}" if names else ""
+
+
+def _describe_peer(seen: RunHistory, history: PeerHistory, now_ms: int) -> Row:
+    state, paths = _find_state(history, now_ms), history.paths
+    tone = {"running": "good", "silent": "bad", "stopped": "bad"}.get(state, "")
+    relayed = f", {len(paths.relayed)} relayed" if paths.relayed else ""
+    return {
+        "peer": Cell(seen.name_of(history.peer), peer=history.peer),
+        "state": Cell(_STATES.get(state, state), tone),
+        "paths": Cell(f"{len(paths.direct)} direct{relayed}"),
+        ">sent": Cell(show_bytes(history.sent.total)),
+        ">received": Cell(show_bytes(history.received.total)),
+    }
+
+
+def _list_metrics(seen: RunHistory, history: PeerHistory) -> Iterator[Row]:
+    peer = Cell(seen.name_of(history.peer), peer=history.peer)
+    for key, value in sorted(history.run_history.metrics.items()):
+        text = show_bytes(value) if key.endswith("_bytes") else f"{value:.4g}"
+        yield {"peer": peer, "metric": Cell(key), ">latest": Cell(text)}
+
+
+def _name_heldout(seen: RunHistory, tier: int) -> str:
+    return f"held-out, tier {tier}" if tier or len(seen.heldout) > 1 else "held-out loss"
+
+
+def _name_moment(tokens: int, rounds: int) -> str:
+    return f"after {rounds:,} rounds" if tokens else "before training"

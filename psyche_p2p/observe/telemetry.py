@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,7 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import ConfigError, ResourceError, require_library
 from psyche_p2p.log import ROOT_LOGGER, get_logger
 from psyche_p2p.observe.dashboard import Watcher
-from psyche_p2p.observe.metrics import METRICS, sample_metrics
+from psyche_p2p.observe.metrics import HELP, Family, collect_metrics
 
 _PROTOCOL = "http/protobuf"
 _FLUSH_S = 1.0
@@ -84,6 +83,29 @@ class _Outage(logging.Handler):
             _log.warning(message, cause=record.getMessage()[:200])
 
 
+class _MetricProducer:
+    """Hands the SDK the metrics of a scrape. Instruments would need their names in advance."""
+
+    def __init__(self, watcher: Watcher) -> None:
+        self._watcher = watcher
+        self._sdk = _load("sdk.metrics.export")
+        self._scope = _load("sdk.util.instrumentation").InstrumentationScope(ROOT_LOGGER)
+        self._began_ns = time.time_ns()
+
+    def produce(self, **_options: object) -> list[Any]:
+        metrics = [self._convert(family) for family in self._watcher.read(collect_metrics)]
+        return [self._sdk.ScopeMetrics(self._scope, metrics, schema_url="")]
+
+    def _convert(self, family: Family) -> Any:
+        sdk, span_ns = self._sdk, (self._began_ns, time.time_ns())
+        points = [sdk.NumberDataPoint(labels, *span_ns, value) for labels, value in family.samples]
+        if family.kind == "counter":
+            data = sdk.Sum(points, sdk.AggregationTemporality.CUMULATIVE, is_monotonic=True)
+        else:
+            data = sdk.Gauge(points)
+        return sdk.Metric(family.name, HELP.get(family.name, ""), unit="", data=data)
+
+
 class _LogBridge(logging.Handler):
     """Forwards log lines with their fields, without invite codes, which can admit their holder."""
 
@@ -118,20 +140,12 @@ def _is_wanted(signal: str) -> bool:
 
 
 def _start_metrics(watcher: Watcher, peer: str) -> Any:
-    observation = _load("metrics").Observation
-
-    def observe(name: str, _options: object) -> list[Any]:
-        samples = sample_metrics(watcher.summarize_now())
-        return [observation(value, labels) for found, labels, value in samples if found == name]
-
+    producer = _MetricProducer(watcher)
     exporter = _load("exporter.otlp.proto.http.metric_exporter").OTLPMetricExporter()
-    reader = _load("sdk.metrics.export").PeriodicExportingMetricReader(exporter)
-    provider = _load("sdk.metrics").MeterProvider([reader], _describe(peer), shutdown_on_exit=False)
-    meter = provider.get_meter(ROOT_LOGGER)
-    for name, spec in METRICS.items():
-        create = getattr(meter, f"create_observable_{spec.kind}")
-        create(name, [partial(observe, name)], description=spec.help)
-    return provider
+    reader = _load("sdk.metrics.export").PeriodicExportingMetricReader(
+        exporter, metric_producers=[producer]
+    )
+    return _load("sdk.metrics").MeterProvider([reader], _describe(peer), shutdown_on_exit=False)
 
 
 def _start_logs(peer: str) -> Any:

@@ -18,16 +18,14 @@ from typing_extensions import Self
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import require_library
 from psyche_p2p.events import (
-    DeviceMemoryMeasured,
-    DistillStatsMeasured,
     Evaluated,
     Event,
-    ExpertLoadMeasured,
+    Metrics,
     Recorded,
-    RolloutStatsMeasured,
     RoundClosed,
 )
 from psyche_p2p.log import get_logger
+from psyche_p2p.observe.metrics import measure_heldout, measure_network, measure_run
 from psyche_p2p.observe.run_history import PeerHistory
 
 PROJECT = "psyche-p2p"
@@ -139,37 +137,13 @@ class Tracking:
 def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
     """Return the scalars to log for an event."""
     match event:
+        case Metrics():
+            return event.values
         case Evaluated():
-            return {f"heldout_loss/tier{event.tier}": event.loss}
-        case ExpertLoadMeasured():
-            return {f"expert_load/{10 * tenth}%": load for tenth, load in enumerate(event.loads)}
-        case DeviceMemoryMeasured():
-            return {"free_memory_gb": event.free_bytes / 1e9, "utilization": event.utilization}
-        case DistillStatsMeasured():
-            return {"teacher_divergence": event.kd_raw}
-        case RolloutStatsMeasured():
-            values = {"rollouts_finished_ratio": event.whole}
-            by_mode = zip(event.modes, event.replies, event.lengths, strict=False)
-            for mode, replies, length in by_mode:
-                values |= {f"rollouts/{mode}": replies, f"rollout_tokens/{mode}": length}
-            return values
+            return measure_heldout(history.run_history, event.tier)
         case RoundClosed():
-            return _round_values(history, event)
+            return measure_run(history.run_history) | measure_network(history)
     return {}
-
-
-def _round_values(history: PeerHistory, event: RoundClosed) -> dict[str, float]:
-    run_history = history.run_history
-    values = {
-        "tokens": run_history.tokens,
-        "trainers": event.accepted,
-        "sent_mb": history.sent.total / 1e6,
-        "received_mb": history.received.total / 1e6,
-    }
-    if run_history.members is not None:
-        values["tokens_per_second"] = sum(run_history.members.tokens_per_s)
-    newest = run_history.loss.last
-    return values | ({"loss": newest.loss} if newest is not None else {})
 
 
 def _name_run(history: PeerHistory) -> str:

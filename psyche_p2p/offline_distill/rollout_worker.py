@@ -6,7 +6,6 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from dataclasses import asdict
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,7 +17,7 @@ from psyche_p2p.distill.rollouts import Rollout, generate_rollouts, multinomial_
 from psyche_p2p.distill.stats import summarize_rollouts
 from psyche_p2p.distill.teachers import Logprobs, Teacher
 from psyche_p2p.distill.token_losses import DistillBatch
-from psyche_p2p.events import Event, RolloutStatsMeasured, TeacherStatsMeasured
+from psyche_p2p.events import Event, Metrics
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import Phase, StagedPlan
 
@@ -126,13 +125,12 @@ class RolloutWorker:
         for mode, rollout in zip(batch.modes, batch.rollouts, strict=True):
             lengths[mode].append(len(rollout.tokens))
         whole = sum(self._source.dialect.is_whole(rollout.tokens) for rollout in batch.rollouts)
-        self._emit(
-            RolloutStatsMeasured(self._batches, **asdict(summarize_rollouts(lengths, whole)))
-        )
-        reasoning_gap, answer_gap = (_mean(gaps[spans == span]) for span in (REASONING, ANSWER))
-        self._emit(
-            TeacherStatsMeasured(self._batches, reasoning_gap, answer_gap, round(waited_s, 3))
-        )
+        metrics = summarize_rollouts(lengths, whole) | {
+            "teacher_gap/span=reasoning": _mean(gaps[spans == REASONING]),
+            "teacher_gap/span=answer": _mean(gaps[spans == ANSWER]),
+            "teacher_wait_seconds": round(waited_s, 3),
+        }
+        self._emit(Metrics(self._batches, metrics))
 
 
 def _mean(numbers: npt.NDArray[np.float32]) -> float:

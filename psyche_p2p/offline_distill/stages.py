@@ -27,14 +27,12 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.distill.teachers import Teacher
 from psyche_p2p.distill.token_losses import DistillBatch
-from psyche_p2p.events import DistillProgressed, Event
+from psyche_p2p.events import DistillProgressed, Event, Metrics
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rollout_worker import RolloutWorker
-from psyche_p2p.train.devices.memory import available_bytes
 from psyche_p2p.train.ipc.messages import Setup, Warned
 from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import TrainingState, open_training_state
@@ -154,15 +152,13 @@ class StagedDistiller:
             done += int((batch.shares_bt > 0).sum())
             step += 1
             if step % plan.evaluate_every == 0 or done >= budget:
+                self._emit(Metrics(step, self._trainer.measure_steps()))
                 progress = DistillProgressed(
                     stage=stage,
                     step=step,
                     tokens=done,
                     tokens_per_s=round(done / (time.monotonic() - began_s)),
                     loss=loss,
-                    expert_loads=measure_loads(student.model),
-                    free_bytes=available_bytes(student.device),
-                    utilization=self._trainer.measure_utilization(),
                     heldout=self.heldout_loss(),
                     canary=math.nan if self._canary is None else self._measure(self._canary),
                 )

@@ -27,7 +27,6 @@ from psyche_p2p.distill.on_policy import (
     prepare_prompts,
 )
 from psyche_p2p.distill.rollouts import generate_rollouts
-from psyche_p2p.distill.stats import RolloutStats
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.distill.teachers import (
     Api,
@@ -117,13 +116,13 @@ class RunTeacher:
         batch: BatchInterval,
         round_batches: Sequence[BatchInterval],
         samples: SampleSource,
-    ) -> tuple[TeacherTargets, Tensor | None, RolloutStats | None]:
-        """Return a batch's targets and, in on-policy rounds, its rollouts and their statistics.
+    ) -> tuple[TeacherTargets, Tensor | None, dict[str, float]]:
+        """Return a batch's targets and, in on-policy rounds, its rollouts and their metrics.
 
         Rollouts for all `round_batches` are generated together, which costs little extra.
         """
         if not is_on_policy_round(self._config.distillation, round_index):
-            return self._score(torch.from_numpy(samples.train_samples(batch))), None, None
+            return self._score(torch.from_numpy(samples.train_samples(batch))), None, {}
         if (round_index, batch) not in self._rollouts:
             self._rollouts = self._generate_rollouts(round_index, {batch, *round_batches}, samples)
         rollouts_bt = self._rollouts.pop((round_index, batch))

@@ -176,10 +176,7 @@ class Trainer:
             speed=Measured(
                 planned_tokens / self._gradient_s, fixed_s / state.optimizer.local_steps
             ),
-            distillation=stats,
-            expert_loads=measure_loads(state.model),
-            free_bytes=available_bytes(state.device),
-            utilization=self.measure_utilization(),
+            metrics=self.measure_steps() | ({} if stats is None else stats.as_metrics()),
             rollout_mismatch=rollout_mismatch,
         )
 
@@ -218,11 +215,11 @@ class Trainer:
                 micro_batch=self._gradients.micro_batch,
                 precision=self._precision,
             )
-            rollouts_bt = rollouts = None
+            rollouts_bt, metrics = None, dict[str, float]()
         else:
             state.teacher.sync_weights(state.optimizer.masters, state.device)
             self.has_begun.set()
-            targets, rollouts_bt, rollouts = state.teacher.make_targets(
+            targets, rollouts_bt, metrics = state.teacher.make_targets(
                 command.round, command.batch, command.student_batches, state.samples
             )
         sealed = seal_targets(state, command, targets, rollouts_bt)
@@ -231,7 +228,7 @@ class Trainer:
             commitment=make_commitment(sealed),
             top_mass=targets.mean_top_mass(),
             seconds=time.monotonic() - began,
-            rollouts=rollouts,
+            metrics=metrics,
         )
 
     def compare_targets(self, command: CompareTargets) -> Compared:
@@ -342,12 +339,17 @@ class Trainer:
         self._busy_s += time.perf_counter() - entered
         return value
 
-    def measure_utilization(self) -> float:
-        """Return the fraction of the time since the last call that was spent in `take_step`."""
+    def measure_steps(self) -> dict[str, float]:
+        """Return the metrics of the steps since the last call; a new entry reaches every sink."""
         now = time.perf_counter()
         utilization = self._busy_s / (now - self._busy_since)
         self._busy_s, self._busy_since = 0.0, now
-        return round(utilization, 3)
+        loads = enumerate(measure_loads(self._state.model))
+        return {
+            "device_utilization_ratio": round(utilization, 3),
+            "free_memory_bytes": available_bytes(self._state.device),
+            **{f"expert_load/quantile={decile / 10}": load for decile, load in loads},
+        }
 
     def _report_micro_batch(self) -> None:
         if (progress := next(self._milestones, None)) is not None:

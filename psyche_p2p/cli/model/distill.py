@@ -22,7 +22,7 @@ from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.distill.teachers import Api
 from psyche_p2p.distill.token_losses import DistillBatch
 from psyche_p2p.errors import DataError, ExitCode, ModelError, StorageError
-from psyche_p2p.events import Scored
+from psyche_p2p.events import Metrics
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.node.storage.home import EVENTS
@@ -124,8 +124,11 @@ def distill(
         out.mkdir(parents=True, exist_ok=True)
         log = stack.enter_context(EventLog.open(out / EVENTS))
         if scored is not None:
-            scoring = scored.scoring
-            log.write(Scored(scoring.reasoning_mean or 0.0, scoring.answer_mean or 0.0))
+            logprobs = {
+                "teacher_logprob/span=reasoning": scored.scoring.reasoning_mean or 0.0,
+                "teacher_logprob/span=answer": scored.scoring.answer_mean or 0.0,
+            }
+            log.write(Metrics(0, logprobs))
         for name in wanted[len(done) :]:
             stages[name][1](StagedDistiller(student, plan, source, canary_batch, log.write))
             write_checkpoint(out / name, first.config, student.optimizer.masters, options=options)

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from typing import Any
 
 from psyche_p2p.cli.terminal import Sheet
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.credit.payouts import count_points, get_paid_epoch
+from psyche_p2p.events import RunFound
 from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.node.reporting import explain_stall
+from psyche_p2p.node.reporting import explain_stall, run_event
+from psyche_p2p.observe.run_history import Curve, Point, RunHistory
+from psyche_p2p.observe.summary import describe_figures, describe_setup
+from psyche_p2p.text import make_printable
 from psyche_p2p.wire.messages import Join
 from psyche_p2p.wire.records import MemberStatus
 
@@ -25,11 +29,8 @@ def report_run(
 ) -> dict[str, Any]:
     """Build a run's status report. `state` is None before genesis."""
     report: dict[str, Any] = {
-        "run_id": run_id(config).hex(),
-        "name": config.run.name,
+        **asdict(run_event(config)),
         "owner": config.run.owner,
-        "total_tokens": config.run.total_tokens,
-        "learning_rate": config.schedule.learning_rate,
         "phase": _NOT_BEGUN,
         "standstill": "no peer that answers has the founder's genesis",
         "answered": dict(sorted(heights.items())),
@@ -114,7 +115,9 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     phase = report["phase"]
     if report.get("is_pause_pending"):
         phase += ", to be paused"
-    facts = [("phase", phase)]
+    seen = _as_history(report)
+    facts = [(fact.label, make_printable(fact.value)) for fact in describe_setup(seen)]
+    facts.append(("phase", phase))
     if report["standstill"]:
         facts.append(("stalled", report["standstill"]))
     if report["phase"] != _NOT_BEGUN:
@@ -134,7 +137,8 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
         facts.append(
             ("round size", f"{report['stretch']} times the configured size, due to slow links")
         )
-    facts += [_loss_fact(loss) for loss in report.get("losses", ())]
+    for figure in describe_figures(seen):  # consensus does not verify these
+        facts.append((figure.label, f"{figure.value} {figure.note}, as reported"))
     answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())
     facts.append(("answered (height)", answered or "none"))
     facts.append(("owner", report["owner"] or "none"))
@@ -153,12 +157,17 @@ def describe_amendment(amendment: Mapping[str, Any]) -> str:
     return f"{', '.join(changes)}, from {epoch}"
 
 
-def _loss_fact(loss: Mapping[str, Any]) -> tuple[str, str]:
-    """Format a loss, which peers report and consensus does not verify."""
-    if loss["tier"] is None:
-        return "training loss", f"{loss['loss']:.3f} in round {loss['rounds']}, as reported"
-    value = f"{loss['loss']:.3f} after {loss['rounds']} rounds, as reported"
-    return f"held-out loss, tier {loss['tier']}", value
+def _as_history(report: Mapping[str, Any]) -> RunHistory:
+    """Return what a report knows of the history that panel and page describe."""
+    seen = RunHistory()
+    seen.run = RunFound(*(report[field.name] for field in fields(RunFound)))
+    for loss in report.get("losses", ()):
+        curve = (
+            seen.loss if loss["tier"] is None else seen.heldout.setdefault(loss["tier"], Curve())
+        )
+        tokens = report.get("tokens", 0) if loss["rounds"] else 0  # at most so many
+        curve.add(Point(0, tokens, loss["rounds"], loss["loss"]))
+    return seen
 
 
 def _member_sheet(report: Mapping[str, Any]) -> Sheet:

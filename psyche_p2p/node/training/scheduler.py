@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -201,8 +201,7 @@ class TrainerScheduler:
             is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
-        if made.distillation is not None:
-            self._dispatch(events.DistillStatsMeasured(opened.round, **asdict(made.distillation)))
+        self._report(opened.round, made)
         self._dispatch(
             events.Trained(
                 opened.round, batch.start, batch.end, made.loss, made.tokens, made.seconds
@@ -216,12 +215,6 @@ class TrainerScheduler:
                 _ROLLOUT_CHECKS,
                 _MAX_ROLLOUT_MISMATCH,
                 fault,
-            )
-        if made.expert_loads:
-            self._dispatch(events.ExpertLoadMeasured(opened.round, made.expert_loads))
-        if made.free_bytes:
-            self._dispatch(
-                events.DeviceMemoryMeasured(opened.round, made.free_bytes, made.utilization)
             )
         speed = self._speed.on_round(made.speed)
         self._dispatch(speed)
@@ -261,8 +254,7 @@ class TrainerScheduler:
         if not self._member.is_open(request.round):
             return
         made = await self._ask(request, messages.TargetsMade)
-        if made.rollouts is not None:
-            self._dispatch(events.RolloutStatsMeasured(request.round, **asdict(made.rollouts)))
+        self._report(request.round, made)
         self._contributions.keep_own(made.commitment)
         self._dispatch(TargetsMade(made.commitment))
 
@@ -329,6 +321,7 @@ class TrainerScheduler:
         tokens = self._history.tokens_after(self._applied)
         command = messages.Evaluate(self._checkpoints.measured_samples, generate_s)
         evaluated = await self._ask(command, messages.Evaluated)
+        self._report(self._applied, evaluated)
         for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
             general_loss = evaluated.general_loss if tier == self._tier else 0.0
             self._dispatch(events.Evaluated(self._applied, tier, loss, tokens, general_loss))
@@ -537,6 +530,7 @@ class TrainerScheduler:
         await self._contributions.fetch_accepted(closed)
         self._is_fresh = False
         applied = await self._ask(messages.Apply.of(closed), messages.Applied)
+        self._report(closed.round, applied)
         if applied.uncounted:
             trainers = tuple(closed.accepted[place].trainer for place in applied.uncounted)
             self._dispatch(events.UpdateExcluded(closed.round, trainers))
@@ -606,6 +600,10 @@ class TrainerScheduler:
             return False
         self._snapshots.forget(last)  # the log went past it, so it can never be verified
         return True
+
+    def _report(self, index: RoundIndex, response: messages.WithMetrics) -> None:
+        if response.metrics:
+            self._dispatch(events.Metrics(index, response.metrics))
 
     async def _ask(self, command: messages.Command, expected: type[EventT]) -> EventT:
         if self._restarts != self._trainer.restarts:  # another job got the TrainerLost

@@ -7,8 +7,6 @@ const PAUSE_MS = 2000;
 const MOST_ROWS = 32;
 const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 
-const STATES = { silent: "not responding", waiting: "waiting for the next epoch" };
-
 const byId = (id) => document.getElementById(id);
 let summary = null;
 let axis = "tokens";
@@ -21,9 +19,8 @@ function element(tag, properties = {}, ...children) {
   return made;
 }
 
-// Number formatting
+// Numbers on axes and in tooltips; all others arrive as text
 
-const sum = (rows, key) => rows.reduce((total, row) => total + row[key], 0);
 function count(value) {
   const [size, unit] = [[1e12, "T"], [1e9, "G"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
   return `${Number((value / size).toPrecision(3))} ${unit}`;
@@ -43,60 +40,41 @@ function duration(seconds) {
 
 // Dashboard sections
 
-const isLive = () => !report && summary.peers.some(({ state }) => !["stopped", "silent"].includes(state));
-const heldoutName = (tier) => Object.keys(summary.heldout).length > 1 ? `held-out, tier ${tier}` : "held-out loss";
-const moment = (tokens, round) => tokens ? `after ${round} rounds` : "before training";
 const peerName = (peer) => element("bdi", { title: peer, textContent: summary.names[peer] });
+const none = (text) => element("p", { className: "none", textContent: text });
 
-function terms(entries) {
-  return entries.map(([name, value, note]) => element("div", {},
-    element("dt", { textContent: name }), element("dd", {}, value, note ? element("small", { textContent: note }) : "")));
+function terms(facts) {
+  return facts.map(([label, value, note]) => element("div", {},
+    element("dt", { textContent: label }), element("dd", {}, value, note ? element("small", { textContent: note }) : "")));
 }
 
-function showRun(run) {
-  byId("name").textContent = run.name;
-  const done = `${count(run.tokens)} of ${count(run.total_tokens)} tokens`;
-  document.title = `${done}, ${run.name}`;
-  const stale = `as of ${new Date(summary.seen_ms).toLocaleString()}`;
-  const parts = [isLive() || run.phase === "FINISHED" ? run.doing : stale, `${run.rounds} rounds`, done];
-  if (isLive() && run.seconds_left) parts.push(`about ${duration(run.seconds_left)} left`);
-  byId("phase").textContent = parts.join(", ");
-  byId("progress").value = run.tokens / run.total_tokens;
-  const rate = (value) => Number(value.toPrecision(2));
-  const newest = run.learning_rate ? `, ${rate(run.learning_rate)} in the last round` : "";
-  const facts = [["model", run.model], ["data", run.data], ["checkpoint", run.checkpoint],
-    ["learning rate", run.peak_learning_rate && `${rate(run.peak_learning_rate)} at its peak${newest}`]];
-  byId("facts").replaceChildren(...terms(facts.filter(([, value]) => value)));
-  byId("invitation").hidden = !run.invitation || !isLive();
-  byId("invitation").querySelector("code").textContent = `psyche-peer join ${run.invitation}`;
-}
-
-function showFigures({ run, last_loss, heldout, first_heldout, general, peers }) {
-  const change = (name, [, tokens, round, first], [, , lastRound, last]) =>
-    [name, last.toFixed(3), (lastRound === round ? "" : `${first.toFixed(3)} `) + moment(tokens, round)];
-  const figures = Object.entries(first_heldout).map(([tier, first]) => change(heldoutName(tier), first, heldout[tier].at(-1)));
-  if (general.length) figures.push(change("on general text", general[0], general.at(-1)));
-  figures.push(["training loss", last_loss?.toFixed(3) ?? "–"], ["tokens/s", count(run?.tokens_per_s ?? 0), "all peers together"]);
-  if (isLive()) figures.push(["sent/s", `${count(sum(peers, "sent_per_s"))}B`, `${count(sum(peers, "received_per_s"))}B received`]);
+function showRun({ name, phase, progress, done, seen_ms, facts, figures, invitation }) {
+  byId("name").textContent = name;
+  document.title = `${progress}, ${name}`;
+  byId("phase").textContent = `${phase || `as of ${new Date(seen_ms).toLocaleString()}`}, ${progress}`;
+  byId("progress").value = done;
+  byId("facts").replaceChildren(...terms(facts));
   byId("figures").replaceChildren(...terms(figures));
+  byId("invitation").hidden = !invitation;
+  byId("invitation").querySelector("code").textContent = `psyche-peer join ${invitation}`;
 }
 
 // Unchanged samples are not redrawn, so that their text can be selected.
 function showSamples(samples) {
   const holder = byId("samples");
-  const rounds = samples.map(({ param_round }) => param_round).join();
+  const rounds = samples.map(([moment]) => moment).join();
   holder.parentElement.hidden = !samples.length;
   if (holder.dataset.rounds === rounds) return;
   holder.dataset.rounds = rounds;
-  holder.replaceChildren(...samples.map(({ param_round, tokens, prompt, text }) => element("figure", {},
-    element("figcaption", { textContent: moment(tokens, param_round) }),
+  holder.replaceChildren(...samples.map(([moment, prompt, text]) => element("figure", {},
+    element("figcaption", { textContent: moment }),
     element("pre", {}, element("span", { textContent: prompt }), text))));
 }
 
 function showLoss() {
   const { loss, heldout } = summary;
   const curves = [{ kind: "training", name: "training", points: loss },
-    ...Object.entries(heldout).map(([tier, points]) => ({ kind: `tier${tier % 4}`, name: heldoutName(tier), points }))];
+    ...Object.entries(heldout).map(([tier, [name, points]]) => ({ kind: `tier${tier % 4}`, name, points }))];
   const began = Math.min(...curves.flatMap(({ points }) => points.slice(0, 1).map(([time]) => time)));
   const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, tokens]) => tokens;
   const series = curves.map((curve) => ({
@@ -110,7 +88,7 @@ function showLoss() {
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
-    : element("p", { className: "none", textContent: "The first round is not done yet." }));
+    : none("The first round is not done yet."));
 }
 
 function key(entries) {
@@ -118,48 +96,31 @@ function key(entries) {
     element("li", { className: kind }, element("i"), element("span", { textContent: name }))));
 }
 
-function table(columns, rows) {
-  const cell = (tag, value, column) => {
-    const made = element(tag, { className: column.startsWith(">") ? "number" : "" });
-    made.append(value);
-    return made;
-  };
-  const line = (tag, values) => element("tr", {}, ...values.map((value, place) => cell(tag, value, columns[place])));
-  return element("table", {}, line("th", columns.map((name) => name.replace(">", ""))), ...rows.map((row) => line("td", row)));
+function cell([text, tone, peer, bar]) {
+  const content = element(peer ? "bdi" : "span", { className: tone, title: peer, textContent: text });
+  return bar ? [content, element("progress", { value: bar })] : [content];
 }
 
-function showMembers({ members, former, peers }) {
-  const hasTiers = members.some(({ tier }) => tier > 0);
-  const points = sum([...members, ...former], "points");
-  const percent = (share) => `${Math.round(share * 100)}%`;
-  byId("tiers").hidden = !hasTiers;
-  const rows = members.toSorted((a, b) => b.points - a.points).slice(0, MOST_ROWS).map((row) => [
-    peerName(row.peer),
-    row.tier < 0 ? "witness" : hasTiers ? `tier ${row.tier}` : "trainer",
-    row.device,
-    row.tokens_per_s ? count(row.tokens_per_s) : "",
-    row.share ? percent(row.share) : "",
-    row.points ? element("span", {}, percent(row.points / points), element("progress", { value: row.points / points })) : "",
-  ]);
-  const columns = ["peer", "role", "device", ">tokens/s", ">share of this round", ">of all work"];
-  const rest = members.length - rows.length;
-  byId("members").replaceChildren(rows.length ? table(columns, rows) : element("p", { className: "none", textContent: "None yet." }),
-    rest > 0 ? `and ${rest} more` : "");
-  const names = former.slice(0, MOST_ROWS).map((row) => `${summary.names[row.peer]} (${percent(row.points / points)} of all work)`);
-  if (former.length > names.length) names.push(`${former.length - names.length} more`);
-  byId("former").textContent = names.length ? `Former contributors: ${names.join(", ")}` : "";
-  byId("peers").replaceChildren(table(["peer", "state", "paths", ">sent", ">received"], peers.map((row) => [
-    row.peer ? peerName(row.peer) : "–",
-    element("span", { className: row.state, textContent: STATES[row.state] ?? row.state }),
-    `${row.direct_paths} direct${row.relayed_paths ? `, ${row.relayed_paths} relayed` : ""}`,
-    `${count(row.sent_bytes)}B`,
-    `${count(row.received_bytes)}B`,
-  ])));
+function showTable(id, rows, most = Infinity) {
+  if (!rows.length) return byId(id).replaceChildren(none("None yet."));
+  const line = (tag, fill) => element("tr", {}, ...Object.keys(rows[0]).map((column) =>
+    element(tag, { className: column.startsWith(">") ? "number" : "" }, ...fill(column))));
+  const head = line("th", (column) => [column.replace(">", "")]);
+  const body = rows.slice(0, most).map((row) => line("td", (column) => cell(row[column])));
+  byId(id).replaceChildren(element("table", {}, head, ...body), rows.length > most ? `and ${rows.length - most} more` : "");
+}
+
+function showPeers({ members, former, peers, metrics }) {
+  showTable("members", members, MOST_ROWS);
+  byId("tiers").hidden = !members.some(({ role: [text] }) => text.startsWith("tier"));
+  byId("former").textContent = former;
+  showTable("peers", peers);
+  showTable("metrics", metrics);
 }
 
 function showRounds(rounds) {
   if (!rounds.length) {
-    byId("rounds").replaceChildren(element("p", { className: "none", textContent: "None yet." }));
+    byId("rounds").replaceChildren(none("None yet."));
     return;
   }
   const peers = [...new Set(rounds.flatMap(({ work }) => work.map(({ peer }) => peer)))].sort((a, b) => summary.names[a].localeCompare(summary.names[b]));
@@ -193,11 +154,10 @@ function showNotices(notices) {
 }
 
 function show() {
-  if (summary.run) showRun(summary.run);
-  showFigures(summary);
+  if (summary.name) showRun(summary);
   showLoss();
   showSamples(summary.samples);
-  showMembers(summary);
+  showPeers(summary);
   showRounds(summary.rounds);
   showNotices(summary.notices);
 }

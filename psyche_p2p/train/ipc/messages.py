@@ -7,13 +7,13 @@ share, and messages carry their hashes, mostly within the log's own records. `Ma
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from typing_extensions import Self
 
-from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import (
     BatchInterval,
@@ -249,36 +249,39 @@ class Measured:
 
 
 @dataclass(frozen=True, slots=True)
-class Trained:
+class WithMetrics:
+    """A response that carries metrics, which the node emits unread as `events.Metrics`."""
+
+    metrics: dict[str, float] = field(default_factory=dict, kw_only=True)
+
+    def __post_init__(self) -> None:
+        # the pipe refuses non-finite numbers, and a metric must not fail its command
+        finite = {key: float(value) for key, value in self.metrics.items() if math.isfinite(value)}
+        object.__setattr__(self, "metrics", finite)
+
+
+@dataclass(frozen=True, slots=True)
+class Trained(WithMetrics):
     """The contribution is in the store."""
 
     commitment: Commitment
     loss: float
+    """For a student, the cross-entropy alone."""
     tokens: int
     seconds: float
     speed: Measured
     """`step_s` includes a step's share of the time that encoding the update took."""
-    distillation: DistillationStats | None = None
-    """A student's distillation statistics; `loss` is then the cross-entropy alone."""
-    expert_loads: tuple[float, ...] = ()
-    """The deciles of an MoE model's relative expert loads."""
-    free_bytes: int = 0
-    """The device's free memory; 0 if it was not measured."""
-    utilization: float = 0.0
-    """The fraction of the time since the last batch that was spent in training steps."""
     rollout_mismatch: float | None = None
     """0 if the teacher's rollouts came from the run's model, about 1 if not; None if unchecked."""
 
 
 @dataclass(frozen=True, slots=True)
-class TargetsMade:
+class TargetsMade(WithMetrics):
     """The targets for a student's batch are in the store."""
 
     commitment: Commitment
     top_mass: float
     seconds: float
-    rollouts: RolloutStats | None = None
-    """The rollouts' statistics, in an on-policy round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,7 +292,7 @@ class Compared:
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(WithMetrics):
     """A round has been applied; `roots` run from the smallest tier to this trainer's."""
 
     round: int
@@ -332,7 +335,7 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluated:
+class Evaluated(WithMetrics):
     """The response to `Evaluate`: the held-out loss in nats per token, by tier."""
 
     tiers: tuple[int, ...]

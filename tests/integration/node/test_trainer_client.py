@@ -140,7 +140,7 @@ def test_rounds_applied_during_training_do_not_change_the_update(
         (beside, next_beside), (after, next_after) = found
         assert [type(event) for event in beside] == [Applied, Applied, Trained], "they did not wait"
         turned = [beside[-1], *beside[:-1], *next_beside]
-        of_the_machine = {"seconds": 0, "free_bytes": 0, "utilization": 0, "speed": 0}
+        of_the_machine = {"seconds": 0, "metrics": 0, "speed": 0}
         for event, other in zip(turned, [*after, *next_after], strict=True):
             assert asdict(event) | of_the_machine == asdict(other) | of_the_machine
 
@@ -189,7 +189,7 @@ def test_a_teachers_targets_reach_a_student_in_another_process(tmp_path: Path) -
             )
             trained = await result_of(student)
             assert isinstance(trained, Trained)
-            assert trained.distillation is not None
+            assert "teacher_divergence" in trained.metrics
             await student.send(make_train(1, 2, 4, BITS, teacher=PEER))
             with pytest.raises(TrainerFailed, match=rf"\[2, 4\) from teacher {PEER}"):
                 await result_of(student)

@@ -16,7 +16,7 @@ from psyche_p2p.train.ipc.messages import Evaluate
 from psyche_p2p.train.ranks import leader
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import compare_rounds, trainer_on
-from tests.unit.train.test_distillation import BITS, TEACHER, config_with, trainer_in
+from tests.unit.train.test_distillation import BITS, TEACHER, config_with, stats_of, trainer_in
 
 ANOTHER_MODEL = """
 import sys
@@ -44,9 +44,7 @@ def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
         for trainer in (team, single):
             trainer.measure()
         *_, (ours, theirs) = compare_rounds(team, single, commands)
-        assert ours.distillation is not None
-        assert theirs.distillation is not None
-        assert asdict(ours.distillation) == pytest.approx(asdict(theirs.distillation), rel=1e-3)
+        assert asdict(stats_of(ours)) == pytest.approx(asdict(stats_of(theirs)), rel=1e-3)
         losses = [trainer.evaluate(Evaluate(1)).losses for trainer in (team, single)]
         assert losses[0] == pytest.approx(losses[1], rel=1e-5)
         tokens_bt = torch.arange(24).view(3, 8)

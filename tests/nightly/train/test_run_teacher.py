@@ -21,8 +21,7 @@ def test_on_policy_training_lowers_the_kl_to_the_teacher(tmp_path: Path, teacher
     losses = []
     for index in range(60):
         trained = learn(student, teach(teacher, index), FAST)
-        assert trained.distillation is not None
-        losses.append(trained.distillation.kd_raw)
+        losses.append(trained.metrics["teacher_divergence"])
         for trainer in (teacher, student):
             trainer.apply(make_apply(index, (trained.commitment.blob_hash,), FAST))
     assert np.mean(losses[-10:]) < 0.9 * np.mean(losses[:5])

@@ -12,7 +12,10 @@ from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import DistillProgressed, RolloutStatsMeasured, Scored, TeacherStatsMeasured
+from psyche_p2p.events import (
+    DistillProgressed,
+    Metrics,
+)
 from psyche_p2p.observe.event_log import read_events
 from tests.support.data.synth_rows import ROWS, write_synth
 from tests.unit.distill.test_teachers import save_tiny_model
@@ -82,20 +85,23 @@ def require_events(folder: Path) -> None:
     """Check the events that the stages log."""
     scored, *events = [record.event for record in read_events(folder / "out" / "events.jsonl")]
     metadata = json.loads((folder / "scores" / "scores.json").read_text())
-    assert scored == Scored(metadata["reasoning_mean"], metadata["answer_mean"])
+    spans = ("reasoning", "answer")
+    means = {f"teacher_logprob/span={span}": metadata[f"{span}_mean"] for span in spans}
+    assert scored == Metrics(0, means)
     progress = [event for event in events if isinstance(event, DistillProgressed)]
     assert [event.stage for event in progress] == ["warm start", "rescored", "on policy"]
     assert all(event.canary > 1 < event.heldout for event in progress)
-    assert all(event.tokens and event.tokens_per_s and event.free_bytes for event in progress)
-    assert all(0 <= event.utilization <= 1 for event in progress)
-    (rollout_stats,) = [event for event in events if isinstance(event, RolloutStatsMeasured)]
-    assert (sum(rollout_stats.replies), set(rollout_stats.lengths), rollout_stats.whole) == (
-        2,
-        {2.0},
-        0,
+    assert all(event.tokens and event.tokens_per_s for event in progress)
+    first, second, rollouts, third = (
+        event.values for event in events if isinstance(event, Metrics)
     )
-    (teacher_stats,) = [event for event in events if isinstance(event, TeacherStatsMeasured)]
-    assert abs(teacher_stats.reasoning_gap) < 0.1, "a teacher that was the student two steps ago"
+    for steps in (first, second, third):
+        assert steps["free_memory_bytes"] > 0 <= steps["device_utilization_ratio"] <= 1
+    assert sum(count for key, count in rollouts.items() if key.startswith("rollouts/")) == 2
+    assert {mean for key, mean in rollouts.items() if key.startswith("rollout_tokens/")} == {2.0}
+    assert rollouts["rollouts_finished_ratio"] == 0
+    gap = rollouts["teacher_gap/span=reasoning"]
+    assert abs(gap) < 0.1, "a teacher that was the student two steps ago"
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,6 @@ from psyche_p2p.cli.peer_view import PeerView, render_status
 from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded, Restarted
 from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.observe.summary import summarize
 from tests.support.observe.run_events import resume, run_events, to_lines
 
 HANG_S = 60
@@ -50,7 +49,7 @@ def draw(width: int, *more: Event) -> str:
         history.on_event(recorded)
     training = Activity("training", total=8, unit="samples", done=5)
     screen = io.StringIO()
-    panel = render_status(summarize([history], 20_000), training, "http://127.0.0.1:80/", width)
+    panel = render_status(history, training, "http://127.0.0.1:80/", width)
     Console(file=screen, width=width).print(panel)
     return screen.getvalue()
 
@@ -60,8 +59,9 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
     for expected in (
         "5/8 samples",
         "30.7k of 154k tokens",
-        "1.54k tokens/s together, about 80 s left",
-        "4.105 before training, 3.982 at round 16",
+        "1.54k tokens/s together",
+        "time left      about 80 s",
+        "3.982 after 16 rounds, 4.105 before training",
         "anna",
     ):
         assert expected in text
@@ -69,7 +69,7 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
 
 
 def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:
-    assert "3.982 at round 16  " in draw(80, Evaluated(16, 0, 3.982, 24576))
+    assert "3.982 after 16 rounds  " in draw(80, Evaluated(16, 0, 3.982, 24576))
 
 
 def test_earlier_run_of_the_home_is_not_shown_while_connecting() -> None:

@@ -161,7 +161,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     with_losses, _ = run_sheets(report | {"losses": losses})
     assert set(with_losses.rows) - set(facts.rows) == {
         ("training loss", "2.500 in round 3, as reported"),
-        ("held-out loss, tier 0", "2.750 after 2 rounds, as reported"),
+        ("held-out loss", "2.750 after 2 rounds, as reported"),
     }
 
 

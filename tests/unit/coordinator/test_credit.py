@@ -141,6 +141,6 @@ def test_status_and_dashboard_agree_on_the_points_of_present_and_former_members(
             for event in report_step(before, world.state, world.blocks[-1]):
                 history.on_event(events.Recorded(0, event))
     rows = report_run(CONFIG, world.state, {})["members"]
-    shown = {peer: credit.points for peer, credit in history.run_history.credits.items()}
+    shown = history.run_history.points
     assert shown == {row["peer"]: row["points"] for row in rows}
     assert 0 < shown[MEMBER.peer_id] < max(shown.values())

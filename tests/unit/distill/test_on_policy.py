@@ -16,7 +16,6 @@ from psyche_p2p.distill.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
-from psyche_p2p.distill.stats import RolloutStats
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 RUN = RunId(bytes(32))
@@ -91,10 +90,18 @@ def test_rollout_stats_are_grouped_by_reasoning_effort() -> None:
         "reasoning_effort_tokens": (low, medium, high),
     }
     config = OnPolicyConfig.model_validate({"stop_token": stop} | curriculum)
-    assert measure_rollouts(joined, config) == RolloutStats(
-        ("low", "high"), (1, 2), (2.0, 3.5), 2 / 3
-    )
-    assert measure_rollouts(joined, OnPolicyConfig()) == RolloutStats(("any",), (3,), (3.0,), 0)
+    assert measure_rollouts(joined, config) == {
+        "rollouts_finished_ratio": 2 / 3,
+        "rollouts/mode=low": 1,
+        "rollouts/mode=high": 2,
+        "rollout_tokens/mode=low": 2.0,
+        "rollout_tokens/mode=high": 3.5,
+    }
+    assert measure_rollouts(joined, OnPolicyConfig()) == {
+        "rollouts_finished_ratio": 0,
+        "rollouts/mode=any": 3,
+        "rollout_tokens/mode=any": 3.0,
+    }
 
 
 def test_uniforms_depend_on_round_and_sample_and_are_uniform() -> None:

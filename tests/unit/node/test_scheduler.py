@@ -13,7 +13,6 @@ import pytest
 from psyche_p2p import events
 from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.coordinator import State
-from psyche_p2p.distill.stats import DistillationStats, RolloutStats
 from psyche_p2p.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Signature, Tier
 from psyche_p2p.member.effects import (
@@ -464,18 +463,12 @@ def test_targets_are_committed(tmp_path: Path) -> None:
     assert harness.dispatched[-1] == TargetsMade(commitment)
 
 
-def test_distillation_stats_are_emitted(tmp_path: Path) -> None:
-    student, teacher = Harness(tmp_path), Harness(tmp_path)
-    stats = 3.0, 0.25, 1.5, 0.375, 1.0, 0.9, 0.8, 0.7
-    student.seen = {"distillation": DistillationStats(*stats), "free_bytes": 5000}
-    student.work(train(student))
-    assert events.DistillStatsMeasured(0, *stats) in student.dispatched
-    assert events.DeviceMemoryMeasured(0, 5000) in student.dispatched
-    answers = ("low", "high"), (5, 3), (40.0, 300.5), 0.75
-    teacher.seen = {"rollouts": RolloutStats(*answers)}
+def test_metrics_of_a_teacher_are_emitted(tmp_path: Path) -> None:
+    teacher = Harness(tmp_path)
+    teacher.seen = {"metrics": {"rollouts/mode=low": 5}}
     batch = head(teacher.world).slots[0].batch
     teacher.work(MakeTargets(teacher.world.state.epoch, RoundIndex(0), batch))
-    assert events.RolloutStatsMeasured(0, *answers) in teacher.dispatched
+    assert events.Metrics(0, {"rollouts/mode=low": 5}) in teacher.dispatched
 
 
 @pytest.mark.parametrize(

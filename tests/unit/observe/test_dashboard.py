@@ -15,18 +15,17 @@ from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.cli.inspection.dashboard import dashboard
+from psyche_p2p.distill.stats import DistillationStats, summarize_rollouts
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
     CheckpointWritten,
-    DeviceMemoryMeasured,
-    DistillStatsMeasured,
     Evaluated,
     Event,
     Invited,
     MemberChanged,
+    Metrics,
     PeerFaulted,
     Recorded,
-    RolloutStatsMeasured,
     Sampled,
     Started,
     Stopped,
@@ -85,9 +84,9 @@ def write(path: Path, *events: Event) -> None:
 def test_status_includes_old_and_new_events(page: Dashboard, events: Path) -> None:
     status, headers, body = request(page, "/status.json")
     assert (status, headers["Content-Type"]) == (200, "application/json")
-    assert json.loads(body)["run"]["rounds"] == 20
+    assert json.loads(body)["progress"].startswith("20 rounds")
     write(events, *round_events(20))
-    assert json.loads(request(page, "/status.json")[2])["run"]["rounds"] == 21
+    assert json.loads(request(page, "/status.json")[2])["progress"].startswith("21 rounds")
 
 
 def test_status_spans_a_log_rotation(tmp_path: Path) -> None:
@@ -104,7 +103,7 @@ def test_dashboard_is_served_before_the_first_event(tmp_path: Path) -> None:
     with Dashboard([tmp_path / "events.jsonl"]) as page:
         status, _, body = request(page, "/status.json")
         assert status == 200
-        assert json.loads(body)["run"] is None
+        assert json.loads(body)["name"] == ""
         assert request(page, "/metrics")[0] == 200
 
 
@@ -205,10 +204,9 @@ def test_prometheus_reads_the_metrics(page: Dashboard) -> None:
 
 
 def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
-    with EventLog.open(events) as log:
-        log.write(DistillStatsMeasured(20, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8))
-        log.write(RolloutStatsMeasured(20, ("low", "high"), (5, 3), (40.0, 300.5), 0.75))
-        log.write(DeviceMemoryMeasured(20, 5_000, 0.75))
+    student = DistillationStats(3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8).as_metrics()
+    teacher = summarize_rollouts({"low": [40] * 5, "medium": [90], "high": [300, 301]}, 6)
+    write(events, Metrics(20, student), Metrics(20, teacher))
     families = text_string_to_metric_families(request(page, "/metrics")[2].decode())
     found = {
         (sample.name, sample.labels.get("mode")): sample.value
@@ -217,8 +215,6 @@ def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
         if sample.labels.get("peer") == ME
     }
     assert found["psyche_teacher_divergence", None] == 0.25
-    assert found["psyche_device_utilization_ratio", None] == 0.75
-    assert found["psyche_free_memory_bytes", None] == 5_000
     assert found["psyche_rollouts_finished_ratio", None] == 0.75
     assert found["psyche_rollouts", "low"] == 5
     assert found["psyche_rollout_tokens", "high"] == 300.5
@@ -239,9 +235,11 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
             chromium.wait_for(f"{shown}.includes('4.810')")
             assert chromium.evaluate(states) == ["not responding"] * 2
             write(other, Stopped("in order", 0))
-            write(events, ALONE, PeerFaulted(OTHER, EVIL + 90 * "x"))
+            write(events, ALONE, Metrics(19, {EVIL: 0.125}), PeerFaulted(OTHER, EVIL + 90 * "x"))
             chromium.wait_for(f"{shown}.includes('{EVIL}')")
             assert chromium.evaluate(states) == ["running", "stopped"]
+            metrics = chromium.evaluate("document.getElementById('metrics').textContent")
+            assert metrics.endswith(f"anna{EVIL}0.125")
             former = chromium.evaluate("document.getElementById('former').innerText")
             assert (
                 former == "Former contributors: SecondP2 (29% of all work), <b> (18% of all work)"
@@ -281,8 +279,8 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
         assert texts("#figures dd")[:2] == [
-            "0.010100.000 before training",
-            "3.5003.000 before training",
+            "0.010after 20 rounds, 100.000 before training",
+            "3.500after 20 rounds, 3.000 before training",
         ]
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]

@@ -36,6 +36,8 @@ from tests.support.manual_clock import ManualClock
 def values_of(hint: Any) -> st.SearchStrategy[Any]:
     if get_origin(hint) is tuple:
         return st.lists(values_of(get_args(hint)[0]), max_size=3).map(tuple)
+    if get_origin(hint) is dict:
+        return st.dictionaries(st.text(), values_of(float), max_size=3)
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
     simple = {int: st.integers(0, 1 << 53), float: st.floats(allow_nan=False, allow_infinity=False)}
@@ -71,12 +73,12 @@ def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
         "amended", "applied", "attested", "audit_result", "checkpoint_uploaded",
         "checkpoint_written",
-        "continued", "device_memory", "distill_progress", "distill_stats", "diverged", "evaluated",
-        "expert_load", "finished", "former_points",
-        "idle", "invited", "join_refused", "member", "members", "paths",
+        "continued", "distill_progress", "diverged", "evaluated",
+        "finished", "former_points",
+        "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced", "rollback_ordered",
-        "rolled_back", "rollout_stats", "root_agreed",
-        "round_closed", "run_found", "sampled", "scored", "started", "stopped", "teacher_stats",
+        "rolled_back", "root_agreed",
+        "round_closed", "run_found", "sampled", "started", "stopped",
         "traffic", "trained", "update_excluded", "weights_download_progress",
     ]  # fmt: skip
 
@@ -106,6 +108,8 @@ def test_a_line_is_json_for_every_reader_even_when_the_loss_is_not_a_number() ->
         b'{"time_ms":1,"event":["finished"],"param_round":3}',
         b'{"time_ms":1,"event":"restarted","what":"kernel","reason":""}',
         b'{"time_ms":1,"event":"applied","param_round":1,"roots":"ab","seconds":1}',
+        b'{"time_ms":1,"event":"metrics","round":1,"values":[1]}',
+        b'{"time_ms":1,"event":"metrics","round":1,"values":{"a":"1"}}',
         b"\xff\xfe",
     ],
 )

@@ -33,7 +33,7 @@ from psyche_p2p.events import (
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import Outcome, PeerHistory, Point
-from psyche_p2p.observe.summary import FormerView, Summary, summarize
+from psyche_p2p.observe.summary import Fact, Summary, summarize
 from tests.support.observe.run_events import (
     ALONE,
     BATCH,
@@ -69,20 +69,21 @@ def summarize_at(*histories: PeerHistory, now_ms: int = 0) -> Summary:
 
 def test_summary_has_curve_members_and_time_left() -> None:
     summary = summarize_at(after(40))
-    run = summary.run
-    assert run is not None
-    assert (run.name, run.phase, run.rounds, run.total_tokens) == ("a-run", "TRAIN", 40, 153600)
-    assert run.tokens == 40 * 3 * BATCH * LENGTH
-    assert run.seconds_left == 60
+    assert (summary.name, summary.phase, summary.done) == ("a-run", "training", 0.4)
+    assert summary.progress == "40 rounds, 61.4k of 154k tokens"
+    assert Fact("time left", "about 60 s") in summary.figures
     assert summary.loss[0] == Point(ROUND_MS, 3 * BATCH * LENGTH, 0, 5.0)
     assert [point.loss for point in summary.loss] == sorted(
         (point.loss for point in summary.loss), reverse=True
     )
-    shares = {
-        member.peer: (member.tier, member.device, member.share, member.points)
-        for member in summary.members
-    }
-    assert shares[ME] == (0, "cuda", 8 / 12, 7)
+    own = [cell.text for cell in summary.members[0].values()]
+    assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%"]
+
+
+def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
+    summary = summarize_at(history_of(Stopped("in order", 0), history=after(40)))
+    assert summary.phase == ""
+    assert [figure.label for figure in summary.figures] == ["training loss", "speed"]
 
 
 def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
@@ -90,9 +91,9 @@ def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
     founder = summarize_at(history_of(evaluated, history=after(40)))
     joined = PhaseEntered("TRAIN", 1, 43, 40, 40 * ROUND_TOKENS)
     joiner = summarize_at(history_of(*resume(OTHER), joined, evaluated))
-    assert founder.heldout == joiner.heldout == {0: [Point(0, 39 * ROUND_TOKENS, 39, 2.5)]}
-    assert joiner.run is not None
-    assert (joiner.run.rounds, joiner.run.tokens) == (40, 40 * ROUND_TOKENS)
+    curve = [Point(0, 39 * ROUND_TOKENS, 39, 2.5)]
+    assert founder.heldout == joiner.heldout == {0: ("held-out loss", curve)}
+    assert (joiner.progress, joiner.done) == (founder.progress, 0.4)
 
 
 def test_time_left_is_known_before_the_first_round_closes() -> None:
@@ -119,9 +120,9 @@ def test_first_sample_and_the_newest_are_kept() -> None:
 
 
 def test_former_members_are_listed_with_their_points() -> None:
-    assert summarize_at(after(3)).former == []
+    assert summarize_at(after(3)).former == ""
     former = summarize_at(history_of(ALONE, history=after(3))).former
-    assert former == [FormerView(OTHER, "", 5), FormerView(THIRD, "<b>", 3)]
+    assert former == "Former contributors: SecondP2 (29% of all work), <b> (18% of all work)"
 
 
 def test_memory_does_not_grow_with_the_run_and_no_part_of_the_curve_is_lost() -> None:
@@ -191,11 +192,7 @@ def test_resumed_run_inherits_curve_and_contributors() -> None:
     history_of(*round_events(6), time_ms=20_000, history=history)
     run_history = history.run_history
     assert [point.round for point in run_history.loss.points()] == [*range(7)]
-    assert {peer: credit.points for peer, credit in run_history.credits.items()} == {
-        ME: 9,
-        OTHER: 5,
-        THIRD: 3,
-    }
+    assert run_history.points == {ME: 9, OTHER: 5, THIRD: 3}
 
 
 def test_traffic_is_summed_across_restarts() -> None:
@@ -211,13 +208,15 @@ def test_killed_peer_is_silent_and_departed_peer_is_stopped() -> None:
         history_of(Stopped("in order", 0), history=history), now_ms=1000
     ).peers
     (again,) = summarize_at(history_of(Started(ME, 0, "trainer", ()), history=history)).peers
-    states = [peer.state for peer in (running, silent, stopped, again)]
-    assert states == ["running", "silent", "stopped", "running"]
+    states = [peer["state"].text for peer in (running, silent, stopped, again)]
+    assert states == ["running", "not responding", "stopped", "running"]
 
 
 def test_non_member_is_shown_as_waiting() -> None:
     newcomer = history_of(*resume(peer=PeerId("12D3KooWNewcomer")))
-    assert [peer.state for peer in summarize_at(newcomer).peers] == ["waiting"]
+    assert [peer["state"].text for peer in summarize_at(newcomer).peers] == [
+        "waiting for the next epoch"
+    ]
 
 
 def test_notices_shared_by_several_peers_appear_once() -> None:
@@ -225,11 +224,10 @@ def test_notices_shared_by_several_peers_appear_once() -> None:
     ahead = history_of(dropped, Evaluated(40, 0, 2.5), history=after(40))
     behind = history_of(*resume(peer=OTHER), dropped, Restarted("trainer", "exit 9"))
     summary = summarize_at(behind, ahead)
-    assert summary.run is not None
-    assert summary.run.rounds == 40
-    assert [point.loss for point in summary.heldout[0]] == [2.5]
+    assert summary.progress.startswith("40 rounds")
+    assert [point.loss for point in summary.heldout[0][1]] == [2.5]
     assert [notice.what for notice in summary.notices] == ["restarted its trainer", "dropped"]
-    assert [peer.peer for peer in summary.peers] == [OTHER, ME]
+    assert [peer["peer"].peer for peer in summary.peers] == [OTHER, ME]
 
 
 def test_witness_without_losses_has_no_curve() -> None:
@@ -242,9 +240,9 @@ def test_witness_without_losses_has_no_curve() -> None:
 def test_paths_reach_the_metrics_and_end_with_the_process() -> None:
     started = Started(ME, 0, "trainer", ())
     history = history_of(started, PathsChanged((OTHER, THIRD), (ME,)), Traffic(9, 9, 5))
-    lines = render_metrics(summarize_at(history)).splitlines()
+    lines = render_metrics([history]).splitlines()
     assert f'psyche_paths{{peer="{ME}",kind="direct"}} 2' in lines
     assert f'psyche_paths{{peer="{ME}",kind="relayed"}} 1' in lines
     assert f'psyche_forwarded_bytes_total{{peer="{ME}"}} 5' in lines
     (again,) = summarize_at(history_of(started, history=history)).peers
-    assert (again.direct_paths, again.relayed_paths) == (0, 0)
+    assert again["paths"].text == "0 direct"

@@ -60,7 +60,7 @@ def test_export_has_the_samples_of_a_scrape_and_lines_without_invite_codes(
         monkeypatch.setenv("OTEL_SERVICE_NAME", "attic")
         assert export(events) == []
     watcher = Watcher([events], SystemClock())
-    families = list(text_string_to_metric_families(render_metrics(watcher.summarize_now())))
+    families = list(text_string_to_metric_families(watcher.read(render_metrics)))
     watcher.close()
     assert len(families) == len(sink.metrics) > 8
     for family in families:
@@ -100,7 +100,7 @@ def test_variables_select_the_signals(
 
 def test_missing_extra_is_a_warning(events: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENDPOINT, "http://127.0.0.1:1")
-    monkeypatch.setitem(sys.modules, "opentelemetry.metrics", None)
+    monkeypatch.setitem(sys.modules, "opentelemetry.sdk.metrics.export", None)
     (line,) = export(events)
     assert "psyche-p2p[otel]" in line
 

@@ -12,13 +12,9 @@ import pytest
 
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
-    DeviceMemoryMeasured,
-    DistillStatsMeasured,
     Evaluated,
-    RolloutStatsMeasured,
 )
-from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.observe.tracking import Tracking, find_tracker, find_values
+from psyche_p2p.observe.tracking import Tracking, find_tracker
 from tests.support.observe.run_events import run_events
 
 
@@ -60,21 +56,8 @@ def test_each_round_is_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n
     assert (begun["name"], begun["resume"]) == ("a-run-abababab-nPeer1", "allow")
     assert [step for step, _ in library.written] == [*range(1, 21), 20]
     assert library.written[-2][1]["loss"] == pytest.approx(4.81)
-    assert library.written[-1][1] == {"heldout_loss/tier1": 4.5}
+    assert library.written[-1][1] == {"heldout_loss/tier=1": 4.5}
     assert library.is_finished
-
-
-def test_distillation_statistics_are_logged() -> None:
-    events = (
-        DistillStatsMeasured(1, 3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8),
-        RolloutStatsMeasured(1, ("any",), (5,), (40.0,), 0.6),
-        DeviceMemoryMeasured(1, 5_000_000),
-    )
-    assert [find_values(PeerHistory(), event) for event in events] == [
-        {"teacher_divergence": 0.25},
-        {"rollouts_finished_ratio": 0.6, "rollouts/any": 5, "rollout_tokens/any": 40.0},
-        {"free_memory_gb": 0.005, "utilization": 0.0},
-    ]
 
 
 def test_a_tracker_that_fails_costs_only_the_curves(
@@ -95,7 +78,7 @@ def test_totals_continue_after_a_restart(tmp_path: Path, monkeypatch: pytest.Mon
     whole = Library()
     monkeypatch.setitem(sys.modules, "wandb", whole)
     track("wandb", tmp_path)
-    assert library.written[-1][1]["tokens"] == whole.written[-2][1]["tokens"]
+    assert library.written[-1][1]["tokens_total"] == whole.written[-2][1]["tokens_total"]
     assert library.written[0][0] > 1
 
 

@@ -108,6 +108,11 @@ def train(
     return make_train(round_index, START, END, BITS, teacher=teacher, targets_commitment=signed)
 
 
+def stats_of(trained: Trained) -> DistillationStats:
+    keys = (f"distillation/term={field.name}" for field in fields(DistillationStats))
+    return DistillationStats(*(trained.metrics[key] for key in keys))
+
+
 def made_by(teacher: Trainer, round_index: int = ROUND) -> TargetsMade:
     return teacher.make_targets(ask_targets(round_index, START, END))
 
@@ -122,8 +127,7 @@ def test_student_trains_on_teacher_targets(tmp_path: Path, form: str) -> None:
     teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
     made = made_by(teacher)
     trained = student.train(train(made.commitment.blob_hash))
-    stats = trained.distillation
-    assert isinstance(stats, DistillationStats)
+    stats = stats_of(trained)
     assert stats.beta_requested == stats.beta == pytest.approx(0.1)
     assert stats.q_topk_mass == pytest.approx(made.top_mass, rel=1e-3)
     assert stats.kd == pytest.approx(stats.kd_raw * stats.kd_scale)
@@ -138,7 +142,7 @@ def test_distillation_changes_the_update(
     distilled = student.train(train(made_by(teacher).commitment.blob_hash))
     alone = trainer_in(tmp_path, 2, config_with(distillation={"enabled": False}))
     plain = alone.train(train())
-    assert plain.distillation is None
+    assert "teacher_divergence" not in plain.metrics
     assert distilled.loss == pytest.approx(plain.loss, rel=1e-5)
     assert distilled.commitment.payload_hash != plain.commitment.payload_hash
 
@@ -146,11 +150,11 @@ def test_distillation_changes_the_update(
 def test_statistics_do_not_depend_on_micro_batch_size(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
-    found: list[DistillationStats | None] = []
+    found: list[DistillationStats] = []
     for micro_batch in (1, 4):
         student = trainer_in(tmp_path, 2, config)
         student._gradients.micro_batch = micro_batch
-        found.append(student.train(train(made_by(teacher).commitment.blob_hash)).distillation)
+        found.append(stats_of(student.train(train(made_by(teacher).commitment.blob_hash))))
     for field in fields(DistillationStats):
         left, right = (getattr(stats, field.name) for stats in found)
         assert left == pytest.approx(right, rel=1e-4), field.name
@@ -276,7 +280,7 @@ def test_student_trains_again_after_a_failed_round(
         student.train(train())
     command = train(made_by(teacher, ROUND + 1).commitment.blob_hash, round_index=ROUND + 1)
     again = student.train(command)
-    assert again.distillation is not None
+    assert "teacher_divergence" in again.metrics
     assert (
         again.commitment.payload_hash
         == trainer_in(tmp_path, 2, config).train(command).commitment.payload_hash
@@ -286,8 +290,8 @@ def test_student_trains_again_after_a_failed_round(
 def test_no_distillation_before_start_round_or_at_tier_0(
     teacher: Trainer, student: Trainer
 ) -> None:
-    assert student.train(train(round_index=3)).distillation is None
-    assert teacher.train(train()).distillation is None
+    assert "teacher_divergence" not in student.train(train(round_index=3)).metrics
+    assert "teacher_divergence" not in teacher.train(train()).metrics
 
 
 def test_targets_come_from_the_master_weights(

@@ -14,7 +14,6 @@ from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
 from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.on_policy import RolloutCheck, derive_uniforms
-from psyche_p2p.distill.stats import RolloutStats
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.member.effects import CompareTargets
@@ -29,7 +28,14 @@ from psyche_p2p.train.teacher import RolloutModel, RunTeacher
 from psyche_p2p.train.trainer import Trainer
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.messages import ask_targets, commit_targets
-from tests.unit.train.test_distillation import BITS, STUDENT, TEACHER, config_with, trainer_in
+from tests.unit.train.test_distillation import (
+    BITS,
+    STUDENT,
+    TEACHER,
+    config_with,
+    stats_of,
+    trainer_in,
+)
 
 ON_POLICY_SETTINGS = {"enabled": True, "start_round": 2, "anchor_every": 5, "prompt_tokens": 4}
 ON_DATA, ON_POLICY, ANCHOR = 1, 2, 4
@@ -97,8 +103,7 @@ def test_targets_on_data_match_the_teacher_model(tmp_path: Path, teacher_dir: Pa
     logprobs_btk = found.logits - found.logsumexp[..., None]
     expected = logits_btv.log_softmax(dim=2).gather(2, torch.from_numpy(found.indices))
     np.testing.assert_allclose(logprobs_btk, expected, atol=0.05)  # of the compact form
-    stats = learn(student, made).distillation
-    assert stats is not None
+    stats = stats_of(learn(student, made))
     assert stats.kd > 0 < stats.ce
 
 
@@ -117,12 +122,15 @@ def test_rollouts_are_sampled_from_the_run_model_with_the_round_uniforms(
     assert mismatch_of(student._state.model, joined_bt, uniforms) == 0
     assert mismatch_of(student._state.model, data_bt, uniforms) > 0.8
     room = data_bt.shape[1] - 4
-    assert made.rollouts == RolloutStats(("any",), (BATCH.size,), (room,), 0)
+    assert made.metrics == {
+        "rollouts_finished_ratio": 0,
+        "rollouts/mode=any": BATCH.size,
+        "rollout_tokens/mode=any": room,
+    }
 
     trained = learn(student, made)
-    assert trained.free_bytes > 0
-    assert trained.distillation is not None
-    assert trained.loss == trained.distillation.ce > trained.distillation.kd_raw > 0
+    assert trained.metrics["free_memory_bytes"] > 0
+    assert trained.loss == stats_of(trained).ce > stats_of(trained).kd_raw > 0
 
 
 @pytest.mark.parametrize("kind", ["moe", "lora"])
@@ -195,12 +203,15 @@ def mismatch_of(model: Transformer, tokens_bt: torch.Tensor, uniforms: Any) -> f
 def test_anchor_round_trains_on_the_data_alone(tmp_path: Path) -> None:
     student = open_trainer(tmp_path, config_of())
     trained = student.train(make_train(ANCHOR, BATCH.start, BATCH.end, BITS, teacher=TEACHER))
-    assert trained.distillation is None
+    assert "teacher_divergence" not in trained.metrics
 
 
 def test_student_without_a_teacher_trains_on_the_data(tmp_path: Path) -> None:
     student = open_trainer(tmp_path, config_of())
-    assert student.train(make_train(ON_POLICY, BATCH.start, BATCH.end, BITS)).distillation is None
+    assert (
+        "teacher_divergence"
+        not in student.train(make_train(ON_POLICY, BATCH.start, BATCH.end, BITS)).metrics
+    )
 
 
 def test_a_teacher_of_another_vocabulary_is_refused(tmp_path: Path, teacher_dir: Path) -> None:

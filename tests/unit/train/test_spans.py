@@ -47,4 +47,5 @@ def test_utilization_is_the_share_of_time_in_steps(
     trainer = trainer_in(tmp_path, 0, config_with())
     for index, (idle_s, expected) in enumerate(((1, 0.75), (9, 0.25))):
         now[0] += idle_s
-        assert trainer.train(make_train(index, 0, 2, BITS)).utilization == expected
+        metrics = trainer.train(make_train(index, 0, 2, BITS)).metrics
+        assert metrics["device_utilization_ratio"] == expected

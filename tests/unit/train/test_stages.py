@@ -26,7 +26,7 @@ from psyche_p2p.data.prepare.harmony import Mode
 from psyche_p2p.distill.rollouts import generate_rollouts
 from psyche_p2p.distill.teachers import Logprobs, ModelTeacher, Reply
 from psyche_p2p.errors import DataError
-from psyche_p2p.events import DistillProgressed, Event
+from psyche_p2p.events import DistillProgressed, Event, Metrics
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
@@ -185,5 +185,6 @@ def test_moe_student_gets_balanced_expert_loads(
     plan, events = plan_of(warm_start=WarmStart(tokens=60_000)), list[Any]()
     student = stages.open_student(open_checkpoint(tmp_path / "moe"), plan, "cpu", stack)
     StagedDistiller(student, plan, BatchSource(plan, data, None), emit=events.append).warm_start()
-    assert len(events[-1].expert_loads) == 11
-    assert 1 < events[-1].expert_loads[-1] < 1.5
+    *_, last = (event.values for event in events if isinstance(event, Metrics))
+    assert sum(key.startswith("expert_load/") for key in last) == 11
+    assert 1 < last["expert_load/quantile=1.0"] < 1.5

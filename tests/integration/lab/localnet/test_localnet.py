@@ -239,9 +239,9 @@ def test_one_dashboard_shows_all_peers(tmp_path: Path) -> None:
     with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
-        assert shown["run"]["rounds"] == 3
-        assert [peer["state"] for peer in shown["peers"]] == ["running"] * 3
-        assert [peer["tier"] for peer in shown["peers"]] == [0, 1, 1]
+        assert shown["progress"].startswith("3 rounds")
+        assert [peer["state"][0] for peer in shown["peers"]] == ["running"] * 3
+        assert len({peer["peer"][0] for peer in shown["peers"]}) == 3
         process.send_signal(signal.SIGINT)
         expect_all_ended(descriptors)
 
