@@ -182,6 +182,10 @@ class Bytes:
     """The current process's count."""
     _seen: deque[tuple[int, int]] = field(default_factory=deque)
 
+    def on_restart(self) -> None:
+        """Expect the counts of a new process, which begin at zero."""
+        self._counted = 0
+
     def on_count(self, time_ms: int, count: int) -> None:
         """Record a process's cumulative count; a decrease means a restart."""
         self.total += count - self._counted if count >= self._counted else count
@@ -438,6 +442,12 @@ class PeerHistory:
         """Its id; empty until it has started."""
         return self.started.peer if self.started is not None else PeerId("")
 
+    def on_restart(self) -> None:
+        """Expect the events of a new process."""
+        self.is_starting = True
+        for counter in (self.sent, self.received, self.forwarded):
+            counter.on_restart()
+
     def on_event(self, recorded: Recorded) -> None:
         """Add the next event."""
         time_ms, event = recorded.time_ms, recorded.event
@@ -463,7 +473,8 @@ class PeerHistory:
                 self.sent.on_count(time_ms, event.sent_bytes)
                 self.received.on_count(time_ms, event.received_bytes)
                 self.forwarded.on_count(time_ms, event.forwarded_bytes)
-        self.is_starting |= isinstance(event, Restarted) and event.what == "node"
+            case Restarted(what="node"):
+                self.on_restart()
         self.ended = event if isinstance(event, Stopped) else None
         self.run_history.on_event(time_ms, event, self.peer)
 

@@ -198,6 +198,8 @@ def test_resumed_run_inherits_curve_and_contributors() -> None:
 def test_traffic_is_summed_across_restarts() -> None:
     history = history_of(Traffic(100, 10), Traffic(250, 20), Traffic(40, 5), Traffic(50, 6))
     assert (history.sent.total, history.received.total) == (300, 26)
+    history_of(Restarted("node", "started again in its home"), Traffic(70, 7), history=history)
+    assert (history.sent.total, history.received.total) == (370, 33)
 
 
 def test_killed_peer_is_silent_and_departed_peer_is_stopped() -> None:

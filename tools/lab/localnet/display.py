@@ -94,7 +94,7 @@ def progress(peers: Sequence[Peer], total_tokens: int) -> str:
     """Describe the network's progress in one line."""
     tallies = [peer.tally for peer in peers]
     up = sum(peer.is_up for peer in peers)
-    tokens = max(tally.tokens for tally in tallies)
+    tokens = max(tally.history.run_history.tokens for tally in tallies)
     parts = [f"{up} of {len(peers)} peers up", f"{tokens:,} of {total_tokens:,} tokens"]
     phases = sorted({tally.phase for tally in tallies if tally.phase})
     parts += [" and ".join(phases)] if phases else []
@@ -102,7 +102,7 @@ def progress(peers: Sequence[Peer], total_tokens: int) -> str:
     if losses:
         speed = sum(tally.tokens_per_s for tally in tallies)
         parts += [f"loss {sum(losses) / len(losses):.4f}", f"{speed:.0f} tokens/s"]
-    parts.append(f"{sum(tally.sent_bytes for tally in tallies) / 1e6:.1f} MB sent")
+    parts.append(f"{sum(tally.history.sent.total for tally in tallies) / 1e6:.1f} MB sent")
     return ", ".join(parts)
 
 
@@ -132,8 +132,8 @@ def _row(peer: Peer) -> tuple[str, ...]:
         _known(tally.last_round),
         f"{tally.losses[max(tally.losses)]:.4f}" if tally.losses else "-",
         f"{tally.tokens_per_s:.0f}",
-        f"{tally.sent_bytes / 1e6:.1f}",
-        f"{tally.received_bytes / 1e6:.1f}",
+        f"{tally.history.sent.total / 1e6:.1f}",
+        f"{tally.history.received.total / 1e6:.1f}",
         roots[0][:8] if roots else "-",  # the smallest tier's, which all peers hold
         str(peer.kills or "-"),
     )

@@ -223,10 +223,11 @@ class Supervisor:
         """Record a problem if the run has stalled for `give_up_after_s`."""
         tallies = [peer.tally for peer in self._network.peers]
         progress = (
-            sum(tally.has_started for tally in tallies),
-            sum(bool(tally.run_id) for tally in tallies),
+            sum(tally.history.started is not None for tally in tallies),
+            sum(tally.history.run_history.run is not None for tally in tallies),
             sum(tally.has_trained for tally in tallies),
-            max(tally.tokens for tally in tallies),  # rounds without updates could go on for ever
+            # rounds without updates could go on for ever
+            max(tally.history.run_history.tokens for tally in tallies),
             sum(peer.exit_code == 0 for peer in self._network.peers),
         )
         now_s = time.monotonic()

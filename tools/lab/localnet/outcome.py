@@ -22,7 +22,6 @@ from psyche_p2p.events import (
     PeerFaulted,
     Restarted,
     Resynced,
-    Sampled,
     UpdateExcluded,
 )
 from psyche_p2p.ids import Tier, short_id
@@ -69,11 +68,11 @@ def evaluate_run(
     root = last_root(tallies)
     all_problems = [*problems, *differences[:_MOST_SHOWN], *_final_checks(peers)]
     rounds = len(_closed_rounds(tallies))
-    tokens = max(tally.tokens for tally in tallies)
+    tokens = max(tally.history.run_history.tokens for tally in tallies)
     if not all_problems and tokens < tokens_wanted:
         all_problems.append(f"{tokens:,} tokens were trained, {tokens_wanted:,} were wanted")
     first, last = _losses(tallies)
-    sent_bytes = fmean(tally.sent_bytes for tally in tallies)
+    sent_bytes = fmean(tally.history.sent.total for tally in tallies)
     shares = [share for tally in tallies if (share := tally.training_share) is not None]
     return Outcome(
         ok=not all_problems and not is_interrupted,
@@ -187,8 +186,8 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "accepted_tokens": tally.accepted_tokens,
         "stranded": peer.is_stranded,
         "exit_code": peer.exit_code,
-        "sent_bytes": tally.sent_bytes,
-        "received_bytes": tally.received_bytes,
+        "sent_bytes": tally.history.sent.total,
+        "received_bytes": tally.history.received.total,
         "training_share": _rounded(tally.training_share, 4),
     }
 
@@ -273,7 +272,7 @@ def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
         )
     evaluations = (event for event in largest.noted if isinstance(event, Evaluated))
     losses = {event.param_round: event.loss for event in evaluations if event.tier == largest.tier}
-    samples = [event for event in largest.noted if isinstance(event, Sampled)]
+    samples = largest.history.run_history.samples
     if samples:
         lines.append(f"prompt          {make_printable(repr(samples[0].prompt[-_PROMPT_WIDTH:]))}")
     for sample in samples[:1] + samples[1:][-1:]:

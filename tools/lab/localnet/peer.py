@@ -27,7 +27,6 @@ from psyche_p2p.events import (
     Recorded,
     RootAgreed,
     RoundClosed,
-    RunFound,
     Started,
     Traffic,
     Trained,
@@ -35,6 +34,7 @@ from psyche_p2p.events import (
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.observe.event_log import EventTail
+from psyche_p2p.observe.run_history import PeerHistory
 
 _GRACE_S = 5.0
 _POLL_S = 0.02
@@ -45,15 +45,14 @@ _TRAIN = "TRAIN"
 
 @dataclass(slots=True)
 class Tally:
-    """A peer's state, accumulated from its events across restarts."""
+    """A peer's history, and the record of every round that checks need and a history forgets."""
 
     peer: PeerId
     tier: int
     role: Literal["trainer", "witness"]
     addresses: tuple[str, ...] = ()
     """The current process's addresses; empty until it listens."""
-    has_started: bool = False
-    run_id: str = ""
+    history: PeerHistory = field(default_factory=PeerHistory)
     phase: str = ""
     has_trained: bool = False
     """True once it has seen the TRAIN phase."""
@@ -64,8 +63,6 @@ class Tally:
     closed_ms: dict[int, int] = field(default_factory=dict)
     """The time at which it first reported each round closed."""
     last_round: int | None = None
-    tokens: int = 0
-    """The tokens that the run has trained on."""
     param_round: int | None = None
     losses: dict[int, float] = field(default_factory=dict)
     batch_tokens: dict[int, int] = field(default_factory=dict)
@@ -80,18 +77,8 @@ class Tally:
     finished_at: int | None = None
     noted: list[Event] = field(default_factory=list)
     """Rare events for the summary: membership changes, faults, restarts and so on."""
-    _earlier_bytes: tuple[int, int] = (0, 0)
-    _current_bytes: tuple[int, int] = (0, 0)
     _counted_until_ms: int | None = None
     """During TRAIN, the time up to which `train_phase_ms` is accumulated."""
-
-    @property
-    def sent_bytes(self) -> int:
-        return self._earlier_bytes[0] + self._current_bytes[0]
-
-    @property
-    def received_bytes(self) -> int:
-        return self._earlier_bytes[1] + self._current_bytes[1]
 
     @property
     def accepted_tokens(self) -> int:
@@ -108,22 +95,18 @@ class Tally:
         """Reset per-process state for a new process."""
         self.addresses, self.is_in_step, self.phase = (), False, ""
         self._counted_until_ms = None
-        sent, received = self._current_bytes
-        self._earlier_bytes = (self._earlier_bytes[0] + sent, self._earlier_bytes[1] + received)
-        self._current_bytes = (0, 0)
+        self.history.on_restart()
 
     def on_event(self, recorded: Recorded) -> None:
         """Add an event."""
+        self.history.on_event(recorded)
         self._count_train_phase(recorded.time_ms)
         match recorded.event:
             case Started(addresses=addresses):
-                self.addresses, self.has_started = addresses, True
-            case RunFound(run_id=run_id):
-                self.run_id = run_id
+                self.addresses = addresses
             case PhaseEntered(phase=phase):
                 self._on_phase(phase.upper(), recorded.time_ms)
-            case RoundClosed(round=number, trainers=trainers, tokens=tokens):
-                self.tokens = max(self.tokens, tokens)
+            case RoundClosed(round=number, trainers=trainers):
                 self.closed_ms.setdefault(number, recorded.time_ms)
                 self._on_round_closed(number, trainers)
             case Trained() as trained:
@@ -132,11 +115,9 @@ class Tally:
                 self._on_applied(number, roots)
             case RootAgreed(param_round=number, roots=roots):
                 self.agreed_roots[number] = roots
-            case Traffic(sent_bytes=sent, received_bytes=received):
-                self._current_bytes = (sent, received)
             case Finished(param_round=number):
                 self.finished_at = number
-            case other:
+            case other if not isinstance(other, Traffic):
                 self.noted.append(other)
 
     def _on_phase(self, phase: str, time_ms: int) -> None:

@@ -64,14 +64,15 @@ def test_bytes_of_all_processes_of_a_peer_are_added() -> None:
     tally = tally_of(0, Traffic(100, 10), Traffic(300, 20))
     tally.on_launch()
     tally.on_event(Recorded(0, Traffic(50, 5)))
-    assert (tally.sent_bytes, tally.received_bytes) == (350, 25)
+    assert (tally.history.sent.total, tally.history.received.total) == (350, 25)
 
 
 def test_per_process_state_is_reset_on_restart() -> None:
     tally = tally_of(0, Started(identity_of(0, 0).peer_id, 0, "trainer", ("a",)), closed(3))
     assert (tally.addresses, tally.is_in_step) == (("a",), True)
     tally.on_launch()
-    assert (tally.addresses, tally.is_in_step, tally.has_started) == ((), False, True)
+    assert (tally.addresses, tally.is_in_step) == ((), False)
+    assert tally.history.started is not None
 
 
 def test_roots_are_compared_where_tiers_overlap() -> None:
