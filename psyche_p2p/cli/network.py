@@ -12,12 +12,13 @@ from typing import Any, TypeVar
 import click
 
 from psyche_p2p.cli.activity import show_activity
-from psyche_p2p.cli.options import PATH, Option
+from psyche_p2p.cli.options import PATH, Option, make_options
 from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
 from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
 
@@ -32,20 +33,12 @@ bootstrap_option = click.option(
     metavar="ADDRESS",
     help=f"A peer's multiaddr, such as {EXAMPLE}, or an invite code (psyche:...). Repeatable.",
 )
-run_option = click.option(
-    "--run", metavar="NAME|ID", help="The run's name or id.  [default: the network's only run]"
-)
+run_option = make_options(PeerOptions)["run"]
 
 
 def home_option(text: str) -> Option:
     """Return the `--home` option with a command-specific help text."""
     return click.option("--home", type=PATH, default=DEFAULT_HOME, show_default=True, help=text)
-
-
-def upnp_option(text: str) -> Option:
-    """Return the `--upnp` option with a command-specific help text."""
-    shown: dict[str, Any] = {"show_default": True, "show_envvar": True, "help": text}
-    return click.option("--upnp/--no-upnp", default=True, envvar="PSYCHE_UPNP", **shown)
 
 
 def parse_bootstrap(addresses: tuple[str, ...]) -> tuple[Multiaddr, ...]:

@@ -1,27 +1,23 @@
-"""Options that several commands share."""
+"""Options that several commands share, and those that the fields of a dataclass declare."""
 
 from __future__ import annotations
 
+import ast
+import inspect
 from collections.abc import Callable
+from dataclasses import Field, fields
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias, get_args, get_origin, get_type_hints
 
 import click
+
+from psyche_p2p.train.options import Flag, TrainingOptions
 
 PATH = click.Path(path_type=Path)
 Option: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 """A click option decorator."""
-allow_host_option = click.option(
-    "--allow-host",
-    "allowed_hosts",
-    multiple=True,
-    metavar="HOST[:PORT]",
-    callback=lambda _ctx, _param, hosts: tuple(host.lower() for host in hosts),
-    help="Allow downloads from this host even if its address is private or it is only the target "
-    "of a redirect. Repeatable.",
-)
-
-
 changes_option = click.option(
     "--set",
     "changes",
@@ -47,3 +43,72 @@ def with_options(*options: Option) -> Option:
         return command
 
     return decorate
+
+
+def make_options(declaration: type, command: str = "") -> dict[str, Option]:
+    """Return a command's click options for the fields with a `Flag` in a dataclass's own body.
+
+    Each passes a value for its field, under the field's name.
+    """
+    hints, options = get_type_hints(declaration, include_extras=True), {}
+    docstrings, own = _read_docstrings(declaration), inspect.get_annotations(declaration)
+    for field in fields(declaration):
+        if field.name in own and get_origin(hints[field.name]) is Annotated:
+            kind, flag = get_args(hints[field.name])
+            if not (command and flag.only) or command in flag.only:
+                options[field.name] = _make_option(field, kind, flag, docstrings[field.name])
+    return options
+
+
+def _make_option(field: Field[Any], kind: Any, flag: Flag, text: str) -> Option:
+    def convert(_context: click.Context, _parameter: click.Parameter, given: Any) -> Any:
+        if given is None:
+            return field.default
+        if flag.parse is not None:
+            return tuple(map(flag.parse, given)) if flag.is_repeatable else flag.parse(given)
+        return kind(given * flag.unit) if flag.unit else given
+
+    name = flag.name or f"--{field.name.replace('_', '-')}"
+    default = None if flag.parse or flag.unit else field.default
+    return click.option(
+        f"{name}/--no-{name.removeprefix('--')}" if default is True else name,
+        field.name,
+        type=str if flag.parse else _choose_type(float if flag.unit else kind, flag),
+        is_flag=kind is bool or None,
+        multiple=flag.is_repeatable,
+        default=default,
+        show_default=default != "" and not flag.default_text,
+        callback=convert,
+        metavar=flag.metavar,
+        envvar=flag.envvar,
+        show_envvar=True,
+        hidden=flag.is_hidden,
+        help=f"{text}  [default: {flag.default_text}]" if flag.default_text else text,
+    )
+
+
+def _choose_type(kind: Any, flag: Flag) -> Any:
+    """Return click's type for an annotation. An optional, a tuple or a NewType has its base's."""
+    if get_origin(kind) is Literal:
+        return click.Choice(get_args(kind))
+    if get_args(kind):
+        return _choose_type(get_args(kind)[0], flag)
+    kind = getattr(kind, "__supertype__", kind)
+    if flag.minimum is None and flag.maximum is None:
+        return PATH if kind is Path else kind
+    bounded: Any = click.IntRange if kind is int else click.FloatRange
+    return bounded(flag.minimum, flag.maximum)
+
+
+@cache
+def _read_docstrings(declaration: type) -> dict[str, str]:
+    """Return the docstrings of a class's fields, which Python keeps only in the source."""
+    (definition,), docstrings = ast.parse(inspect.getsource(declaration)).body, {}
+    for pair in pairwise(ast.iter_child_nodes(definition)):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                docstrings[name] = " ".join(text.split())
+    return docstrings
+
+
+allow_host_option = make_options(TrainingOptions)["allowed_hosts"]

@@ -1,18 +1,26 @@
-"""Local settings of one peer, as opposed to the run's shared config."""
+"""Local settings of one peer, as opposed to the run's shared config.
+
+A field with a `Flag` is an option of `start`, `join` and `witness`, and its docstring is the help.
+The options that the trainer process reads are declared in `train.options`.
+"""
 
 from __future__ import annotations
 
 import math
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import BlockHash, Height, Helper, Tier
+from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
 from psyche_p2p.text import is_printable
+from psyche_p2p.train.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 
 OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
@@ -20,7 +28,7 @@ BASE_FOLDER, RUN_FILE = "base", "run.toml"
 """Names of the files that `run create` puts into a run directory, where `start` finds them."""
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
-DEFAULT_KEPT_BLOCKS = 4096
+_TRAINERS, _WITHOUT_CODE = ("start", "join"), ("start", "witness")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,84 +62,6 @@ class TrustedBlock:
 
     def __str__(self) -> str:
         return f"{self.height}:{self.block_hash.hex()}"
-
-
-@dataclass(frozen=True, slots=True)
-class PeerOptions:
-    """The operator's settings for one peer."""
-
-    home: Path
-    bootstrap: tuple[Multiaddr, ...]
-    run: str | None
-    """The run's name or id; None for the network's only run."""
-    run_file: Path | None
-    """The run's config file, for a founder."""
-    tier: Tier | None
-    """None for a witness, which has no model."""
-    listen: Listen
-    announce: str | None
-    """The host to advertise, if it is not one of this machine's own addresses."""
-    events: Path
-    data_dir: Path | None
-    helper: Helper | None = None
-    """The part that a helper trains; `tier`, which it holds, is then 0."""
-    checkpoint: Path | None = None
-    """The checkpoint that a resumed run starts from; its founder needs it."""
-    load_strategy: str = "auto"
-    """The required form of `checkpoint`: `universal`, `sliced`, or `auto` for either."""
-    result_dir: Path | None = None
-    """The run's directory, which receives the trained model; None for the one in `home`."""
-    base: str = ""
-    """The LoRA base model: a directory, or a cached hub name."""
-    share_data: bool = False
-    """Serve the run's files in `data_dir` to other peers."""
-    share_base: bool = False
-    """Serve the run's files in `base` to other peers."""
-    hub: str = ""
-    """The URL of the hub from which a base model may be downloaded; empty for none."""
-    allowed_hosts: tuple[str, ...] = ()
-    """Hosts that downloads may reach at private addresses and through redirects."""
-    assume_yes: bool = False
-    """Accept the run's footprint without asking."""
-    base_precision: str = "auto"
-    offload: str = "auto"
-    remote_ranks: int = 0
-    rendezvous: str = ""
-    teacher: str = ""
-    """The teacher model's directory or server URL, if this peer is a named teacher."""
-    teacher_api: str = "vllm"
-    name: str = ""
-    """The peer's display name."""
-    device: str = "auto"
-    threads: int = 0
-    micro_batch: int = 0
-    max_memory_bytes: int = 0
-    """The limit on the host memory of all of the peer's processes; 0 for none."""
-    compile: bool = False
-    store_bytes: int = 0
-    """The blob store's disk budget; 0 derives it from the model's size."""
-    kept_blocks: int = DEFAULT_KEPT_BLOCKS
-    """The newest blocks that pruning leaves in the log; 0 leaves all."""
-    parameters_bytes_per_s: float = math.inf
-    """The total upload rate limit for serving weights to joining peers."""
-    uplink_mbit: int = 0
-    """The upload bandwidth that this peer states, in Mbit/s; 0 if unknown."""
-    upload: str | None = None
-    """The Hugging Face repository that receives this peer's checkpoints."""
-    advertises_on_lan: bool = False
-    """Advertise the run on the LAN by mDNS."""
-    uses_upnp: bool = False
-    """Have the home router forward the peer's port."""
-    invite_code: InviteCode | None = None
-    """The code that this peer was given or found on the LAN; it may carry an invitation."""
-    trusted_block: TrustedBlock | None = None
-    """A log without this block is not followed."""
-    trainer_command: tuple[str, ...] = ()
-    """A replacement for the trainer process, for tests and benchmarks."""
-
-    @property
-    def is_witness(self) -> bool:
-        return self.tier is None
 
 
 def parse_listen(text: str) -> Listen:
@@ -181,3 +111,109 @@ def parse_trusted_block(text: str) -> TrustedBlock:
 
 def _bad_listen(text: str) -> ConfigError:
     return ConfigError(f"cannot listen on {text!r}", "write it like 0.0.0.0:4001 or 127.0.0.1")
+
+
+def _split_command(text: str) -> tuple[str, ...]:
+    return tuple(shlex.split(text))
+
+
+_EVERY_ADDRESS, _FULL_MODEL = Listen("0.0.0.0", 0), Tier(0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerOptions(TrainingOptions):
+    """The operator's settings for one peer. A `tier` of None makes it a witness."""
+
+    run: Annotated[
+        str | None,
+        Flag(metavar="NAME|ID", default_text="the network's only run", only=_WITHOUT_CODE),
+    ] = None
+    """The run's name or id."""
+    trusted_block: Annotated[
+        TrustedBlock | None,
+        Flag(metavar="HEIGHT:HASH", parse=parse_trusted_block, only=_WITHOUT_CODE),
+    ] = None
+    """A block of the run, from a member you trust. A log without this block is rejected."""
+    run_file: Annotated[Path | None, Flag(metavar="FILE", only=_WITHOUT_CODE)] = None
+    """The run's TOML configuration, if it is not in a run directory."""
+    home: Annotated[Path, Flag()] = DEFAULT_HOME
+    """The directory for this peer's key, block log, blobs and checkpoints. One per peer."""
+    assume_yes: Annotated[bool, Flag("--yes")] = False
+    """Accept the run's hosts, downloads and disk use without asking: for scripts and services."""
+    name: Annotated[str, Flag(parse=parse_name)] = ""
+    """A display name for this peer, visible to the run's other peers."""
+    listen: Annotated[
+        Listen, Flag(metavar="HOST[:PORT]", parse=parse_listen, default_text=_EVERY_ADDRESS.host)
+    ] = _EVERY_ADDRESS
+    """The listen address, with one port for TCP and QUIC; 0.0.0.0 includes IPv6. Without PORT, a
+    free one is chosen and kept across restarts.
+    """
+    announce: Annotated[str | None, Flag(metavar="HOST")] = None
+    """The public host to advertise, for a machine behind NAT. The NAT must forward the port of
+    --listen, for TCP and UDP.
+    """
+    advertises_on_lan: Annotated[bool, Flag("--lan")] = True
+    """Announce the run on the LAN (mDNS), so that `psyche-peer join` finds it."""
+    uses_upnp: Annotated[bool, Flag("--upnp", envvar="PSYCHE_UPNP")] = True
+    """Ask the home router to forward this peer's port, so that others can dial it."""
+    store_bytes: Annotated[int, Flag("--store-gb", "GB", minimum=0.01, unit=1e9)] = 0
+    """The disk budget for updates and weight snapshots. With a small one, older rounds cannot be
+    audited or rolled back. The default is 235 to 405 GB per billion parameters, and at least 17,
+    but at most three quarters of the free disk.
+    """
+    uplink_mbit: Annotated[
+        int, Flag(metavar="MBIT", minimum=0, maximum=1_000_000, default_text="unknown")
+    ] = 0
+    """This machine's upload bandwidth in Mbit/s. In a large run, a peer with less than half of the
+    usual one sums no shard for the others.
+    """
+    kept_blocks: Annotated[int, Flag("--keep-blocks", "N", minimum=0)] = 4096
+    """Prune the block log, but keep its newest N blocks and all that rollbacks and audits need. Of
+    an older epoch, only the certified state at its end stays. 0 keeps every block.
+    """
+    parameters_bytes_per_s: Annotated[
+        float,
+        Flag("--max-sync-upload-mbit", "MBIT/S", minimum=8, unit=1e6 / 8, default_text="no limit"),
+    ] = math.inf
+    """Limit the upload of weights to joining peers."""
+    events: Annotated[Path | None, Flag(metavar="FILE", default_text=f"HOME/{EVENTS}")] = None
+    """The file for the peer's events, as JSON lines."""
+    tier: Annotated[Tier | None, Flag(minimum=0, maximum=MAX_TIER, only=_TRAINERS)] = _FULL_MODEL
+    """The MatFormer sub-model to train: 0 is the full model, 1 has half the FFN width, 2 a quarter,
+    and so on.
+    """
+    trainer_command: Annotated[
+        tuple[str, ...],
+        Flag(parse=_split_command, envvar="PSYCHE_TRAINER_COMMAND", is_hidden=True, only=_TRAINERS),
+    ] = ()
+    """A replacement command for the trainer process, for tests and benchmarks."""
+
+    # The commands derive the rest from their arguments and the environment.
+    bootstrap: tuple[Multiaddr, ...] = ()
+    invite_code: InviteCode | None = None
+    """The code that this peer was given or found on the LAN; it may carry an invitation."""
+    helper: Helper | None = None
+    """The part that a helper trains; `tier`, which it holds, is then 0."""
+    result_dir: Path | None = None
+    """The run's directory, which receives the trained model; None for the one in `home`."""
+    hub: str = ""
+    """The URL of the hub from which a base model may be downloaded; empty for none."""
+
+    def __post_init__(self) -> None:
+        if self.announce and not self.listen.port:
+            raise ConfigError(
+                f"--announce {self.announce} without a port in --listen: peers cannot dial it",
+                f"forward one port, for TCP and UDP, and set it: --listen {self.listen.host}:4001",
+            )
+        object.__setattr__(self, "home", self.home.expanduser())
+        if self.listen.is_loopback:  # no other machine could dial what it would announce
+            object.__setattr__(self, "advertises_on_lan", False)
+
+    @property
+    def is_witness(self) -> bool:
+        return self.tier is None
+
+    @property
+    def event_log(self) -> Path:
+        """The file of the peer's events."""
+        return self.events or self.home / EVENTS

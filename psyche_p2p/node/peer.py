@@ -88,7 +88,7 @@ class Peer:
             self._dispatcher.inputs = asyncio.Queue()
 
     def _load_event_history(self) -> None:
-        for recorded in skim_events(self._options.events, _LASTING_EVENTS):
+        for recorded in skim_events(self._options.event_log, _LASTING_EVENTS):
             self._dispatcher.history.on_event(recorded)
 
     async def _start(self, stack: AsyncExitStack) -> RunServices:

@@ -72,7 +72,7 @@ def open_student(
         device=device,
         threads=torch.get_num_threads(),
         micro_batch=plan.micro_batch_size,
-        checkpoint=str(student.folder),
+        checkpoint=student.folder,
         offload="off",  # the working weights are the result, so they must be fp32
     )
     return open_training_state(setup, None, launch_ranks(setup, stack, on_loss), NoSamples())

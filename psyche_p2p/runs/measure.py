@@ -42,6 +42,7 @@ from psyche_p2p.train.devices.memory import (
 )
 from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -212,6 +213,7 @@ def _open_state(
     batch = config.rounds.global_batch_size_end
     return TrainingState(
         config=config,
+        options=TrainingOptions(),
         peer=Identity.generate().peer_id,
         tier=UNIVERSAL,
         devices=(device,),

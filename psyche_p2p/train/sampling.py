@@ -44,7 +44,8 @@ def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
     Returns None for a model that has no text, that is compiled or offloaded, or that
     cannot generate here: a sample is never worth a failed command.
     """
-    if state.config.model.architecture == "custom" or state.is_compiled or state.sums is not None:
+    is_custom = state.config.model.architecture == "custom"
+    if is_custom or state.options.compile or state.sums is not None:
         return None
     try:
         return _generate_sample(state, limit_s)

@@ -81,6 +81,7 @@ from psyche_p2p.train.gradients import compile_blocks
 from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.lora_base import FrozenBase, load_adapted, open_frozen_base
+from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.train.ranks.leader import Launch
 from psyche_p2p.train.ranks.sharded import ShardedModel, ShardedSignMuon
 from psyche_p2p.train.teacher import RunTeacher, open_run_teacher
@@ -92,6 +93,7 @@ class TrainingState:
     """A trainer's model, optimizer, data and store. The model's parameters are the working copy."""
 
     config: RunConfig
+    options: TrainingOptions
     peer: PeerId
     tier: Tier
     devices: tuple[torch.device, ...]
@@ -114,7 +116,6 @@ class TrainingState:
     """The gradients in host memory, with offload."""
     recomputes: bool = False
     """True with activation checkpointing."""
-    is_compiled: bool = False
     helper: Helper | None = None
     """A helper's `tier` is 0, as are its master weights; its model is narrower."""
     entropy: Random = SYSTEM_ENTROPY
@@ -205,6 +206,7 @@ def open_training_state(
         engine = _open_sharded(config, model, device, launch)
     return TrainingState(
         config=config,
+        options=setup,
         peer=PeerId(setup.peer),
         tier=tier,
         **engine._asdict(),
@@ -217,7 +219,6 @@ def open_training_state(
         base=plan.base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
         sums=enable_offload(engine.model) if plan.is_offloaded else None,
-        is_compiled=setup.compile,
         helper=setup.helper,
         entropy=entropy,
     )
@@ -365,10 +366,9 @@ def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) 
         samples = NumberedSamples(trainable.sample_count, config.data)
         require_manifest(samples.manifest, config.data.manifest, "use the program of the run")
         return samples
-    data_dir = Path(setup.data_dir) if setup.data_dir else None
     directory = Path(setup.download_dir) if setup.download_dir else None
     downloads = Downloads(directory, setup.allowed_hosts, setup.mirrors)
-    return load_samples(config, data_dir, downloads=downloads)
+    return load_samples(config, setup.data_dir, downloads=downloads)
 
 
 def _load_model(
@@ -399,22 +399,22 @@ def _load_custom(
     return model
 
 
-def _open_checkpoint(config: RunConfig, folder: str) -> Checkpoint | None:
+def _open_checkpoint(config: RunConfig, folder: Path | None) -> Checkpoint | None:
     """Open the initial checkpoint, if any; raise ModelError unless it matches the run's model."""
-    if not folder:
+    if folder is None:
         return None
-    checkpoint = open_checkpoint(Path(folder), base_width=config.model.intermediate_size)
+    checkpoint = open_checkpoint(folder, base_width=config.model.intermediate_size)
     if checkpoint.config.model_copy(update={"max_tier": config.model.max_tier}) != config.model:
         stored = schema_hash(checkpoint.schema).hex()
         wanted = schema_hash(model_schema(config.model)).hex()
         if stored != wanted:
             raise ModelError(
-                f"{folder!r} has schema {stored}, the run has {wanted}",
+                f"{str(folder)!r} has schema {stored}, the run has {wanted}",
                 "psyche-peer schema-diff shows which field differs",
             )
     if checkpoint.config.pretrained.files != config.model.pretrained.files:
         raise ModelError(
-            f"the tokenizer's files in {folder!r} are not those that the run was made with",
+            f"the tokenizer's files in {str(folder)!r} are not those that the run was made with",
             "give the checkpoint that the run was made of",
         )
     return checkpoint

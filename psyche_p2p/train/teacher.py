@@ -85,8 +85,7 @@ def open_run_teacher(
     """Open this trainer's teacher model; None if the peer is not a named teacher."""
     if not setup.teacher:
         return None
-    api: Api = "sglang" if setup.teacher_api == "sglang" else "vllm"
-    teacher = open_teacher(setup.teacher, api, str(device), config.model.vocab_size)
+    teacher = open_teacher(setup.teacher, setup.teacher_api, str(device), config.model.vocab_size)
     if isinstance(teacher, ServerTeacher):  # the run goes on, and the next round is another chance
         teacher.pauses_s, teacher.timeout_s = _PAUSES_S, config.distillation.targets_wait_s
     return RunTeacher(config, teacher, base)

@@ -114,6 +114,8 @@ def test_applying_updates_does_not_need_the_custom_program(tmp_path: Path) -> No
         store_bytes=1 << 20,
         peer="",
         tier=0,
+        device="cpu",
+        threads=1,
     )
     with pytest.raises(ModelError, match="trains a custom model"):
         open_training_state(setup)

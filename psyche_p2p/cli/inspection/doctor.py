@@ -9,13 +9,20 @@ from pathlib import Path
 
 import click
 
-from psyche_p2p.cli.network import home_option, upnp_option
+from psyche_p2p.cli.network import home_option
 
 
 @click.command(epilog="Example: psyche-peer doctor psyche:2:...")
 @click.argument("code", required=False)
 @home_option("The directory whose disk is checked.")
-@upnp_option("Look for a router that offers UPnP or NAT-PMP.")
+@click.option(
+    "--upnp/--no-upnp",
+    default=True,
+    show_default=True,
+    envvar="PSYCHE_UPNP",
+    show_envvar=True,
+    help="Look for a router that offers UPnP or NAT-PMP.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print each finding as a line of JSON.")
 def doctor(code: str | None, home: Path, upnp: bool, as_json: bool) -> None:
     """Check this machine's device, memory, disk and router, and name a remedy for each problem.

@@ -54,6 +54,7 @@ from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.node.training.uploads import Uploader
 from psyche_p2p.train.ipc.messages import Ready, Setup
+from psyche_p2p.train.options import get_training_options
 
 ModelWork: TypeAlias = ParameterWork | RecountParameters
 _WITNESSED_ROUNDS = 96
@@ -143,7 +144,7 @@ async def load_model(
         sizes = {name: int(size) for name, size, _ in files}
         mirror = await stack.enter_async_context(DataMirror(run_id(config), sizes))
     log_configuration(config, options, is_returning=folder.log.exists())
-    setup = _make_setup(config, options, folder, peer, footprint, mirror)
+    setup = make_setup(config, options, folder, peer, footprint, mirror)
     if trainer is not None:
         require_teacher(config, options, peer)
         trainer.set_up(setup)
@@ -151,7 +152,7 @@ async def load_model(
     return LocalModel(host, config, options, folder, footprint, setup, trainer, mirror, speed)
 
 
-def _make_setup(
+def make_setup(
     config: RunConfig,
     options: PeerOptions,
     folder: RunFolder,
@@ -159,35 +160,23 @@ def _make_setup(
     footprint: Footprint,
     mirror: DataMirror | None,
 ) -> Setup:
-    limit_bytes = options.max_memory_bytes
+    """Return the trainer's first command, with all of the operator's training options."""
+    if options.max_memory_bytes:
+        left_bytes = max(1, options.max_memory_bytes - estimate_node_bytes(config))
+        options = replace(options, max_memory_bytes=left_bytes)
     return Setup(
+        **get_training_options(options),
         config=canonical_bytes(config).decode(),
         store=str(folder.store),
         store_bytes=options.store_bytes,
         peer=peer,
         tier=options.tier or Tier(0),
         helper=options.helper,
-        device=options.device,
-        threads=options.threads,
-        micro_batch=options.micro_batch,
-        checkpoint=str(options.checkpoint or ""),
-        load_strategy=options.load_strategy,
-        data_dir=str(options.data_dir or ""),
         download_dir=str(folder.data),
-        allowed_hosts=footprint.hosts.allowed,
-        compile=options.compile,
         mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
-        base=options.base,
         base_dir=str(folder.base),
         base_url=footprint.base_url,
         base_peers=mirror.address if mirror and footprint.base_from_peers else "",
-        base_precision=options.base_precision,
-        offload=options.offload,
-        remote_ranks=options.remote_ranks,
-        rendezvous=options.rendezvous,
-        teacher=options.teacher,
-        teacher_api=options.teacher_api,
-        max_memory_bytes=limit_bytes and max(1, limit_bytes - estimate_node_bytes(config)),
     )
 
 

@@ -39,7 +39,7 @@ class Recounter:
         dispatch: Callable[[Input], None],
     ) -> None:
         self._setup = replace(
-            setup, device="cpu", checkpoint="", helper=None, only_applies=True, compile=False
+            setup, device="cpu", checkpoint=None, helper=None, only_applies=True, compile=False
         )
         self._make_trainer = make_trainer
         self._list_own = list_own

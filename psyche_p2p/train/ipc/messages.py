@@ -28,14 +28,18 @@ from psyche_p2p.ids import (
 from psyche_p2p.member.effects import CompareTargets, MakeTargets
 from psyche_p2p.member.history import RevertedUpdate, list_reverted
 from psyche_p2p.member.inputs import Roots
+from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
-    """The first command: the run, the devices and the local resources to train with."""
+class Setup(TrainingOptions):
+    """The first command: the run, the operator's options and the local resources to train with.
+
+    Its `max_memory_bytes` is the trainer's part of the peer's.
+    """
 
     config: str
     """The run's canonical configuration (text)."""
@@ -45,45 +49,18 @@ class Setup:
     peer: str
     tier: int
     helper: Helper | None = None
-    device: str = "cpu"
-    threads: int = 1
-    micro_batch: int = 0
-    """The micro-batch size; 0 for the largest that fits."""
-    checkpoint: str = ""
-    """A checkpoint directory; empty for the run's initial weights."""
-    load_strategy: str = "auto"
-    """The `LoadStrategy` for `checkpoint`."""
-    data_dir: str = ""
-    """The local directory of the run's token files; empty for built-in text."""
     download_dir: str = ""
     """The run's own directory for downloaded data; empty for a temporary one."""
-    allowed_hosts: tuple[str, ...] = ()
-    """The operator's --allow-host."""
-    compile: bool = False
     mirrors: tuple[str, ...] = ()
     """URLs of the run's token files, used if they are not in `data_dir`."""
     only_applies: bool = False
     """Apply rounds but never train, which needs neither data nor training memory."""
-    base: str = ""
-    """The operator's --base; empty if the LoRA base model is in `base_dir`, or is downloaded."""
     base_dir: str = ""
     """The run's own directory for the downloaded base model."""
     base_url: str = ""
     """The base model's directory on a hub that the operator accepted; empty for none."""
     base_peers: str = ""
     """A URL prefix to which a peer's number is appended; empty if peers do not serve the model."""
-    base_precision: str = "auto"
-    """The base model's precision; `auto` for the highest that fits."""
-    offload: str = "auto"
-    """Keep optimizer state in host memory: `on`, `off`, or `auto` if it does not fit the device."""
-    teacher: str = ""
-    """A named teacher's model directory or server URL; empty for other peers."""
-    teacher_api: str = "vllm"
-    max_memory_bytes: int = 0
-    """The trainer's part of --max-memory; 0 for no limit."""
-    remote_ranks: int = 0
-    """The number of ranks that join from other machines, at HOST:PORT `rendezvous`."""
-    rendezvous: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +369,7 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
-class RankSetup:
+class RankSetup(TrainingOptions):
     """The settings that all ranks of a trainer share; most are as in `Setup`."""
 
     config: str
@@ -400,9 +377,6 @@ class RankSetup:
     ranks: int
     device_type: str
     precision: str
-    threads: int
-    micro_batch: int
-    compile: bool
 
 
 @dataclass(frozen=True, slots=True)

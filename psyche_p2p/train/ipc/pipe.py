@@ -13,6 +13,7 @@ import sys
 import threading
 from dataclasses import fields
 from functools import lru_cache
+from pathlib import Path
 from types import GenericAlias
 from typing import Any, BinaryIO, get_args
 
@@ -44,10 +45,14 @@ def encode_message(message: Any) -> bytes:
         raise PipeError(f"{name} is not a message of the trainer's pipe")
     (values,) = _adapter(name).dump_python([message], warnings=False)  # the receiver validates
     try:
-        line = json.dumps({"type": name, **values}, allow_nan=False, default=bytes.hex)
+        line = json.dumps({"type": name, **values}, allow_nan=False, default=_as_text)
     except ValueError as error:
         raise PipeError(f"{name} holds a non-finite number") from error
     return line.encode() + b"\n"
+
+
+def _as_text(value: bytes | Path) -> str:
+    return str(value) if isinstance(value, Path) else value.hex()
 
 
 def decode_message(line: bytes) -> Any:

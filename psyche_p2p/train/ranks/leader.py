@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -28,6 +28,7 @@ from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
 from psyche_p2p.train.gradients import is_out_of_memory
 from psyche_p2p.train.ipc.messages import Failed, RankReady, RankSetup, Setup
 from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+from psyche_p2p.train.options import get_training_options
 from psyche_p2p.train.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init_group
 from psyche_p2p.train.ranks.rank import Rank, prepare_rank
 
@@ -83,8 +84,9 @@ class Launch:
         """Send the ranks their setup, wait for them, and shard the model."""
         setup, devices = self.setup, choose_devices(self.setup.device)
         ranks, device = len(devices) + setup.remote_ranks, devices[0]
-        options = (precision.value, setup.threads, setup.micro_batch, setup.compile)
-        shared = RankSetup(setup.config, setup.tier, ranks, device.type, *options)
+        # anyone who reaches the store can read it, and a URL may hold a secret
+        options = get_training_options(replace(setup, teacher=""))
+        shared = RankSetup(setup.config, setup.tier, ranks, device.type, precision.value, **options)
         config, model, own = prepare_rank(shared, device, count_on_cpu(devices))
         if ranks > (tensors := len(model.state_dict())):
             raise ModelError(f"this model has only {tensors} tensors", "use fewer ranks")

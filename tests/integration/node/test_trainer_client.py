@@ -80,7 +80,7 @@ def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
             saved = await result_of(trainers[0])
             assert isinstance(saved, Saved)
             assert saved.root == full[-1]
-        resumed = replace(setup_in(tmp_path), checkpoint=saved.folder)
+        resumed = replace(setup_in(tmp_path), checkpoint=Path(saved.folder))
         async with TrainerProcess(resumed) as again:
             assert (await again.ready()).roots == full
 

@@ -13,6 +13,7 @@ from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import audit
 from psyche_p2p.train.audit import AMPLIFICATION, HONEST_DISTANCE, SAME
+from psyche_p2p.train.options import Offload
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.audited_run import TINY, AuditedRun, Participant, make_config
 from tests.unit.train.test_audit import WINDOW, Run, config
@@ -23,7 +24,7 @@ __all__ = ["config"]  # fixtures
 
 @pytest.mark.parametrize("offload", ["off", "on"])
 def test_bf16_rounding_passes_and_a_swapped_sample_fails(
-    tmp_path: Path, config: RunConfig, monkeypatch: pytest.MonkeyPatch, offload: str
+    tmp_path: Path, config: RunConfig, monkeypatch: pytest.MonkeyPatch, offload: Offload
 ) -> None:
     """The auditor computes in fp32, and the audited trainers in bf16.
 

@@ -14,7 +14,7 @@ from tests.unit.train.test_pretrained import BITS
 
 def test_two_ranks_compute_the_same_loss(tmp_path: Path) -> None:
     """Weights are sent by rank 0; each rank builds the buffers of transformers' modules."""
-    config, data = make_pretrained_run(tmp_path, "gemma3_text"), str(tmp_path / "tokens")
+    config, data = make_pretrained_run(tmp_path, "gemma3_text"), tmp_path / "tokens"
     command = make_train(0, 0, 4, BITS)
     losses = []
     for device in ("cpu", "cpu,cpu"):

@@ -86,14 +86,8 @@ class LivingPeer:
 def options_of(home: Path, **changes: Any) -> PeerOptions:
     values: dict[str, Any] = {
         "home": home,
-        "bootstrap": (),
-        "run": None,
-        "run_file": None,
         "tier": Tier(2),
         "listen": parse_listen("127.0.0.1"),
-        "announce": None,
-        "events": home / "events.jsonl",
-        "data_dir": None,
         "device": "cpu",
         "threads": 1,
         "micro_batch": 4,

@@ -43,7 +43,7 @@ def make_setup(folder: Path, config: RunConfig, tier: int, **given: Any) -> Setu
         store=str(folder / "store"),
         store_bytes=1 << 30,
         tier=tier,
-        **{"peer": PEER, **given},
+        **{"peer": PEER, "device": "cpu", "threads": 1, **given},
     )
 
 
@@ -84,7 +84,7 @@ def trainer_on(
     tier: int,
     micro_batch: int = 64,
     is_masked: bool = False,
-    data_dir: str = "",
+    data_dir: Path | None = None,
 ) -> Iterator[Trainer]:
     """Yield a trainer, with further ranks if `device` names several."""
     given = {"device": device, "micro_batch": micro_batch, "data_dir": data_dir}

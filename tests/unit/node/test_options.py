@@ -1,11 +1,118 @@
-"""Parsing of --listen and --name."""
+"""A peer's options: from their declaration to the command line and to the trainer."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+from typing import get_args, get_type_hints
+
 import pytest
 
+from psyche_p2p.cli.start import join, read_peer_options, start, witness
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.node.options import parse_listen, parse_name
+from psyche_p2p.model.checkpoint.reader import LoadStrategy
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name
+from psyche_p2p.train.state import open_training_state
+from tests.support.coordinator.world import make_config
+from tests.support.paths import ROOT
+from tests.support.train.teams import make_setup
+
+WITH_NEW_OPTIONS = """
+import sys
+import psyche_p2p.node, psyche_p2p.train
+psyche_p2p.node.__path__.insert(0, sys.argv[1] + "/node")
+psyche_p2p.train.__path__.insert(0, sys.argv[1] + "/train")
+
+from psyche_p2p.cli.start import read_peer_options, start
+from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.training.local_model import make_setup
+from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+
+context = start.make_context("start", ["--home", *sys.argv[1:]])
+options = read_peer_options(context.params)
+config = load_run_config(options.run_file)
+folder = Home(options.home).run_folder(run_id(config))
+setup = make_setup(config, options, folder, "", compute_footprint(config, options), None)
+print(options.new_in_node.name, decode_message(encode_message(setup)).new_in_train.name)
+print(context.get_help())
+"""
+
+
+def parse(text: str) -> PeerOptions:
+    return read_peer_options(start.make_context("start", text.split()).params)
+
+
+def test_a_declaration_alone_makes_a_flag_that_reaches_its_process(tmp_path: Path) -> None:
+    for package, before in (("node", "    home: "), ("train", "    device: ")):
+        field = f"    new_in_{package}: Annotated[Path | None, Flag()] = None\n"
+        field += f'    """New for {package}."""\n'
+        source = (ROOT / "psyche_p2p" / package / "options.py").read_text()
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "options.py").write_text(source.replace(before, field + before))
+    flags = "--run-file nano --new-in-node a/one --new-in-train b/two"
+    command = [sys.executable, "-c", WITH_NEW_OPTIONS, str(tmp_path), *flags.split()]
+    printed = " ".join(subprocess.check_output(command, text=True).split())
+    assert printed.startswith("one two Usage:")
+    assert "--new-in-node PATH New for node." in printed
+    assert "--new-in-train PATH New for train." in printed
+
+
+def test_trainer_keeps_its_options_whole(tmp_path: Path) -> None:
+    setup = make_setup(tmp_path, make_config(), 0, only_applies=True)
+    assert open_training_state(setup).options is setup
+
+
+def test_command_line_and_python_have_the_same_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.delenv("PSYCHE_UPNP", raising=False)
+    assert parse("") == PeerOptions()
+    assert PeerOptions().event_log == Path.home() / ".psyche-p2p" / "events.jsonl"
+
+
+def test_flags_and_variables_become_values_in_the_units_of_their_fields(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("PSYCHE_UPNP", "0")
+    monkeypatch.setenv("PSYCHE_TRAINER_COMMAND", "python 'my model.py'")
+    assert parse(
+        "--yes --no-lan --listen 10.0.0.1:7 --store-gb 0.5 --max-memory 2 --keep-blocks 0 "
+        "--max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --offload on"
+    ) == PeerOptions(
+        assume_yes=True,
+        advertises_on_lan=False,
+        listen=Listen("10.0.0.1", 7),
+        store_bytes=500_000_000,
+        max_memory_bytes=2_000_000_000,
+        kept_blocks=0,
+        parameters_bytes_per_s=2e6,
+        allowed_hosts=("a", "b:1"),
+        offload="on",
+        uses_upnp=False,
+        trainer_command=("python", "my model.py"),
+    )
+
+
+def test_each_command_has_the_flags_of_its_role() -> None:
+    some = {"home", "run", "tier", "device", "checkpoint"}
+    lacking = [some - {flag.name for flag in command.params} for command in (start, join, witness)]
+    assert lacking == [set(), {"run", "checkpoint"}, {"tier", "device", "checkpoint"}]
+
+
+def test_choices_are_those_that_the_trainer_knows() -> None:
+    hints = get_type_hints(PeerOptions)
+    for name, known in (("base_precision", BasePrecision), ("load_strategy", LoadStrategy)):
+        assert set(get_args(hints[name])) == {"auto", *(member.value for member in known)}
+
+
+def test_no_address_is_announced_that_cannot_be_dialled() -> None:
+    assert not parse("--listen 127.0.0.1 --lan").advertises_on_lan
+    with pytest.raises(ConfigError, match="without a port in --listen"):
+        parse("--announce example.org")
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def make_trainer(
         peer=Identity.from_seed(precision.encode().ljust(32)).peer_id,
         device=device,
         micro_batch=4,
-        data_dir=str(folder / "tokens"),
+        data_dir=folder / "tokens",
         base=str(folder / base),
         base_precision=precision,
     )

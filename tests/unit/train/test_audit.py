@@ -32,6 +32,7 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Work,
 )
+from psyche_p2p.train.options import Offload
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import SignedCommitment
@@ -73,7 +74,7 @@ def setup_of(
         tier,
         peer=Identity.from_seed(bytes([peer]) * 32).peer_id,
         micro_batch=micro_batch,
-        data_dir=str(folder / "tokens") if has_base else "",
+        data_dir=folder / "tokens" if has_base else None,
         base=str(folder / "known") if has_base else "",
         base_precision=base,
     )
@@ -85,7 +86,7 @@ def tier_of(config: RunConfig, peer: int) -> int:
 
 
 def open_trainer(
-    folder: Path, config: RunConfig, peer: int, precision: Precision, base: str, offload: str
+    folder: Path, config: RunConfig, peer: int, precision: Precision, base: str, offload: Offload
 ) -> Trainer:
     setup = setup_of(folder, config, tier_of(config, peer), peer, base=base)
     state = open_training_state(replace(setup, offload=offload))
@@ -113,7 +114,7 @@ class Run:
         folder: Path,
         config: RunConfig,
         precision: Precision = Precision.FLOAT32,
-        offload: str = "off",
+        offload: Offload = "off",
     ) -> None:
         self._folder, self._config = folder, config
         self._precision, self._offload = precision, offload

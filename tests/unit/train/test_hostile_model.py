@@ -109,7 +109,7 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
     config, base = make_pretrained_run(tmp_path, "qwen3", lora=4), tmp_path / "known"
 
     def start(base: Path) -> None:
-        places = {"base": str(base), "data_dir": str(tmp_path / "tokens")}
+        places = {"base": str(base), "data_dir": tmp_path / "tokens"}
         open_training_state(make_setup(tmp_path, with_base(config, base), 0, **places))
 
     start(base)

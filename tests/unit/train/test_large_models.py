@@ -75,8 +75,6 @@ def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
         device="cpu",
         threads=1,
         micro_batch=1,
-        checkpoint="",
-        data_dir="",
         compile=False,
     )
     with pytest.raises(ModelError, match=r"8\.68 billion parameters, .* 8\.52 billion at most"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import dataclass, is_dataclass
 from functools import cache
+from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 import pytest
@@ -26,6 +27,8 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
     arguments = get_args(hint)
     if hint is float:
         return FLOATS
+    if hint is Path:
+        return st.text().map(Path)
     if hint is BatchInterval:
         return st.builds(BatchInterval, st.integers(0, 9), st.integers(min_value=10))
     if hint is Helper:

@@ -28,7 +28,9 @@ from tests.support.train.teams import make_setup
 BITS = learning_rate_to_bits(1e-3)
 
 
-def make_trainer(folder: Path, config: RunConfig, tier: int, checkpoint: str = "") -> Trainer:
+def make_trainer(
+    folder: Path, config: RunConfig, tier: int, checkpoint: Path | None = None
+) -> Trainer:
     setup = make_setup(
         folder,
         config,
@@ -36,7 +38,7 @@ def make_trainer(folder: Path, config: RunConfig, tier: int, checkpoint: str = "
         peer=Identity.from_seed(bytes([tier]) * 32).peer_id,
         micro_batch=4,
         checkpoint=checkpoint,
-        data_dir=str(folder / "tokens"),
+        data_dir=folder / "tokens",
     )
     return Trainer(open_training_state(setup), lambda _: None)
 
@@ -44,7 +46,7 @@ def make_trainer(folder: Path, config: RunConfig, tier: int, checkpoint: str = "
 @pytest.mark.parametrize("family", FAMILIES)
 def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None:
     config = make_pretrained_run(tmp_path, family)
-    checkpoint = str(tmp_path / "run" / "checkpoint")
+    checkpoint = tmp_path / "run" / "checkpoint"
     trainers = [make_trainer(tmp_path, config, tier, checkpoint) for tier in (0, 1, 1)]
     assert trainers[0].ready(0.0).roots[-1].hex() == config.resume.param_root
     trained = [
@@ -58,7 +60,7 @@ def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None
 
 def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "gpt2")
-    trainer = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
+    trainer = make_trainer(tmp_path, config, 0, tmp_path / "run" / "checkpoint")
     assert [root.hex() for root in trainer.ready(0.0).roots] == [config.resume.param_root]
     trained = trainer.train(make_train(0, 0, 1, BITS))
     (root,) = trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS)).roots
@@ -73,7 +75,7 @@ def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> Non
     from transformers import AutoModelForCausalLM
 
     config = make_pretrained_run(tmp_path, "qwen3")
-    founder = make_trainer(tmp_path, config, 0, str(tmp_path / "run" / "checkpoint"))
+    founder = make_trainer(tmp_path, config, 0, tmp_path / "run" / "checkpoint")
     snapshot = founder.snapshot(Snapshot(0, tier=0))
     offer, roots = snapshot.offer, founder.ready(0.0).roots
     store = founder._state.store
@@ -111,4 +113,4 @@ def test_checkpoint_with_another_tokenizer_is_refused(tmp_path: Path) -> None:
     (folder / "psyche.json").unlink()
     (folder / "tokenizer.json").write_text("{}")
     with pytest.raises(ModelError, match=r"tokenizer's files in .* are not those that the run"):
-        make_trainer(tmp_path, config, 0, str(folder))
+        make_trainer(tmp_path, config, 0, folder)

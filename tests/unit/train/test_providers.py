@@ -91,11 +91,11 @@ def test_a_run_of_every_provider_trains_a_step(
 ) -> None:
     config = run_config(make(folder, server.address))
     events: list[object] = []
-    setup = make_setup(tmp_path, config, tier=2, micro_batch=4, data_dir=str(folder))
+    setup = make_setup(tmp_path, config, tier=2, micro_batch=4, data_dir=folder)
     setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
     trainer = Trainer(open_training_state(setup), events.append)
     manifest = trainer.ready(0.0).data_manifest
-    pinned = config.data.model_copy(update={"manifest": manifest})
+    pinned = config.data.model_copy(update={"manifest": manifest.hex()})
     config = config.model_copy(update={"data": pinned})
     setup = replace(setup, config=canonical_bytes(config).decode())
     trainer = Trainer(open_training_state(setup), events.append)
@@ -110,7 +110,7 @@ def test_a_run_of_every_provider_trains_a_step(
 
 def test_data_with_another_manifest_is_refused(folder: Path, tmp_path: Path) -> None:
     pinned = {"provider": "tokens", "files": ("tokens/*.bin",), "manifest": "ab" * 32}
-    setup = make_setup(tmp_path, run_config(pinned), tier=2, data_dir=str(folder))
+    setup = make_setup(tmp_path, run_config(pinned), tier=2, data_dir=folder)
     with pytest.raises(DataError, match="the data's manifest is"):
         open_training_state(setup)
 

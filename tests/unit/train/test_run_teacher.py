@@ -142,7 +142,7 @@ def test_rollout_model_matches_the_training_model(tmp_path: Path, kind: str) -> 
     else:
         known = make_pretrained_run(tmp_path, "qwen3", lora=4)
         config = known.model_copy(update={"distillation": config.distillation})
-        places = {"data_dir": str(tmp_path / "tokens"), "base": str(tmp_path / "known")}
+        places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
     state = trainer_in(tmp_path, 0, config, **places)._state
     rollout_model, tokens_bt = RolloutModel(config.model, state.base), torch.arange(40).view(2, 20)
     with torch.no_grad():

@@ -43,7 +43,8 @@ def test_generation_stops_at_its_time_limit(tmp_path: Path, nano: RunConfig) -> 
     sample = generate_sample(state, 0.0)
     assert sample is not None
     assert (sample.prompt, len(sample.text)) == (BUILTIN_PROMPT, 1)
-    assert generate_sample(replace(state, is_compiled=True), UNLIMITED_S) is None
+    compiled = replace(state, options=replace(state.options, compile=True))
+    assert generate_sample(compiled, UNLIMITED_S) is None
 
 
 def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(
@@ -74,9 +75,9 @@ def test_cached_generation_leaves_the_next_update_unchanged(
     """An auditor re-executes the round without generating."""
     monkeypatch.setattr(sampling, "_UNCACHED_PARAMETERS", 0)
     config = make_pretrained_run(tmp_path, family, lora=lora)
-    start = {"base": tmp_path / "known"} if lora else {"checkpoint": tmp_path / "run/checkpoint"}
-    places = {key: str(path) for key, path in start.items()}
-    setup = make_setup(tmp_path, config, 0, data_dir=str(tmp_path / "tokens"), **places)
+    base, checkpoint = str(tmp_path / "known"), tmp_path / "run/checkpoint"
+    places = {"base": base} if lora else {"checkpoint": checkpoint}
+    setup = make_setup(tmp_path, config, 0, data_dir=tmp_path / "tokens", **places)
     states = [open_training_state(setup) for _ in range(2)]
     writer, auditor = (Trainer(state, lambda _: None) for state in states)
     assert writer.evaluate(Evaluate(1, UNLIMITED_S)).sample is None, "the tokenizer is invalid"

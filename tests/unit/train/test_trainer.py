@@ -96,11 +96,11 @@ def test_batch_reads_the_master_weights_once_and_hashes_none(
     [(0, "universal", "sliced", "not sliced to"), (1, "sliced", "universal", "slice it twice")],
 )
 def test_load_strategy_must_fit_the_checkpoint(
-    tmp_path: Path, held: Tier, fitting: str, refused: str, cause: str
+    tmp_path: Path, held: Tier, fitting: Any, refused: Any, cause: str
 ) -> None:
     config, folder = load_run_config(CONFIG), tmp_path / "checkpoint"
     write_checkpoint(folder, config.model, initial_state(config.model, 0, held), held)
-    setup = make_setup(tmp_path, config, 1, checkpoint=str(folder))
+    setup = make_setup(tmp_path, config, 1, checkpoint=folder)
     assert open_training_state(replace(setup, load_strategy=fitting)).model.held_tier == 1
     with pytest.raises(ModelError, match=cause):
         open_training_state(replace(setup, load_strategy=refused))

@@ -79,9 +79,10 @@ def _open_trainer(
         store_bytes=STORE_BYTES,
         peer=identity_of(name).peer_id,
         tier=tier,
+        device="cpu",
         threads=2,
         micro_batch=_SAMPLES,
-        data_dir=str(folder),
+        data_dir=folder,
     )
     state = open_training_state(setup)
     return Trainer(state, lambda _: None), state.store

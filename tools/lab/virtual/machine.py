@@ -176,7 +176,7 @@ class Machine:
                 self._events[type(event)].append(event)
                 self._report(self, event)
 
-        with EventLog.open(self.options.events, self.clock) as event_log:
+        with EventLog.open(self.options.event_log, self.clock) as event_log:
             peer = Peer(self.options, self, emit)
             peer.driver_type = self.driver_type
             return await peer.run(self._interrupted)

@@ -78,7 +78,7 @@ def bench(
     changes: tuple[str, ...],
 ) -> None:
     beside = {
-        option: str(run.parent / name)
+        option: str(run.parent / name) if option == "base" else run.parent / name
         for option, name in _BESIDE.items()
         if run.is_file() and (run.parent / name).exists()
     }
@@ -96,7 +96,9 @@ def bench(
         own = [f"{key}={value}" for key, value in keys.items()]
         config = make_run_config(base, plan, rounds, (*own, *changes))
         with tempfile.TemporaryDirectory() as store:
-            setup = Setup(canonical_bytes(config).decode(), store, 1 << 30, "", 0)
+            setup = Setup(
+                canonical_bytes(config).decode(), store, 1 << 30, "", 0, device="cpu", threads=1
+            )
             setups = [replace(setup, tier=tier, **beside) for tier in tiers]  # type: ignore[arg-type]
             before, after = _train(config, setups, variant, heldout_samples)
         report("outer_step.loss", round(after, 4), "nats", variant=name, before=round(before, 4))

@@ -58,9 +58,11 @@ def bench(run: Path, samples: int | None, turns: int) -> None:
             MAX_BLOB_BYTES,
             Identity.generate().peer_id,
             tier=0,
+            device="cpu",
+            threads=1,
             micro_batch=1,
-            data_dir=str(run / TOKENS_FOLDER),
-            checkpoint="" if is_lora else str(model),
+            data_dir=run / TOKENS_FOLDER,
+            checkpoint=None if is_lora else model,
             base=str(model) if is_lora else "",
             base_precision="float32",
         )
