@@ -94,7 +94,6 @@ class Driver:
         self._me = services.local.peer_id
         self._clock = services.local.clock
         self._dispatcher = services.local.dispatcher
-        self._dispatch = self._dispatcher.dispatch
         endpoint, directory = services.endpoint, services.directory
         self._model = ModelWorker(
             services.run.model,
@@ -195,6 +194,10 @@ class Driver:
                 contributions.forget_rounds(effect)
             case _:
                 contributions.start_check(effect)
+
+    def _dispatch(self, message: Input | events.Event) -> None:
+        """Queue an input or emit an event. The lab's Byzantine driver overrides this."""
+        self._dispatcher.dispatch(message)
 
     def _append(self, step: AppendBlock) -> None:
         """Store a decided block and pass the new state to the services."""

@@ -23,5 +23,6 @@ def pytest_runtest_makereport(
     report = yield
     if report.failed and isinstance(played := item.funcargs.get("world"), World):
         command = f"PSYCHE_TEST_SEEDS={played.seed} tools/test {shlex.quote(item.nodeid)}"
+        report.sections = [part for part in report.sections if "Captured log" not in part[0]]
         report.sections.append(("virtual peers", f"{played.describe()}\nrepeat it: {command}"))
     return report

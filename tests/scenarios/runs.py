@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import Path
 
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
-from psyche_p2p.events import MemberChanged
+from psyche_p2p.coordinator.blocks import decode_command
+from psyche_p2p.events import MemberChanged, PeerFaulted
+from psyche_p2p.ids import Height
+from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.paths import ROOT
 
 ROUND_TOKENS = 12 * 32
@@ -30,6 +34,11 @@ def tiny_run(*changes: str) -> RunConfig:
     return with_changes(nano, parse_changes((*_TINY, *changes)))
 
 
+def lasting(rounds: int) -> str:
+    """Return the change that ends a run after so many full rounds."""
+    return f"run.total_tokens={rounds * ROUND_TOKENS}"
+
+
 def start_run(world: World, tiers: Iterable[int | None], *changes: str) -> list[Machine]:
     """Start a run with a machine for each tier, and return them, the founder first."""
     machines = [world.add(tier) for tier in tiers]
@@ -42,3 +51,24 @@ def list_dropped(world: World) -> list[Machine]:
     drops = (event for seer in world.machines for event in seer.seen(MemberChanged, what="dropped"))
     peers = {event.peer for event in drops}
     return [machine for machine in world.machines if machine.id in peers]
+
+
+def until_accused(world: World, accused: Machine, reason: str) -> None:
+    """Pass time until every other machine has reported this fault."""
+
+    def has_accused(machine: Machine) -> bool:
+        return any(reason in fault.reason for fault in machine.seen(PeerFaulted, peer=accused.id))
+
+    world.until(lambda: all(has_accused(m) for m in world.machines if m is not accused))
+
+
+def find_log(machine: Machine) -> Path:
+    (path,) = machine.options.home.glob("runs/*/log")
+    return path
+
+
+def read_commands(machine: Machine) -> list[object]:
+    """Return the commands of all blocks on a machine's disk."""
+    with copied_log(find_log(machine)) as log:
+        blocks = log.blocks(Height(1), log.height)
+    return [decode_command(data) for decided in blocks for data in decided.block.commands]

@@ -15,7 +15,7 @@ from psyche_p2p.wire import DecidedBlock, Phase
 from tests.support.cli import shell
 from tests.support.coordinator.recorded import JOINS, Recorded, certify_last
 from tests.support.coordinator.world import World, identity, make_config
-from tests.support.node.living import write_run_file
+from tests.support.node.builders import write_run_file
 
 OWNER = identity(40)
 CONFIG = make_config(

@@ -28,7 +28,7 @@ from psyche_p2p.runs import create as run_create
 from psyche_p2p.runs import measure
 from tests.support.data.tokenizers_here import TEXT
 from tests.support.model.pretrained_models import store_pretrained_model
-from tests.support.node.living import options_of
+from tests.support.node.builders import options_of
 from tests.support.node.stand_in_hub import stand_in_hub
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 

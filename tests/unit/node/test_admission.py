@@ -40,8 +40,8 @@ from tests.support.net.builders import (
     open_store,
 )
 from tests.support.net.tcp import TcpClient, TcpContact, TcpTransport
+from tests.support.node.builders import options_of
 from tests.support.node.codes import write_code
-from tests.support.node.living import options_of
 
 CONFIG = make_config(run={"owner": OWNER.peer_id}, members={"open": False})
 RUN, RULES, CLOCK = run_id(CONFIG), rules_of(CONFIG), SystemClock()

@@ -19,7 +19,7 @@ from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import Home
 from tests.support.coordinator.world import identity
-from tests.support.node.living import make_config, options_of
+from tests.support.node.builders import make_config, options_of
 
 HASH = "ab" * 32
 PIN = {"manifest": HASH, "size_bytes": 30_000_000}

@@ -19,7 +19,7 @@ from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.stopped_run import resolve_run_file
 from tests.support.coordinator.world import identity, make_config, make_head, make_join
-from tests.support.node.living import options_of, write_run_file
+from tests.support.node.builders import options_of, write_run_file
 
 ME, OTHER = identity(1).peer_id, identity(2).peer_id
 TEMPLATE = make_config(members={"open": False}).as_template()

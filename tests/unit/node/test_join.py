@@ -12,7 +12,7 @@ from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.node.host import find_announced
 from psyche_p2p.node.network.join import explain_difference, require_asked_for
 from psyche_p2p.node.options import Listen
-from tests.support.node.living import options_of
+from tests.support.node.builders import options_of
 from tests.support.paths import ROOT
 
 NANO = load_run_config(ROOT / "configs" / "nano.toml")

@@ -18,7 +18,7 @@ from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.training.local_model import LocalModel
-from tests.support.node.living import make_config, options_of
+from tests.support.node.builders import make_config, options_of
 from tests.support.train.messages import make_ready
 
 CONTENT = b"\x01\x00" * 100

@@ -5,11 +5,11 @@ The peers here are witnesses, which need no trainer; the check is the same.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from pathlib import Path
 
 import pytest
+from lab.virtual.world import open_world
 
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import compute_block_hash
@@ -27,24 +27,20 @@ from tests.support.coordinator.world import (
     make_head,
     make_join,
 )
-from tests.support.node.living import living, write_run_file
+from tests.support.node.builders import write_run_file
 
 ME, ANOTHER = identity(1), identity(2)
-LIMIT_S = 120.0
 
 
 def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
     """Start a peer from a run file, and return the error that ends it."""
-
-    async def start() -> Rejected:
-        run_file = write_run_file(config, home.with_name("run.toml"))
-        async with living(home, who, run_file=run_file, tier=None) as peer:
-            assert peer.task is not None
-            with pytest.raises(Rejected) as refused:
-                await peer.task
-        return refused.value
-
-    return asyncio.run(asyncio.wait_for(start(), LIMIT_S))
+    with open_world(0) as world:
+        machine = world.add(None, home=home)
+        machine.identity = who
+        machine.start(run_file=write_run_file(config, home.with_name("run.toml")))
+        with pytest.raises(Rejected) as refused:
+            world.until_exit(machine)
+    return refused.value
 
 
 @pytest.mark.parametrize(

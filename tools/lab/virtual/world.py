@@ -25,12 +25,11 @@ from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
 from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.network.invite_code import addresses_of, make_invite_code, make_voucher
 from psyche_p2p.node.options import OWNER_KEY, RUN_FILE, PeerOptions, parse_listen
-from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.node.sync.light_client import LightClient, visit
 from psyche_p2p.wire.messages import InviteCode
 
 ResultT = TypeVar("ResultT")
-_PATIENCE_S = 300.0
+_PATIENCE_S = 150.0
 _POLL_S = 0.25
 """A condition is checked after every event, and at least this often."""
 _YEAR_MS = 365 * 86_400_000
@@ -84,17 +83,11 @@ class World:
         home = self.folder / f"machine-{len(self.machines)}"
         defaults = PeerOptions(
             home=home,
-            bootstrap=(),
-            run=None,
-            run_file=None,
             tier=None if tier is None else Tier(tier),
             listen=parse_listen("127.0.0.1"),
-            announce=None,
-            events=home / EVENTS,
-            data_dir=None,
             device="cpu",
             threads=1,
-            micro_batch=8,  # these two would depend on the free memory and disk space
+            micro_batch=16,  # these two would depend on the free memory and disk space
             store_bytes=_STORE_BYTES,
             assume_yes=True,
         )
@@ -109,7 +102,6 @@ class World:
         owned = with_changes(template, {"run.owner": self.owner.peer_id})
         config = found_run(owned, founder.open_home(), founder.entropy)
         write_run_file(config, self.folder / RUN_FILE)
-        save_key(self.owner, self.folder / OWNER_KEY)
         founder.options = replace(founder.options, run_file=self.folder / RUN_FILE)
         self._code = make_invite_code(run_id(config), (founder.address,), None)
         return config
@@ -263,6 +255,7 @@ def open_world(seed: int) -> Iterator[World]:
     has_room = _RAM_DISK.is_dir() and shutil.disk_usage(_RAM_DISK).free > 2 * _STORE_BYTES
     with tempfile.TemporaryDirectory(dir=_RAM_DISK if has_room else None) as folder:
         world = World(Path(folder), seed)
+        save_key(world.owner, world.folder / OWNER_KEY)
         with _logging_to(_MachineLogs(world)):
             try:
                 yield world

@@ -55,11 +55,11 @@ from psyche_p2p.train.ipc.messages import Load, Save, Setup
 from psyche_p2p.train.state import open_training_state, seal_parameters, settle_offload
 from psyche_p2p.train.trainer import Trainer
 from tests.support.coordinator.world import identity
+from tests.support.node.builders import options_of
 from tests.support.node.hostile import founder
 from tests.support.node.hostile.founder import HostileRun
 from tests.support.node.hostile.internet import PRIVATE_ADDRESS, PRIVATE_HOST, Internet, PlainTls
 from tests.support.node.hostile.monitor import PEERS, Monitor, Permissions
-from tests.support.node.living import options_of
 
 FREE_BYTES = 100 << 20
 """The machine's free disk, and its free memory beside the 300 MiB planned for torch."""

@@ -14,7 +14,7 @@ from lab.soak.waits import Wait, list_waits
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.events import Recorded, RoundClosed
-from tests.support.node.faults.network import NANO
+from tests.support.node.builders import NANO
 
 LONG_S = 3600.0
 

@@ -1,6 +1,6 @@
 """The peer of the next protocol version.
 
-python -m tests.support.node.faults.other_version start ...
+python -m tests.support.cli.other_version start ...
 """
 
 from __future__ import annotations

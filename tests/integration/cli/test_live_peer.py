@@ -1,0 +1,235 @@
+"""The command line against one real founder: all that needs a terminal, a signal or a port."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from lab.trainer.options import TrainerOptions
+
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.identity import Identity
+from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.version import PROTOCOL_VERSION
+from tests.support.cli.operator import WAIT_S, end, read_until, require_one_error, running
+from tests.support.cli.shell import run
+from tests.support.node.builders import NANO, SMALL_MODEL, make_config, write_run_file
+from tests.support.small_disk import small_disk
+
+Capture = pytest.CaptureFixture[str]
+OUTSIDER = Identity.from_seed(b"n" * 32).peer_id
+NEWER = (sys.executable, "-m", "tests.support.cli.other_version")
+
+
+@dataclass(frozen=True)
+class Founder:
+    process: subprocess.Popen[str]
+    home: Path
+    address: str
+    code: str
+
+
+@contextmanager
+def founding(folder: Path, trainers: int) -> Iterator[Founder]:
+    """Start a slow founder of a run by invitation. Its peer key becomes the owner's."""
+    members = {"open": False, "init_min_members": trainers, "vesting_epochs": 0}
+    config = make_config(run={"total_rounds": 100_000}, members=members, model=SMALL_MODEL)
+    write_run_file(config, folder / "run.toml")
+    slow = TrainerOptions(step_s=0.5).peer_arguments()
+    with running(folder / "home", "start", str(folder), "--threads", "1", *slow) as process:
+        address = read_until(process, "bootstrap=").split("bootstrap=")[1].strip()
+        code = read_until(process, "this code admits").split()[-1]
+        read_until(process, "the run is founded")
+        yield Founder(process, folder / "home", address, code)
+
+
+@pytest.fixture(scope="module")
+def founder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Founder]:
+    """A founder that waits for more trainers, and must outlive every mistake of the others."""
+    with founding(tmp_path_factory.mktemp("founder"), trainers=9) as waiting:
+        yield waiting
+        assert waiting.process.poll() is None
+
+
+def refuse(capsys: Capture, home: Path, *words: str) -> tuple[int, str]:
+    """Start a witness that fails; return its exit code and its error line."""
+    code = run("witness", "--home", home, "--yes", "--listen", "127.0.0.1", *words)
+    return code, require_one_error(capsys.readouterr().err)
+
+
+def run_json(capsys: Capture, *words: object) -> Any:
+    code, printed = run(*words, "--json"), capsys.readouterr()
+    assert code == ExitCode.OK, printed.err
+    return json.loads(printed.out)
+
+
+def test_bad_addresses(founder: Founder, tmp_path: Path, capsys: Capture) -> None:
+    for bootstrap, cause in {
+        founder.code[:-1]: "this invitation is damaged",
+        "127.0.0.1:4001": "is not an address: it does not begin with a slash",
+        f"{founder.address.rpartition('/')[0]}/{OUTSIDER}": f"another peer than {OUTSIDER}",
+    }.items():
+        code, line = refuse(capsys, tmp_path, "--bootstrap", bootstrap)
+        assert (code, cause in line) == (ExitCode.CONFIG, True), line
+    assert not (tmp_path / "runs").exists()
+
+
+def test_run_file_of_another_model_behind_dead_addresses(
+    founder: Founder, tmp_path: Path, capsys: Capture
+) -> None:
+    dead = [f"--bootstrap=/ip4/127.0.0.1/tcp/{port}/p2p/{OUTSIDER}" for port in (1, 2, 3)]
+    run_file = tmp_path / "other.toml"
+    text = founder.home.with_name("run.toml").read_text()
+    run_file.write_text(text.replace("hidden_size = 64", "hidden_size = 256"))
+    words = (*dead, f"--bootstrap={founder.address}", f"--run-file={run_file}")
+    code, line = refuse(capsys, tmp_path / "home", *words)
+    assert (code, "config.hidden_size is 64 there, 256 here" in line) == (ExitCode.MODEL, True), (
+        line
+    )
+
+
+def test_second_peer_with_the_same_key(founder: Founder, tmp_path: Path, capsys: Capture) -> None:
+    shutil.copy(founder.home / "peer.key", tmp_path)
+    code, line = refuse(capsys, tmp_path, "--bootstrap", founder.address)
+    assert (code, "identity" in line) == (ExitCode.RESOURCES, True), line
+
+
+def test_second_peer_in_the_same_home(founder: Founder, capsys: Capture) -> None:
+    code, line = refuse(capsys, founder.home, "--bootstrap", founder.address)
+    assert (code, "another peer is running in" in line) == (ExitCode.RESOURCES, True), line
+    assert '"stopped"' not in (founder.home / "events.jsonl").read_text()
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM], ids=["tcp", "udp"])
+def test_taken_port(founder: Founder, tmp_path: Path, capsys: Capture, kind: int) -> None:
+    with socket.socket(type=kind) as taken:
+        taken.bind(("127.0.0.1", 0))
+        if kind == socket.SOCK_STREAM:
+            taken.listen()
+        port = str(taken.getsockname()[1])
+        words = ("--bootstrap", founder.code, "--listen", f"127.0.0.1:{port}")
+        code, line = refuse(capsys, tmp_path, *words)
+    assert (code, port in line) == (ExitCode.RESOURCES, True), line
+
+
+def test_full_disk(founder: Founder, tmp_path: Path, capsys: Capture) -> None:
+    with small_disk(tmp_path / "disk", 1 << 16) as disk:
+        (disk / "filler").write_bytes(bytes((1 << 16) - 8192))
+        code, line = refuse(capsys, disk / "home", "--bootstrap", founder.code)
+    assert (code, "No space left on device" in line) == (ExitCode.STORAGE, True), line
+
+
+def test_peer_of_another_protocol_version(founder: Founder, tmp_path: Path) -> None:
+    with running(tmp_path, "witness", "--bootstrap", founder.address, program=NEWER) as newer:
+        code, line = end(newer)
+    assert code == ExitCode.CONFIG
+    assert f"version {PROTOCOL_VERSION}, this software speaks {PROTOCOL_VERSION + 1}; " in line
+
+
+# Consent
+
+
+@contextmanager
+def prompted(home: Path, founder: Founder) -> Iterator[tuple[subprocess.Popen[str], int]]:
+    """Yield a peer that waits at the prompt, and its keyboard. An early `y` must not count."""
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, b"y\n")
+    with (
+        os.fdopen(keyboard, "rb", 0) as screen,
+        running(home, "join", founder.code, "--witness", stdin=terminal) as process,
+    ):
+        os.close(terminal)
+        shown = b""
+        while not shown.endswith(b"Join this run? [y/N] "):
+            shown += screen.read(4096)
+        assert b"run:      nano" in shown
+        yield process, keyboard
+
+
+def test_no_terminal_and_no_yes_is_one_line(founder: Founder, tmp_path: Path) -> None:
+    with running(tmp_path, "join", founder.code, "--witness") as process:
+        code, line = end(process)
+    assert (code, line.endswith("add --yes")) == (ExitCode.CONFIG, True), line
+    assert not (tmp_path / "runs").exists()
+
+
+def test_enter_declines(founder: Founder, tmp_path: Path) -> None:
+    with prompted(tmp_path, founder) as (process, keyboard):
+        os.write(keyboard, b"\n")
+        assert "you declined" in end(process)[1]
+    assert not (tmp_path / "runs").exists()
+
+
+def test_ctrl_c_ends_the_prompt(founder: Founder, tmp_path: Path) -> None:
+    with prompted(tmp_path, founder) as (process, _):
+        process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT_S) == ExitCode.OK
+    assert not (tmp_path / "runs").exists()
+
+
+def test_yes_joins_and_is_recorded(founder: Founder, tmp_path: Path) -> None:
+    with prompted(tmp_path, founder) as (process, keyboard):
+        os.write(keyboard, b"y\n")
+        read_until(process, "listening")
+    assert list(tmp_path.glob("runs/*/consent"))
+
+
+# The founder's own commands
+
+
+@pytest.mark.parametrize("moment", ["starting the trainer", "bootstrap="])
+def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
+    with running(tmp_path, "start", "--run-file", str(NANO)) as process:
+        read_until(process, moment)
+        process.send_signal(signal.SIGINT)
+        _, stderr = process.communicate(timeout=WAIT_S)
+    assert process.returncode == ExitCode.OK, stderr
+    assert "Traceback" not in stderr
+
+
+def test_owner_invites_pauses_pays_amends_and_resumes(tmp_path: Path, capsys: Capture) -> None:
+    with founding(tmp_path, trainers=1) as founder:
+        home, statement = ("--home", founder.home), tmp_path / "statement.json"
+        key, elsewhere = founder.home / "peer.key", tmp_path / "elsewhere"
+        remote = ("--key", key, "--bootstrap", founder.address, "--home", elsewhere)
+        read_until(founder.process, "root agreed rounds=2")
+        run_json(capsys, "run", "pause", *remote)
+        read_until(founder.process, "phase=PAUSED")
+        status = run_json(capsys, "run", "status", *home)
+        assert (status["phase"], status["param_round"]) == ("PAUSED", status["round"])
+        (member,) = status["members"]
+
+        code = run_json(capsys, "run", "invite", "--uses", 5, *remote)["code"]
+        assert run_json(capsys, "run", "revoke", code, *remote)["admitted"] == []
+        assert parse_invite_code(
+            run_json(capsys, "run", "invite", "--delegate", *home)["code"]
+        ).voucher
+
+        made = run_json(capsys, "run", "payout", "--amount", 100, "--out", statement, *home)
+        (share,) = made["statement"]["shares"]
+        assert (share["points"], int(share["amount"])) == (member["points"], 100)
+        paid = run_json(capsys, "run", "payout", "--paid", statement, *remote)
+        assert paid == made | {"status": "logged as paid"}
+
+        tokens = (status["round"] + 12) * make_config().round_tokens
+        run_json(capsys, "run", "amend", "--tokens", tokens, "--learning-rate", 2**-16, *remote)
+        run_json(capsys, "run", "resume", *remote)
+        printed, _ = founder.process.communicate(timeout=WAIT_S)
+    assert f"psyche-peer generate {tmp_path} --prompt" in printed
+    final = run_json(capsys, "log", "verify", founder.home)
+    assert (final["phase"], final["total_tokens"]) == ("FINISHED", tokens)
+    assert final["learning_rate"] == 2**-16
+    checked = run_json(capsys, "run", "payout", "--verify", statement, *home)
+    assert checked["status"] == "PAID ALREADY, says the owner"

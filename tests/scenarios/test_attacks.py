@@ -1,0 +1,150 @@
+"""One Byzantine member. The world itself checks that no honest one is accused or ejected."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.errors import (
+    ExitCode,
+    Rejected,
+)
+from psyche_p2p.wire.commands import Admit
+from tests.scenarios.runs import (
+    SHORT_EPOCHS,
+    list_dropped,
+    read_commands,
+    tiny_run,
+    until_accused,
+)
+from tests.support.cli.shell import run
+
+_INVALID = {
+    Attack.FALSE_SIZE: f"a contribution of {1 << 40} bytes",
+    Attack.FLIPPED_BITS: "payload_hash: ",
+    Attack.ANOTHERS_BLOB: "unexpected: ",  # its header names its trainer
+    Attack.EMPTY_UPDATE: "the update is empty",
+}
+_AUDITED = ("optimizer.reset_interval_rounds=4", "committee.audit_fraction=0.5")
+
+
+def start_with_attacker(world: World, tiers: tuple[int, ...], *changes: str) -> list[Machine]:
+    """Start a run whose last machine can attack, and let it close a round."""
+    machines = [world.add(tier) for tier in tiers]
+    machines[-1].turn_byzantine()
+    world.start_run(tiny_run(*changes))
+    world.until_round(0)
+    return machines
+
+
+def test_invalid_updates_are_reported_and_never_count(world: World) -> None:
+    *honest, attacker = start_with_attacker(world, (0, 0, 0))
+    for attack, reason in _INVALID.items():
+        attacker.attack(attack)
+        until_accused(world, attacker, reason)
+    world.until_training(*honest)
+    assert not any(attacker.id in closed.trainers for closed in list(world.rounds.values())[3:])
+    assert list_dropped(world) == [attacker]
+
+
+def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
+    *_, attacker = start_with_attacker(world, (0, 0, 0))
+    attacker.is_honest = False
+    attacker.link.tamper = lambda method, data: data[::-1] if method == "Fetch" else data
+    until_accused(world, attacker, "not chunk 0 of blob")
+    world.until(lambda: list_dropped(world))
+    world.expect_one_root()
+    assert list_dropped(world) == [attacker]
+
+
+def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
+    *honest, attacker = start_with_attacker(world, (0, 0, 1, 0))
+    attacker.attack(Attack.EQUIVOCATING_TRAINER)
+    with pytest.raises(Rejected):
+        world.until_exit(attacker)
+    until_accused(world, attacker, "two contributions for one batch")
+    world.expect_one_root()
+    for machine in honest:
+        assert machine.seen(events.MemberChanged, peer=attacker.id, what="ejected")
+        assert not machine.seen(events.RollbackOrdered)
+
+
+@pytest.mark.slow
+def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:
+    *_, attacker = start_with_attacker(world, (0, 0, 0, 0))
+
+    def count_copies() -> int:
+        return sum(attacker.id in c.trainers and c.accepted < 4 for c in world.rounds.values())
+
+    attacker.attack(Attack.LATE_FREE_RIDER)
+    world.until(lambda: count_copies() >= 5)
+    attacker.attack(Attack.STRAGGLER)
+    world.pass_rounds(10)
+    assert list_dropped(world) in ([], [attacker])
+
+
+@pytest.mark.slow
+def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> None:
+    *honest, attacker = start_with_attacker(world, (0, 1, 1, 0), *SHORT_EPOCHS)
+    attacker.attack(Attack.FALSE_PARAMETERS)
+    world.until(lambda: list_dropped(world))
+    world.until_training(*honest)
+    world.expect_one_root()
+    assert list_dropped(world) == [attacker]
+    assert any(machine.has_logged("recomputing its weights") for machine in honest)
+
+
+@pytest.mark.slow
+def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> None:
+    founder, _, victim, attacker = start_with_attacker(world, (0, 0, 1, 0), "members.open=true")
+    attacker.attack(Attack.JOIN_FLOOD)
+    victim.kill()
+    world.until(lambda: victim in list_dropped(world))
+    world.pass_rounds(4)
+    assert sum(isinstance(command, Admit) for command in read_commands(founder)) >= 100
+    victim.start()
+    world.until_training(victim)
+
+
+@pytest.mark.slow
+def test_teacher_with_invalid_targets_is_dropped_and_its_students_are_not(world: World) -> None:
+    taught = ("distillation.enabled=true", "distillation.start_round=3")
+    *honest, attacker = start_with_attacker(world, (0, 1, 1, 0), *taught)
+    attacker.attack(Attack.BAD_TEACHER)
+    until_accused(world, attacker, "of the probability")  # by each witness
+    until_accused(world, attacker, "3 witnesses refuse its targets")  # and by a block
+    world.until(lambda: list_dropped(world))
+    world.until_training(*honest)
+    assert list_dropped(world) == [attacker]
+
+
+@pytest.mark.slow
+def test_trainer_that_replays_old_updates_is_convicted(world: World) -> None:
+    """Even though it skips the rounds at which audits begin."""
+    founder, *_, attacker = start_with_attacker(world, (0, 0, 0, 1, 1), *_AUDITED)
+    attacker.attack(Attack.OLD_WORK_WITH_GAPS)
+    with pytest.raises(Rejected):
+        world.until_exit(attacker)
+    until_accused(world, attacker, "re-executed its work from round")
+    world.until(lambda: founder.seen(events.RolledBack, left=0, missing=0))
+    world.expect_one_root()
+
+
+@pytest.mark.slow
+def test_trainer_on_other_text_is_excluded_among_three_and_fails_the_audit_command(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    founder, other, attacker = start_with_attacker(world, (0, 0, 0), *_AUDITED)
+    attacker.attack(Attack.OTHER_TEXT)
+    world.until(lambda: all(m.seen(events.Audited, verdict="fail") for m in (founder, other)))
+    world.pass_rounds(8)
+    assert len(founder.seen(events.UpdateExcluded, trainers=(attacker.id,))) > 4
+    assert not founder.seen(events.MemberChanged, what="ejected")
+    assert run("audit", "--home", founder.options.home, "--json") == ExitCode.INVALID
+    rows = map(json.loads, capsys.readouterr().out.splitlines())
+    assert [row["peer"] for row in rows if row["passed"] is False] == [attacker.id]

@@ -1,0 +1,224 @@
+"""Honest machines crash, sleep, lose their links and corrupt their memory."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from itertools import pairwise
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.errors import (
+    DivergenceError,
+    ExitCode,
+    StorageError,
+)
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.observe.event_log import read_events
+from psyche_p2p.wire import Proposal, open_envelope
+from psyche_p2p.wire.commands import CloseRound
+from tests.scenarios.runs import (
+    SHORT_EPOCHS,
+    find_log,
+    list_dropped,
+    read_commands,
+    start_run,
+)
+from tests.support.cli.shell import run
+
+PHASES = ("TRAIN", "COOLDOWN", "WAITING_FOR_MEMBERS", "WARMUP")
+
+
+def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> None:
+    *_, laptop = start_run(world, (0, 0, 1))
+    world.until_round(2)
+    laptop.close_lid()
+    world.until(lambda: list_dropped(world))
+    world.pass_rounds(3)
+    laptop.open_lid()
+    world.until_training(laptop)
+    world.expect_one_root()
+    assert list_dropped(world) == [laptop]
+
+
+@pytest.mark.slow
+def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> None:
+    *_, laptop = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
+    world.until_round(2)
+    laptop.close_lid()
+    world.until_round(14)
+    laptop.open_lid()
+    world.until_training(laptop)
+    world.expect_one_root()
+    assert not [event for event in laptop.seen(events.Trained) if 6 <= event.round < 12]
+
+
+def test_trainer_is_killed_in_mid_round(world: World) -> None:
+    _, victim = start_run(world, (0, 1))
+    world.until_round(2)
+    victim.kill_trainer()
+    world.until_training(victim)
+    world.expect_one_root()
+    assert len(victim.seen(events.Restarted, what="trainer")) == 1
+
+
+@pytest.mark.slow
+def test_proposer_is_killed_before_its_proposal_leaves(world: World) -> None:
+    _, victim, _ = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    lost: list[bytes] = []
+
+    def lose_proposals(method: str, data: bytes) -> bytes | None:
+        if method == "Gossip" and isinstance(
+            open_envelope(data, world.code.run_id).message, Proposal
+        ):
+            lost.append(data)
+        return None if lost else data
+
+    victim.link.tamper = lose_proposals
+    world.until(lambda: lost)
+    victim.kill()
+    victim.link.tamper = None
+    world.pass_rounds(2)
+    victim.start()
+    world.until_training(victim)
+    world.expect_one_root()
+
+
+def test_peer_that_is_killed_after_its_commitment_signs_no_other(world: World) -> None:
+    """Of two, it finds the round still open, and without its optimizer state would equivocate."""
+    founder, victim = start_run(world, (0, 0))
+    world.until(lambda: founder.seen(events.Received, peer=victim.id, round=2))
+    victim.kill()
+    victim.start()
+    world.until_training(founder, victim)
+    world.expect_one_root()
+    assert len(victim.seen(events.Trained, round=2)) == 1
+
+
+def test_full_disk_ends_a_peer_which_returns_once_there_is_room(world: World) -> None:
+    _, victim = start_run(world, (0, 0))
+    world.until_round(1)
+    victim.fill_disk()
+    with pytest.raises(StorageError):
+        world.until_exit(victim)
+    victim.free_disk()
+    victim.start()
+    world.until_training(victim)
+    world.expect_one_root()
+
+
+def test_no_half_of_a_partition_goes_on_alone(world: World) -> None:
+    machines = start_run(world, (0, 0, 0, 0))
+    world.until_round(1)
+    world.partition(*machines[2:])
+    world.until(lambda: all(machine.has_logged("no quorum") for machine in machines))
+    assert world.last_round <= 2, "only a block that was all but decided"
+    world.partition()
+    world.until_training(*machines)
+    world.expect_one_root()
+
+
+@pytest.mark.slow
+def test_majority_goes_on_without_a_founder_that_is_cut_off(world: World) -> None:
+    founder, *_ = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    world.partition(founder)
+    world.until(lambda: list_dropped(world))
+    assert len(founder.seen(events.RoundClosed)) <= 3
+    world.partition()
+    world.until_training(founder)
+    world.expect_one_root()
+    assert list_dropped(world) == [founder]
+
+
+@pytest.mark.parametrize("loss", [0.1, 1.0])
+def test_anti_entropy_makes_up_for_lost_gossip(world: World, loss: float) -> None:
+    machines = start_run(world, (0, 0))
+    world.until_round(0)
+    machines[1].link.loss = loss
+    world.until_training(*machines)
+    world.expect_one_root()
+
+
+def test_flipped_bit_is_noticed_and_repaired(world: World) -> None:
+    *_, victim = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    victim.is_honest, victim.device.bit_flips = False, 1
+    world.until(lambda: victim.seen(events.Diverged))
+    world.until_training(victim)
+    victim.is_honest = True
+    world.expect_one_root()
+
+
+@pytest.mark.slow
+def test_peer_that_keeps_diverging_withdraws(world: World) -> None:
+    founder, other, victim = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
+    world.until_round(1)
+    victim.is_honest, victim.device.bit_flips = False, math.inf
+    with pytest.raises(DivergenceError, match="3 times in a row"):
+        world.until_exit(victim)
+    world.until_training(founder, other)
+    assert founder.seen(events.MemberChanged, peer=victim.id, what="withdrew")
+
+
+def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
+    founder, friend = start_run(world, (0, 0))
+    world.until_round(2)
+    friend.interrupt()
+    result = world.until_exit(friend)
+    saved = open_checkpoint(result.newest).manifest
+    assert saved is not None
+    assert result.rounds >= 2
+    world.until_training(founder)
+    (applied,) = founder.seen(events.Applied, param_round=result.rounds)
+    assert saved.param_root.hex() == applied.roots[-1]
+    assert founder.seen(events.MemberChanged, peer=friend.id, what="withdrew")
+    friend.start()
+    world.until_training(friend)
+
+
+@pytest.mark.slow
+def test_run_has_one_history_after_all_are_killed_in_every_phase(world: World) -> None:
+    machines = start_run(world, (0, 0, 1), *SHORT_EPOCHS)
+    world.until_round(0)
+    for phase in PHASES:
+        world.until(partial(_is_in, machines[0], phase))
+        world.wait(world.rng.uniform(0, 0.5))
+        for machine in machines:
+            machine.kill()
+            machine.start()
+        world.until_training(*machines)
+    for machine in machines:
+        machine.kill()
+    for machine in machines[1:]:
+        machine.start()
+    world.until_training(*machines[1:])
+    world.expect_one_root()
+
+    histories = sorted(map(read_commands, machines), key=len)
+    assert all(longer[: len(shorter)] == shorter for shorter, longer in pairwise(histories))
+    closed = [command.round for command in histories[-1] if isinstance(command, CloseRound)]
+    assert closed == list(range(len(closed)))
+    for machine in machines:
+        assert run("log", "verify", find_log(machine)) == ExitCode.OK
+        _require_consecutive_rounds(machine)
+
+
+def _is_in(machine: Machine, phase: str) -> bool:
+    return machine.seen(events.PhaseEntered)[-1].phase == phase
+
+
+def _require_consecutive_rounds(machine: Machine) -> None:
+    """Assert that each process applied every round once, from where it loaded its weights."""
+    last: int | None = None
+    for recorded in read_events(machine.options.event_log):
+        match recorded.event:
+            case events.Started() | events.Resynced():
+                last = None
+            case events.Applied(param_round=rounds):
+                assert last in (None, rounds - 1)
+                last = rounds

@@ -1,0 +1,65 @@
+"""The virtual world itself: it repeats by its seed, and notices what it promises to."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+from lab.virtual.world import World, open_world
+
+from psyche_p2p.errors import (
+    StorageError,
+)
+from tests.scenarios.runs import (
+    start_run,
+)
+
+
+def play(seed: int) -> str:
+    """Return the trace of a run with loss, audits, a kill and a return."""
+    with open_world(seed) as world:
+        audited = ("optimizer.reset_interval_rounds=4", "committee.audit_fraction=1")
+        founder, victim, _ = start_run(world, (0, 0, 1), *audited)
+        founder.link.loss = 0.05
+        world.until_round(3)
+        victim.kill()
+        victim.start()
+        world.until_training(victim)
+        return "".join(f"{entry}\n" for entry in world.trace)
+
+
+@pytest.mark.slow
+def test_seed_gives_the_same_trace_in_another_process() -> None:
+    """That process also orders its sets differently."""
+    program = f"from {__name__} import play; print(play(7), end='')"
+    environment = {**os.environ, "PYTHONHASHSEED": "random"}
+    there = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert there == play(7) != play(8)
+
+
+def test_second_root_fails_the_scenario(world: World) -> None:
+    _, victim = start_run(world, (0, 0))
+    victim.device.bit_flips = 1
+    with pytest.raises(AssertionError, match=r"invariant is broken: .* reports Applied"):
+        world.until_round(3)
+
+
+def test_accusation_of_an_honest_machine_fails_the_scenario(world: World) -> None:
+    _, victim = start_run(world, (0, 0))
+    victim.link.tamper = lambda method, data: data[::-1] if method == "Fetch" else data
+    with pytest.raises(AssertionError, match=r"invariant is broken: .* reports PeerFaulted"):
+        world.until_round(3)
+
+
+def test_unexpected_exit_and_a_stall_fail_the_scenario(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(0)
+    founder.fill_disk()
+    with pytest.raises(StorageError):
+        world.until_round(3)
+    founder.kill()
+    with pytest.raises(TimeoutError):
+        world.until_round(3)
+    assert world.describe().startswith(f"seed {world.seed}, ")

@@ -1,0 +1,95 @@
+"""Machines join a run that has begun: late, as strangers, or after its log was pruned."""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.errors import (
+    ExitCode,
+)
+from psyche_p2p.ids import Height
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.training.scheduler import MAX_REPLAYED_ROUNDS
+from tests.scenarios.runs import (
+    SHORT_EPOCHS,
+    find_log,
+    start_run,
+    tiny_run,
+)
+from tests.support.cli.shell import run
+
+_PRUNING = (
+    *SHORT_EPOCHS,
+    "committee.rollback_rounds=2",
+    "optimizer.reset_interval_rounds=2",
+    "members.open=true",
+)
+
+
+def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
+    (founder,) = start_run(world, [0], "optimizer.local_steps=2")
+    world.until_round(MAX_REPLAYED_ROUNDS + 1)
+    joiner = world.join(world.add(tier=1))
+    world.until_training(founder, joiner)
+    world.expect_one_root()
+    (resynced,) = joiner.seen(events.Resynced)
+    assert resynced.sources == (founder.id,)
+    assert joiner.seen(events.Applied)[0].param_round == resynced.param_round + 1
+
+
+@pytest.mark.slow
+def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
+    (founder,) = start_run(world, [0], "members.open=true", "optimizer.reset_interval_rounds=4")
+    world.until_round(0)
+    stranger = world.add()
+    stranger.start(bootstrap=(founder.address,))
+    world.until(lambda: founder.seen(events.MemberChanged, peer=stranger.id, what="on probation"))
+    world.until(lambda: founder.seen(events.Audited, peer=stranger.id, verdict="pass"))
+    assert not any(stranger.id in closed.trainers for closed in world.rounds.values())
+    world.until_training(stranger)
+    world.expect_one_root()
+
+
+def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
+    founder = world.add(kept_blocks=1)
+    world.start_run(tiny_run(*_PRUNING))
+    world.until_round(0)
+    _until_pruned(world, founder, 1)
+    founder.kill()
+    founder.start()
+    joiner = world.join(world.add())
+    world.until_training(founder, joiner)
+    world.expect_one_root()
+    assert joiner.seen(events.Resynced)
+    for machine in (founder, joiner):
+        assert _is_pruned(machine, 1)
+        assert run("log", "verify", find_log(machine)) == ExitCode.OK
+
+
+@pytest.mark.slow
+def test_sleeper_skips_ahead_when_its_next_block_was_pruned(world: World) -> None:
+    founder = world.add(kept_blocks=1)
+    world.start_run(tiny_run(*_PRUNING))
+    sleeper = world.join(world.add(), world.code)  # a stranger, whose vote is not needed
+    world.until(lambda: sleeper.seen(events.Applied))
+    sleeper.close_lid()
+    world.partition(sleeper)
+    _until_pruned(world, founder, world.rounds[world.last_round].height + 2)
+    world.partition()
+    sleeper.open_lid()
+    world.expect_one_root()
+    assert sleeper.has_logged("starting again from a later anchor")
+
+
+def _is_pruned(machine: Machine, height: int) -> bool:
+    with copied_log(find_log(machine)) as log:
+        return log.height > height and not log.blocks(Height(height), 1)
+
+
+def _until_pruned(world: World, machine: Machine, height: int) -> None:
+    while not _is_pruned(machine, height):  # too costly to ask after every event
+        assert world.last_round < 100, "nothing is pruned"
+        world.pass_rounds(1)

@@ -1,0 +1,104 @@
+"""The owner's orders, given through a light client."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.coordinator import State
+from psyche_p2p.errors import (
+    Rejected,
+)
+from psyche_p2p.identity import Identity
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.node.network.invite_code import (
+    make_voucher,
+)
+from psyche_p2p.node.sync.light_client import (
+    give_order,
+    require_begun,
+)
+from psyche_p2p.observe.model_card import MODEL_CARD_FILE
+from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
+from tests.scenarios.runs import (
+    ROUND_TOKENS,
+    start_run,
+    tiny_run,
+)
+
+
+def order(world: World, action: OwnerAction, key: Identity | None = None, **values: Any) -> State:
+    """Give an order, and return the state once the log holds it."""
+    given = OwnerOrder(action, world.timeline.time_ms(), **values)
+    return world.visit(lambda client: give_order(client, key or world.owner, given, 60)).state
+
+
+def test_pause_leaves_equal_checkpoints_and_the_run_resumes_there(world: World) -> None:
+    machines = start_run(world, (0, 2), "checkpoint.every_rounds=2", "checkpoint.keep=2")
+    world.until_round(4)
+    with pytest.raises(Rejected, match=f"obeys {world.owner.peer_id} alone"):
+        order(world, OwnerAction.PAUSE, machines[1].identity)
+    with pytest.raises(Rejected, match="the run is in TRAIN"):
+        order(world, OwnerAction.RESUME)
+    order(world, OwnerAction.PAUSE)
+    world.until(lambda: all(m.seen(events.PhaseEntered, phase="PAUSED") for m in machines))
+    world.wait(10)
+    state, from_the_log = world.visit(require_begun), set()
+    assert state.param_round == world.last_round + 1
+    for machine in machines:
+        first, *_, last = machine.seen(events.CheckpointWritten)
+        assert (first.param_round, last.param_round) == (2, state.param_round)
+        assert len(list(Path(last.folder).parent.iterdir())) <= 2
+        manifest = open_checkpoint(Path(last.folder)).manifest
+        assert manifest is not None
+        assert manifest.param_root in state.param_roots
+        text = (Path(last.folder) / MODEL_CARD_FILE).read_text()
+        from_the_log.add(text.partition("## Evaluation")[0])
+    (text,) = from_the_log
+    assert f"{state.param_round:,} rounds and {state.trained_tokens:,} tokens" in text
+    order(world, OwnerAction.RESUME)
+    world.until_training(*machines)
+    assert sorted(world.rounds) == list(range(len(world.rounds)))
+
+
+def test_amended_rate_and_budget_hold_on_every_peer(world: World) -> None:
+    machines, rate, tokens = start_run(world, (0, 1)), 2.0**-16, 10 * ROUND_TOKENS
+    world.until_round(0)
+    order(world, OwnerAction.AMEND, amendment=Amendment(total_tokens=tokens, learning_rate=rate))
+    for machine in machines:
+        result = world.until_exit(machine)
+        assert (result.is_finished, result.tokens) == (True, tokens)
+        assert machine.seen(events.Amended, learning_rate=rate, total_tokens=tokens)
+    assert 0 < world.rounds[world.last_round].learning_rate <= rate
+
+
+def test_blocked_peer_is_invited_and_then_banned(world: World) -> None:
+    founder, blocked = world.add(), world.add()
+    world.create_run(tiny_run(f'members.denylist=["{blocked.id}"]'), founder)
+    founder.start()
+    world.until_round(0)
+    with pytest.raises(Rejected, match=r"blocked \(members.denylist\)"):
+        world.until_exit(world.join(blocked))
+    order(world, OwnerAction.INVITE, peer=blocked.id)
+    world.until_training(world.join(blocked, world.code))
+    blocked.is_honest = False
+    blocked.kill()
+    order(world, OwnerAction.BAN, peer=blocked.id)
+    blocked.start()
+    with pytest.raises(Rejected, match="ejected"):
+        world.until_exit(blocked)
+    world.until_training(founder)
+
+
+def test_member_brings_a_delegate(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(0)
+    voucher = make_voucher(world.code.run_id, founder.identity, 2**50, 1, world.rng)
+    laptop = world.join(world.add(None), replace(world.code, voucher=voucher))
+    world.until(lambda: laptop.has_logged("joined as a delegate"))
+    assert world.visit(require_begun).principal_of(laptop.id) == founder.id

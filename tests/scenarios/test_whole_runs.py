@@ -1,0 +1,129 @@
+"""Runs of every shape, from the founding to the finished model."""
+
+from __future__ import annotations
+
+import shutil
+from typing import Any
+
+import pytest
+import torch
+from lab.virtual.machine import Machine
+from lab.virtual.world import World, open_world
+
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.errors import (
+    ExitCode,
+)
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from tests.scenarios.runs import (
+    lasting,
+    start_run,
+    tiny_run,
+)
+from tests.support.cli.shell import run
+from tests.support.model.pretrained_models import make_pretrained_run
+
+_ROUNDS = 8
+_SHAPES = {
+    "mostly small tiers": ((0, 1, 1, 1), ()),
+    "no pipeline": ((0, 1), ("rounds.pipeline_depth=0",)),
+    "local steps": ((0, 1), ("optimizer.local_steps=2",)),
+    "experts": ((0, 1), ("model.num_experts=4",)),
+}
+
+
+def finish(world: World, trainers: list[Machine]) -> list[Any]:
+    """Let the run end, with each trainer in every round and a lower loss; return their results."""
+    results = [world.until_exit(machine) for machine in trainers]
+    assert {(result.is_finished, result.rounds) for result in results} == {(True, _ROUNDS)}
+    everyone = {machine.id for machine in trainers}
+    assert all(set(closed.trainers) == everyone for closed in world.rounds.values())
+    first, *_, last = trainers[0].seen(events.Evaluated, tier=0)
+    assert last.loss < first.loss
+    return results
+
+
+def test_each_sample_is_trained_once_by_a_teacher_or_its_student(world: World) -> None:
+    *trainers, witness = start_run(
+        world, (0, 1, None), lasting(_ROUNDS), "distillation.enabled=true"
+    )
+    finish(world, trainers)
+    assert world.until_exit(witness) is None
+    assert witness.seen(events.Attested)
+    assert trainers[1].has_logged("distillation stats")
+    batches = [event for machine in trainers for event in machine.seen(events.Trained)]
+    samples = sorted(index for b in batches for index in range(b.batch_start, b.batch_end))
+    assert samples == list(range(12 * _ROUNDS))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", _SHAPES)
+def test_run_finishes(world: World, shape: str) -> None:
+    tiers, changes = _SHAPES[shape]
+    finish(world, start_run(world, tiers, lasting(_ROUNDS), *changes))
+
+
+@pytest.mark.slow
+def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
+    with open_world(world.seed) as earlier:
+        (trained,) = finish(earlier, start_run(earlier, [0], lasting(_ROUNDS)))
+        shutil.copytree(trained.newest, world.folder / "teacher")
+    *students, teacher = world.add(), world.add(), world.add(teacher=str(world.folder / "teacher"))
+    taught = ("enabled=true", f'teachers=["{teacher.id}"]', "top_k=8")
+    on_policy = ("on_policy.enabled=true", "on_policy.prompt_tokens=24")
+    world.start_run(
+        tiny_run(lasting(_ROUNDS), *(f"distillation.{key}" for key in taught + on_policy))
+    )
+    finish(world, students)
+    assert all(student.has_logged("distillation stats") for student in students)
+
+
+def test_finished_run_goes_on_from_a_checkpoint_that_only_its_founder_has(world: World) -> None:
+    (founder,) = start_run(world, [0], lasting(_ROUNDS))
+    (result,), again = finish(world, [founder]), world.folder / "again"
+    assert run("run", "continue", result.newest, "--tokens", 10**6, "--out", again) == ExitCode.OK
+    world.create_run(load_run_config(again / "run.toml"), founder)
+    founder.start(checkpoint=result.newest)
+    joiner = world.join(world.add(tier=1))
+    world.until_training(founder, joiner)
+    world.expect_one_root()
+    assert founder.seen(events.Continued, param_round=_ROUNDS), "its curves go on"
+    firsts = [e.batch_start for m in world.machines for e in m.seen(events.Trained, round=_ROUNDS)]
+    assert min(firsts) == 12 * _ROUNDS
+    assert joiner.seen(events.Resynced)
+
+
+@pytest.mark.slow
+def test_lora_on_differently_quantized_bases(world: World) -> None:
+    template = make_pretrained_run(world.folder, "llama", lora=4)
+    files: dict[str, Any] = {
+        "data_dir": world.folder / "tokens",
+        "base": str(world.folder / "known"),
+    }
+    trainers = [world.add(base_precision=form, **files) for form in ("float32", "int8", "nf4")]
+    world.start_run(_shorten(template))
+    finish(world, trainers)
+
+
+@pytest.mark.slow
+def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: World) -> None:
+    from transformers import AutoModelForCausalLM
+
+    template = make_pretrained_run(world.folder, "qwen3")
+    data, checkpoint = world.folder / "tokens", world.folder / "run" / "checkpoint"
+    trainers = [world.add(data_dir=data, checkpoint=checkpoint), world.add(1, data_dir=data)]
+    world.start_run(_shorten(template))
+    tokens_bt, tokenizer = torch.arange(40).view(2, 20), (checkpoint / "tokenizer.json").read_text()
+    for result in finish(world, trainers):
+        assert (result.newest / "tokenizer.json").read_text() == tokenizer
+        with torch.no_grad():
+            theirs = AutoModelForCausalLM.from_pretrained(result.newest)(tokens_bt).logits
+            ours = load_model(plan_load(open_checkpoint(result.newest)))(tokens_bt)
+        torch.testing.assert_close(theirs, ours, rtol=1e-4, atol=1e-4)
+
+
+def _shorten(template: RunConfig) -> RunConfig:
+    changes = {"run.total_tokens": _ROUNDS * template.round_tokens, "schedule.warmup_tokens": 0}
+    return with_changes(template, changes)
