@@ -32,6 +32,7 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.inputs import (
     BlocksReceived,
     HeightReported,
+    Input,
     LeaveRequested,
     TimerFired,
 )

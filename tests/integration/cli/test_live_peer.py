@@ -21,7 +21,9 @@ from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import Identity
+from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.node.options import parse_listen
 from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.cli.operator import WAIT_S, end, read_until, require_one_error, running
 from tests.support.cli.shell import run
@@ -42,13 +44,13 @@ class Founder:
 
 
 @contextmanager
-def founding(folder: Path, trainers: int) -> Iterator[Founder]:
+def founding(folder: Path, trainers: int, listen: str = "127.0.0.1") -> Iterator[Founder]:
     """Start a slow founder of a run by invitation. Its peer key becomes the owner's."""
     members = {"open": False, "init_min_members": trainers, "vesting_epochs": 0}
     config = make_config(run={"total_rounds": 100_000}, members=members, model=SMALL_MODEL)
     write_run_file(config, folder / "run.toml")
-    slow = TrainerOptions(step_s=0.5).peer_arguments()
-    with running(folder / "home", "start", str(folder), "--threads", "1", *slow) as process:
+    words = ("--listen", listen, "--threads", "1", *TrainerOptions(step_s=0.5).peer_arguments())
+    with running(folder / "home", "start", str(folder), *words) as process:
         address = read_until(process, "bootstrap=").split("bootstrap=")[1].strip()
         code = read_until(process, "this code admits").split()[-1]
         read_until(process, "the run is founded")
@@ -200,7 +202,9 @@ def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
 
 
 def test_owner_invites_pauses_pays_amends_and_resumes(tmp_path: Path, capsys: Capture) -> None:
-    with founding(tmp_path, trainers=1) as founder:
+    """Over IPv6 alone, if this machine has it."""
+    has_ipv6 = can_listen(parse_listen("::1").multiaddrs)
+    with founding(tmp_path, trainers=1, listen="::1" if has_ipv6 else "127.0.0.1") as founder:
         home, statement = ("--home", founder.home), tmp_path / "statement.json"
         key, elsewhere = founder.home / "peer.key", tmp_path / "elsewhere"
         remote = ("--key", key, "--bootstrap", founder.address, "--home", elsewhere)

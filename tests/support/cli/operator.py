@@ -18,8 +18,9 @@ def running(
     home: Path, *words: str, program: Sequence[str] = _PEER, stdin: int = subprocess.DEVNULL
 ) -> Iterator[subprocess.Popen[str]]:
     """Run a peer that logs at the debug level, which includes its addresses."""
+    listen = () if "--listen" in words else ("--listen", "127.0.0.1")
     with subprocess.Popen(
-        [*program, "--log-level", "debug", *words, "--home", str(home), "--listen", "127.0.0.1"],
+        [*program, "--log-level", "debug", *words, "--home", str(home), *listen],
         pipesize=1 << 20,  # a test may stop reading, and the peer must not block on its log
         stdin=stdin,
         stdout=subprocess.PIPE,
