@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
+import math
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.errors import ConfigError, PsycheError, ResourceError, Unavailable
 from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.dht.node import Dht
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.paths import Paths
-from psyche_p2p.net.tasks import Watchdog, cancel_all
 
 _STRAGGLER_S = 1.0
 """The wait for further peers once one has answered; an invite code may name some that left."""
@@ -47,41 +46,34 @@ async def try_addresses(
     for address in addresses:
         assert address.peer is not None, "checked where the operator's addresses are read"
         by_peer.setdefault(address.peer, []).append(address.without_peer)
-    tries = [asyncio.create_task(_try_one(paths, dht, *entry, clock)) for entry in by_peer.items()]
-    try:
-        with suppress(asyncio.TimeoutError), Watchdog(timeout_s):
-            pending = set(tries)
-            while pending and not any(map(_confirms_clock, tries)):
-                _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            if pending:
-                await asyncio.wait(pending, timeout=_STRAGGLER_S)
-    finally:
-        await cancel_all(tries)
-    results = [task.exception() or task.result() for task in tries if not task.cancelled()]
-    for result in results:
-        if isinstance(result, BaseException) and not isinstance(result, PsycheError):
-            raise result
-    reached = [result for result in results if isinstance(result, tuple)]
+    answers = await ask_peers(
+        by_peer,
+        lambda peer: _try_one(paths, dht, peer, by_peer[peer], clock),
+        _find_patience_s,
+        timeout_s=timeout_s,
+    )
     return Attempt(
-        reached=tuple(peer for peer, _ in reached),
-        failures=tuple(result for result in results if isinstance(result, PsycheError)),
-        clock_offsets_s=tuple(offset for _, offset in reached),
+        reached=tuple(answers.results),
+        failures=tuple(answers.errors.values()),
+        clock_offsets_s=tuple(answers.results.values()),
     )
 
 
-def _confirms_clock(task: asyncio.Task[tuple[PeerId, float]]) -> bool:
-    return task.done() and not task.exception() and abs(task.result()[1]) <= CLOCK_TOLERANCE_S
+def _find_patience_s(answers: Answers[PeerId, float]) -> float:
+    confirms_clock = any(abs(offset) <= CLOCK_TOLERANCE_S for offset in answers.results.values())
+    return _STRAGGLER_S if confirms_clock else math.inf
 
 
 async def _try_one(
     paths: Paths, dht: Dht, peer: PeerId, addresses: Sequence[Multiaddr], clock: Clock
-) -> tuple[PeerId, float]:
+) -> float:
+    """Dial a peer, and return its clock minus ours."""
     await paths.host.dial(peer, addresses)
     await dht.set_client_mode(paths.own.is_hidden)
     asked_at_s = clock.time_ms() / 1000
     its_time_s = await dht.meet(peer)
     answered_at_s = clock.time_ms() / 1000
-    return peer, its_time_s - (asked_at_s + answered_at_s) / 2
+    return its_time_s - (asked_at_s + answered_at_s) / 2
 
 
 def bootstrap_error(failures: Sequence[PsycheError]) -> PsycheError:

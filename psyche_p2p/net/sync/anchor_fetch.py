@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from psyche_p2p.consensus import SignatureChecker, verify_chain
+from psyche_p2p.consensus import SignatureChecker
 from psyche_p2p.consensus.anchors import find_first_needed_round, verify_anchor
-from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import RemoteError, Unavailable
 from psyche_p2p.ids import Height, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.log_fetch import fetch_log
-from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.protocol import MAX_ANCHORS_PER_CALL
 from psyche_p2p.wire import DecidedBlock
 from psyche_p2p.wire.messages import Anchor
@@ -53,7 +53,7 @@ async def fetch_epochs(
             for anchor in await asyncio.wait_for(request, _CALL_S):
                 is_kept = start.height < kept_height < anchor.block.height
                 if is_kept or anchor.start_height > start.height:
-                    epoch = await _fetch_blocks(client, contacts, start, checker)
+                    epoch = await _fetch_blocks(client, contacts, start)
                     yield epoch
                     start = epoch.end
                     break
@@ -85,45 +85,23 @@ async def _find_sources(
     client: BulkClient, contacts: Sequence[Contact], start: State
 ) -> deque[Contact]:
     """Return those of a sample of peers that claim a later anchor, without waiting for the dead."""
-    sources: deque[Contact] = deque()
-
-    async def ask(contact: Contact) -> bool:
-        try:
-            if await client.anchors(contact, Height(start.height + 1), 1):
-                sources.append(contact)
-        except _FAILURES as error:
-            log = _log.warning if isinstance(error, RemoteError) else _log.debug
-            log("no anchors", peer=short_id(contact.peer), cause=str(error))
-            return False
-        return True
-
-    sample = client.entropy.sample(contacts, min(len(contacts), _ASKED_PEERS))
-    pending = {asyncio.create_task(ask(contact)) for contact in sample}
-    try:
-        while pending:
-            done, pending = await asyncio.wait(
-                pending, timeout=_CALL_S, return_when=asyncio.FIRST_COMPLETED
-            )
-            if not done or any(task.result() for task in done):
-                break
-        if pending:
-            await asyncio.wait(pending, timeout=_STRAGGLER_S)
-    finally:
-        await cancel_all(pending)
-    return sources
+    answers = await ask_peers(
+        client.entropy.sample(contacts, min(len(contacts), _ASKED_PEERS)),
+        lambda contact: client.anchors(contact, Height(start.height + 1), 1),
+        lambda answers: _STRAGGLER_S if answers.results else math.inf,
+        timeout_s=_CALL_S,
+    )
+    for contact, error in answers.errors.items():
+        if isinstance(error, RemoteError):
+            _log.warning("no anchors", peer=short_id(contact.peer), cause=str(error))
+    return deque(contact for contact, anchors in answers.results.items() if anchors)
 
 
-async def _fetch_blocks(
-    client: BulkClient, contacts: Sequence[Contact], start: State, checker: SignatureChecker
-) -> Epoch:
-    follower, entries = make_follower(start), []
-
-    def check(decided: DecidedBlock) -> None:
-        verify_chain(follower, [decided], checker)
-
-    async with aclosing(fetch_log(client, contacts, follower.height, check)) as blocks:
-        async for decided in blocks:
+async def _fetch_blocks(client: BulkClient, contacts: Sequence[Contact], start: State) -> Epoch:
+    entries, state = [], start
+    async with aclosing(fetch_log(client, contacts, start)) as blocks:
+        async for decided, state in blocks:
             entries.append(decided)
-            if follower.state.epoch != start.epoch:
-                return Epoch(entries, follower.state)
-    raise Unavailable(f"no peer has block {follower.height}, or an anchor that may replace it")
+            if state.epoch != start.epoch:
+                return Epoch(entries, state)
+    raise Unavailable(f"no peer has block {state.height + 1}, or an anchor that may replace it")

@@ -7,7 +7,7 @@ hash and writes it. Written chunks survive a restart.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager
@@ -22,6 +22,7 @@ from psyche_p2p.errors import PsycheError, RemoteError, StorageError, Unavailabl
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
@@ -307,23 +308,15 @@ class Swarm:
         """Ask one source after another for the blob, hedging with backoff when one is slow."""
         now, hedge_s = self._clock.monotonic_s(), _HEDGE_S * compute_slowdown(len(contacts))
         usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
-        waiting = deque(_sample(usable, self._client.entropy))
-        asking: set[asyncio.Task[_Found | None]] = set()
-        done: set[asyncio.Task[_Found | None]] = set()
-        try:
-            while waiting or asking:
-                if waiting and not (asking and done):  # a refusal is no reason to hedge
-                    hedge_s *= 2 if asking else 1
-                    asking.add(asyncio.create_task(self._ask(waiting.popleft(), blob_hash)))
-                timeout_s = hedge_s if waiting else None
-                done, asking = await asyncio.wait(
-                    asking, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
-                )
-                for found in filter(None, [task.result() for task in done]):
-                    return found
-            return None
-        finally:
-            await cancel_all(asking | done)
+        answers = await ask_peers(
+            _sample(usable, self._client.entropy),
+            lambda source: self._ask(source, blob_hash),
+            lambda answers: 0 if answers.errors or any(answers.results.values()) else math.inf,
+            hedge_s=hedge_s,
+        )
+        for error in answers.errors.values():
+            raise error  # the blob's own: `_ask` handles those of a source
+        return next(filter(None, answers.results.values()), None)
 
     async def _ask(self, source: Contact, blob_hash: BlobHash) -> _Found | None:
         """Ask a source for a blob's manifest or, if it is said to be small, for the blob itself."""

@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.coordinator import Roster, Rules
 from psyche_p2p.coordinator.state.invitations import explain_denial, make_ticket, sign_invitation
-from psyche_p2p.errors import ConfigError, PsycheError, Rejected, WireCode, WireError
+from psyche_p2p.errors import ConfigError, Rejected, WireCode, WireError
 from psyche_p2p.identity import Identity, verify
 from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.log import activity, get_logger
+from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.protocol import NotTrusted, UnknownRun
 from psyche_p2p.node.network.invite_code import DEFAULT_LIFE_MS, make_voucher, open_voucher
 from psyche_p2p.node.options import OWNER_KEY, PeerOptions, parse_name
@@ -95,7 +97,8 @@ class Joiner:
         named = {address.peer for address in self.options.bootstrap}
         contacts = sorted(contacts, key=lambda contact: contact.peer not in named)[:_ASKED_PEERS]
         while True:
-            replies = await self._ask_all(client, contacts)
+            answers = await ask_peers(contacts, partial(self._ask, client), _wait_for_a_yes)
+            replies = answers.results.values()
             for reply in replies:
                 if reply.denial is None:
                     granted = reply.granted
@@ -115,36 +118,21 @@ class Joiner:
             raise explain_denial(denial, me, self.rules)
         return self.ticket
 
-    async def _ask_all(
-        self, client: BulkClient, contacts: Sequence[Contact]
-    ) -> list[AdmissionReply]:
-        """Collect replies until one is a yes, so that a peer that hangs delays no admission."""
-        calls = [asyncio.create_task(self._ask(client, contact)) for contact in contacts]
-        replies: list[AdmissionReply] = []
-        try:
-            for call in asyncio.as_completed(calls):
-                reply = await call
-                replies += [] if reply is None else [reply]
-                if reply is not None and (reply.denial is None or reply.is_pending):
-                    break
-        finally:
-            await cancel_all(calls)
-        return replies
-
-    async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply | None:
+    async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply:
         run_id, code = self.rules.run_id, self.options.invite_code
         # The token must stay on the LAN: only the peer that multicast it gets it back.
         token = code.lan_token if code and code.endpoints[0].peer == contact.peer else b""
         shown = make_pass(self.identity, run_id, self.ticket, contact.peer)
-        try:
-            reply = await client.admission(
-                contact, AdmissionRequest(run_id, shown, self.options.name, token)
-            )
-        except PsycheError as error:
-            _log.debug("no answer about admission", peer=short_id(contact.peer), cause=str(error))
-            return None
+        request = AdmissionRequest(run_id, shown, self.options.name, token)
+        reply = await client.admission(contact, request)
         # Any other peer could keep this one waiting, or replace a good ticket by a forged one.
         return reply if token else AdmissionReply(reply.denial)
+
+
+def _wait_for_a_yes(answers: Answers[Contact, AdmissionReply]) -> float:
+    """Stop at a yes, or at the owner's "wait", so that a peer that hangs delays no admission."""
+    replies = answers.results.values()
+    return 0 if any(reply.denial is None or reply.is_pending for reply in replies) else math.inf
 
 
 # The serving side

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, Unavailable, VersionError
+from psyche_p2p.errors import ConfigError, RemoteError, Unavailable, VersionError
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import PeerId, RunId, Tier, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.dht.records import FoundRun
 from psyche_p2p.net.network import Registry
@@ -73,7 +75,7 @@ async def describe(
     run_id: RunId,
     wanted: Tier | None = None,
     refused: dict[PeerId, str] | None = None,
-    straggler_s: float | None = None,
+    straggler_s: float = math.inf,
 ) -> list[Description]:
     """Fetch run descriptions from peers, omitting failed and invalid responses.
 
@@ -85,61 +87,22 @@ async def describe(
     Raises VersionError as soon as one response proves that the run has another protocol version.
     """
     known = {} if refused is None else refused
-    responses = await _gather_responses(
-        [
-            asyncio.create_task(fetch_description(client, contact, run_id, wanted))
-            for contact in contacts
-        ],
-        straggler_s,
+
+    def patience_s(answers: Answers[Contact, Description]) -> float:
+        if any(isinstance(error, VersionError) for error in answers.errors.values()):
+            return 0
+        return straggler_s if len(answers.results) >= len(answers.pending) else math.inf
+
+    answers = await ask_peers(
+        contacts, lambda contact: fetch_description(client, contact, run_id, wanted), patience_s
     )
-    descriptions = []
-    for contact, response in zip(contacts, responses, strict=True):
-        if isinstance(response, asyncio.CancelledError):
-            _log.debug("no description in time", peer=short_id(contact.peer))
-        elif isinstance(response, VersionError):
-            raise response
-        elif isinstance(response, RemoteError | ConfigError):
-            if known.get(contact.peer) != response.cause:
-                known[contact.peer] = response.cause
-                _log.warning(
-                    "invalid run description", peer=short_id(contact.peer), cause=str(response)
-                )
-        elif isinstance(response, PsycheError):
-            _log.debug("no description", peer=short_id(contact.peer), cause=str(response))
-        elif isinstance(response, BaseException):
-            raise response
-        else:
-            descriptions.append(response)
-    return descriptions
-
-
-async def _gather_responses(
-    tasks: Sequence[asyncio.Task[FoundT]], straggler_s: float | None
-) -> list[FoundT | BaseException]:
-    """Gather the tasks' results and exceptions; a straggler yields CancelledError."""
-    pending = set(tasks)
-    try:
-        while pending:
-            answered = sum(_has_succeeded(task) for task in tasks)
-            timeout_s = straggler_s if answered >= len(pending) else None
-            done, pending = await asyncio.wait(
-                pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
-            )
-            if not done or any(map(_proves_mismatch, done)):
-                break
-    finally:
-        for task in pending:
-            task.cancel()
-        responses = await asyncio.gather(*tasks, return_exceptions=True)
-    return responses
-
-
-def _has_succeeded(task: asyncio.Task[FoundT]) -> bool:
-    return task.done() and not task.cancelled() and task.exception() is None
-
-
-def _proves_mismatch(task: asyncio.Task[FoundT]) -> bool:
-    return not task.cancelled() and isinstance(task.exception(), VersionError)
+    for contact, error in answers.errors.items():
+        if isinstance(error, VersionError):
+            raise error
+        if isinstance(error, RemoteError | ConfigError) and known.get(contact.peer) != error.cause:
+            known[contact.peer] = error.cause
+            _log.warning("invalid run description", peer=short_id(contact.peer), cause=str(error))
+    return list(answers.results.values())
 
 
 async def _retry(

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 
-from psyche_p2p.consensus import SignatureChecker, compute_slowdown, verify_chain
-from psyche_p2p.consensus.run_application import make_follower
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State, apply
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.errors import PsycheError, Unavailable
@@ -58,21 +57,17 @@ async def catch_up(
     on_block: Callable[[DecidedBlock, State], None],
 ) -> State:
     """Fetch, verify and apply the blocks after `state`, and return the new state."""
-    follower, checker = make_follower(state), SignatureChecker(state.genesis)
-
-    def check(decided: DecidedBlock) -> None:
-        verify_chain(follower, [decided], checker)
-
+    head = state
     try:
-        async with aclosing(fetch_log(client, contacts, follower.height, check)) as blocks:
-            async for decided in blocks:
-                on_block(decided, follower.state)
+        async with aclosing(fetch_log(client, contacts, state)) as blocks:
+            async for decided, head in blocks:
+                on_block(decided, head)
     except Unavailable as error:
         _log.info("no peer to fetch the log from yet", cause=str(error))
-    gained = follower.state.height - state.height
+    gained = head.height - state.height
     if gained:
-        _log.debug("log fetched", blocks=gained, height=follower.state.height)
-    return follower.state
+        _log.debug("log fetched", blocks=gained, height=head.height)
+    return head
 
 
 async def follow_one_log(

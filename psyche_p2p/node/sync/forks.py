@@ -7,19 +7,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from typing import Protocol
 
-from psyche_p2p.consensus import SignatureChecker, verify_chain
-from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State, compute_block_hash
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import ExitCode, PsycheError, RemoteError
+from psyche_p2p.errors import ExitCode, RemoteError
 from psyche_p2p.ids import BlockHash, Height, PeerId, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.anchor_fetch import fetch_epochs
 from psyche_p2p.net.sync.log_fetch import fetch_log
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.storage.block_log import BlockLog
-from psyche_p2p.wire import Block, DecidedBlock
+from psyche_p2p.wire import Block
 
 _COMPARED_PEERS = 8
 _COMPARE_S = 10.0
@@ -52,11 +51,7 @@ async def select_sources(
     """Return the peers that have the trusted block; ForkedLog if neither they nor this one do."""
 
     async def has_it(contact: Contact) -> bool:
-        try:
-            found = await asyncio.wait_for(_fetch_hash(client, contact, trusted.height), _COMPARE_S)
-        except (PsycheError, asyncio.TimeoutError) as error:
-            _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
-            return False
+        found = await _fetch_hash(client, contact, trusted.height)
         if found not in (None, trusted.block_hash):
             _log.warning("a peer has another log", peer=short_id(contact.peer))
         return found == trusted.block_hash
@@ -64,10 +59,11 @@ async def select_sources(
     if not trusted.height:  # every block and anchor is signed for one genesis
         require_trusted_block(log, trusted)
         return contacts
-    answers = await asyncio.gather(*map(has_it, contacts))
-    if not any(answers) and log.height < trusted.height:
+    answers = await ask_peers(contacts, has_it, timeout_s=_COMPARE_S)
+    sources = [contact for contact, is_right in answers.results.items() if is_right]
+    if not sources and log.height < trusted.height:
         raise ForkedLog(f"none of the peers that answer has block {trusted}", _TRY_AGAIN)
-    return [contact for contact, is_right in zip(contacts, answers, strict=True) if is_right]
+    return sources
 
 
 def require_trusted_block(log: BlockLog, trusted: TrustedBlock) -> None:
@@ -97,19 +93,15 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
     not blamed and the operator must choose.
     """
 
-    async def compare(contact: Contact) -> ForkedLog | None:
-        try:
-            if not await asyncio.wait_for(_is_prefix(log, client, contact), _COMPARE_S):
-                await asyncio.wait_for(_verify_other(log, client, contact), _VERIFY_S)
-        except ForkedLog as fork:
-            return fork
-        except (PsycheError, asyncio.TimeoutError) as error:
-            _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
-        return None
+    async def compare(contact: Contact) -> None:
+        if not await asyncio.wait_for(_is_prefix(log, client, contact), _COMPARE_S):
+            await asyncio.wait_for(_verify_other(log, client, contact), _VERIFY_S)
 
     sampled = client.entropy.sample(contacts, min(len(contacts), _COMPARED_PEERS))
-    for fork in filter(None, await asyncio.gather(*map(compare, sampled if log.height else ()))):
-        raise fork
+    answers = await ask_peers(sampled if log.height else (), compare)
+    for error in answers.errors.values():
+        if isinstance(error, ForkedLog):
+            raise error
 
 
 async def compare_later(log: BlockLog, client: BulkClient, directory: JoinEndpoints) -> None:
@@ -164,15 +156,10 @@ async def _verify_other(log: BlockLog, client: BulkClient, contact: Contact) -> 
         async for epoch in epochs:
             _require_same(log, contact, state, epoch.end)
             state = epoch.end
-    follower, checker = make_follower(state), SignatureChecker(state.genesis)
-
-    def check(decided: DecidedBlock) -> None:
-        verify_chain(follower, [decided], checker)
-
-    async with aclosing(fetch_log(client, [contact], follower.height, check)) as blocks:
-        async for _ in blocks:
-            _require_same(log, contact, state, follower.state)
-            state = follower.state
+    async with aclosing(fetch_log(client, [contact], state)) as blocks:
+        async for _, after in blocks:
+            _require_same(log, contact, state, after)
+            state = after
 
 
 def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
@@ -11,10 +12,9 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference
-from psyche_p2p.errors import ConfigError, DataError, ModelError, PsycheError
+from psyche_p2p.errors import ConfigError, DataError, ModelError, Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import ParamRoot, PeerId, SchemaHash, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import (
     Schema,
@@ -22,6 +22,7 @@ from psyche_p2p.model.spec.schema import (
     describe_schema_difference,
     schema_hash,
 )
+from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.run_description import most_common_head
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
@@ -32,8 +33,8 @@ from psyche_p2p.wire import Join
 from psyche_p2p.wire.commands import Admit, Genesis
 
 _MAX_REFUSED = 1024
+_HEDGE_S = 2.0
 _POLLED = 4
-_log = get_logger(__name__)
 
 
 async def make_genesis(config: RunConfig, ready: Ready, founder: Identity, join: Join) -> Genesis:
@@ -191,12 +192,13 @@ class OtherPeers:
         matches: Callable[[DocumentT], bool],
     ) -> DocumentT | None:
         """Return the first document from these peers that `matches` accepts."""
-        for contact in contacts:
-            try:
-                document = await ask(contact)
-            except PsycheError as error:
-                _log.debug("no such document", peer=short_id(contact.peer), cause=str(error))
-                continue
-            if matches(document):
-                return document
-        return None
+
+        async def find(contact: Contact) -> DocumentT:
+            if not matches(document := await ask(contact)):
+                raise Unavailable(f"peer {short_id(contact.peer)} has another document")
+            return document
+
+        answers = await ask_peers(
+            contacts, find, lambda answers: 0 if answers.results else math.inf, hedge_s=_HEDGE_S
+        )
+        return next(iter(answers.results.values()), None)

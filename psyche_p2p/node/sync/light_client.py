@@ -31,6 +31,7 @@ from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, PeerId, RunId, Signature, short_id
 from psyche_p2p.log import get_logger
+from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
@@ -105,7 +106,7 @@ class LightClient:
             state = await catch_up(self._mark.state, self._client, contacts, lambda _, s: note(s))
             if self._mark is not known:
                 self._bookmarks.keep(self._head, self._mark)
-            await asyncio.gather(*(self._compare(other, state) for other in contacts[:_COMPARED]))
+            await ask_peers(contacts[:_COMPARED], lambda other: self._compare(other, state))
         return self.state
 
     def _load_bookmark(self, head: LogHead) -> Bookmark:
@@ -114,11 +115,7 @@ class LightClient:
 
     async def _compare(self, contact: Contact, state: State) -> None:
         """Warn if a peer has a different block at our height: we may be on a fork."""
-        try:
-            theirs = await self._client.log(contact, state.height, 1) if state.height else ()
-        except PsycheError as error:
-            _log.debug("no log to compare", peer=short_id(contact.peer), cause=str(error))
-            return
+        theirs = await self._client.log(contact, state.height, 1) if state.height else ()
         for decided in theirs:
             their_hash = compute_block_hash(decided.block)
             if decided.block.height == state.height and their_hash != state.block_hash:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
+from random import Random
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
@@ -65,10 +66,11 @@ def read_anchors(log: BlockLog) -> list[Anchor]:
     return [decode(Anchor, data) for data in log.anchors(Height(0))]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Source:
     """A peer that serves a stored log. It is its own contact, and a client of all sources."""
 
+    entropy = Random(0)
     stored: BlockLog
     number: int = 0
     tamper: Callable[[Anchor], Anchor] = lambda anchor: anchor

@@ -106,31 +106,6 @@ def stalls_at(height: int) -> LogTrick:
     return trick
 
 
-def drips(every_s: float) -> LogTrick:
-    """Serve the first request honestly, then trickle one repeated block for each later one."""
-    given: list[DecidedBlock] = []
-
-    async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
-        is_first = not given
-        given.extend(rest[:count])
-        for decided in given if is_first else given[:1] * count:
-            yield decided
-            await asyncio.sleep(0 if is_first else every_s)
-
-    return trick
-
-
-def is_silent() -> LogTrick:
-    """Never respond."""
-
-    async def trick(rest: Sequence[DecidedBlock], count: int) -> AsyncIterator[DecidedBlock]:
-        await asyncio.Event().wait()
-        for decided in rest[:count]:
-            yield decided
-
-    return trick
-
-
 def dies_at(height: int, kill: Callable[[], None]) -> LogTrick:
     """Crash instead of sending the block at `height`."""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -141,12 +142,13 @@ def history(length: int, other_from: int = 1 << 30) -> list[DecidedBlock]:
     return decided
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class LogPeer:
     """Another peer with a log."""
 
     blocks: Sequence[DecidedBlock]
     peer: PeerId = OTHER
+    entropy = Random(0)
 
     async def log(self, contact: LogPeer, first: Height, count: int) -> Sequence[DecidedBlock]:
         return contact.blocks[first - 1 : first - 1 + count]

@@ -1,0 +1,100 @@
+"""Asking several peers the same question, without waiting for the slowest."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from psyche_p2p.errors import PsycheError, Unavailable
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.tasks import cancel_all
+
+PeerT = TypeVar("PeerT")
+ResultT = TypeVar("ResultT")
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Answers(Generic[PeerT, ResultT]):
+    """The peers that have been asked, by outcome, each in the order in which they were given."""
+
+    results: dict[PeerT, ResultT]
+    errors: dict[PeerT, PsycheError]
+    pending: list[PeerT]
+
+
+async def ask_peers(
+    peers: Iterable[PeerT],
+    ask: Callable[[PeerT], Awaitable[ResultT]],
+    patience_s: Callable[[Answers[PeerT, ResultT]], float] = lambda _: math.inf,
+    *,
+    timeout_s: float | None = None,
+    hedge_s: float = 0.0,
+) -> Answers[PeerT, ResultT]:
+    """Call peers concurrently until all have answered or patience ends, and cancel the rest.
+
+    Args:
+        peers: The peers, best first.
+        ask: Calls one peer. A PsycheError is that peer's answer; other exceptions propagate.
+        patience_s: Given the answers so far, how long to wait for another: 0 if they suffice.
+        timeout_s: The deadline of each call, at which it fails with Unavailable.
+        hedge_s: If not 0, peers are called one after another: when no call is left, or after this
+            time without an answer. It doubles with each hedge, since the slow link may be ours.
+    """
+    waiting = deque(dict.fromkeys(peers))
+    calls: dict[PeerT, asyncio.Task[ResultT | PsycheError]] = {}
+
+    def call_next() -> None:
+        peer = waiting.popleft()
+        calls[peer] = asyncio.create_task(_call(ask, peer, timeout_s))
+
+    try:
+        while waiting and not hedge_s:
+            call_next()
+        while (wait_s := patience_s(answers := _collect(calls))) > 0:
+            running = [calls[peer] for peer in answers.pending]
+            if running and await _wait_for_one(running, hedge_s if waiting else wait_s):
+                continue
+            if not waiting:
+                break
+            hedge_s *= 2 if running else 1
+            call_next()
+        return answers
+    finally:
+        await cancel_all(calls.values())
+
+
+async def _call(
+    ask: Callable[[PeerT], Awaitable[ResultT]], peer: PeerT, timeout_s: float | None
+) -> ResultT | PsycheError:
+    try:
+        return await asyncio.wait_for(ask(peer), timeout_s)
+    except asyncio.TimeoutError:  # `ask` may have a deadline of its own
+        return Unavailable("no answer in time")
+    except PsycheError as error:
+        _log.debug("a call to a peer failed", cause=str(error))
+        return error
+
+
+async def _wait_for_one(calls: list[asyncio.Task[ResultT]], wait_s: float) -> bool:
+    timeout_s = None if wait_s == math.inf else wait_s
+    done, _ = await asyncio.wait(calls, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    return bool(done)
+
+
+def _collect(calls: Mapping[PeerT, asyncio.Task[ResultT | PsycheError]]) -> Answers[PeerT, ResultT]:
+    answers: Answers[PeerT, ResultT] = Answers({}, {}, [])
+    for peer, call in calls.items():
+        if not call.done():
+            answers.pending.append(peer)
+        elif call.cancelled():  # gRPC cancels the calls of a channel that is closed
+            answers.errors[peer] = Unavailable("the call was cancelled")
+        elif isinstance(outcome := call.result(), PsycheError):
+            answers.errors[peer] = outcome
+        else:
+            answers.results[peer] = outcome
+    return answers
