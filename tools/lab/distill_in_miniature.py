@@ -12,7 +12,7 @@ import json
 import random
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain
@@ -23,6 +23,7 @@ import click
 import numpy as np
 import torch
 
+from lab.bench.report import check_bounds, check_option
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.encoders import Ids
@@ -31,7 +32,7 @@ from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.distill.rollouts import generate_rollouts, multinomial_sampler
 from psyche_p2p.distill.teachers import ModelTeacher
-from psyche_p2p.errors import require_library
+from psyche_p2p.errors import ExitCode, require_library
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
@@ -326,18 +327,34 @@ def _read(conversation: Ids) -> Ids:
     "--device", default="cpu", show_default=True, help="cpu,cpu for two ranks, without a control."
 )
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
-def distill_in_miniature(seeds: int, wrong: float, device: str, as_json: bool) -> None:
+@check_option
+def distill_in_miniature(
+    seeds: int, wrong: float, device: str, as_json: bool, check: bool
+) -> ExitCode:
     """Distill a tiny model in three stages, and evaluate it after each.
 
     right: fraction of correct answers; whole: fraction of well-formed replies; divergence: reverse
     KL to the teacher in nats per token. Takes a few minutes on one core.
+
+    The bound of --check: the last stage ends below 0.9 of the first stage's divergence.
     """
     torch.set_num_threads(1)
+    results = []
     with tempfile.TemporaryDirectory() as folder:
         miniature = Miniature(Path(folder), wrong)
         runs = (miniature.run(seed, device) for seed in range(seeds))
         for result in chain([miniature.examine_teacher()], chain.from_iterable(runs)):
             show_result(result, as_json=as_json)
+            results.append(result)
+    return check_bounds({"divergence": has_converged(results, "warm start", "on policy")}, check)
+
+
+def has_converged(results: Sequence[Mapping[str, Any]], first: str, last: str) -> bool:
+    """Return True if every seed's divergence fell by a tenth between these two stages."""
+    before, after = (
+        [row["divergence"] for row in results if row["after"] == stage] for stage in (first, last)
+    )
+    return all(end < 0.9 * start for start, end in zip(before, after, strict=True))
 
 
 def show_result(result: Mapping[str, Any], *, as_json: bool) -> None:

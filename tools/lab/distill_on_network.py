@@ -17,7 +17,8 @@ import click
 import numpy as np
 import torch
 
-from lab.distill_in_miniature import Miniature, SmallConversations, show_result
+from lab.bench.report import check_bounds, check_option
+from lab.distill_in_miniature import Miniature, SmallConversations, has_converged, show_result
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import stop_on_signals
 from lab.localnet.plan import Plan, identity_of, make_run_config
@@ -25,6 +26,7 @@ from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import READ_ONLY
+from psyche_p2p.errors import ExitCode
 
 _WRONG = 0.2
 _SAMPLE_TOKENS = 48
@@ -120,14 +122,18 @@ def open_student(folder: Path) -> Any:
 @click.command(epilog="Example: tools/distill-on-network --seeds 3")
 @click.option("--seeds", type=click.IntRange(1, 100), default=1, show_default=True)
 @click.option("--json", "as_json", is_flag=True, help="A line of JSON for every result.")
-def distill_on_network(seeds: int, as_json: bool) -> None:
+@check_option
+def distill_on_network(seeds: int, as_json: bool, check: bool) -> ExitCode:
     """Distill from a teacher peer into three trainers, and evaluate each stage.
 
     right: fraction of correct answers; whole: fraction of well-formed replies; divergence: reverse
     KL to the teacher in nats per token. Takes minutes on two cores.
+
+    The bound of --check: the last stage ends below 0.9 of the first stage's divergence.
     """
     stop_on_signals()
     torch.set_num_threads(1)
+    results = []
     with tempfile.TemporaryDirectory(prefix="psyche-distill-") as name:
         folder = Path(name)
         miniature = Miniature(folder, _WRONG)
@@ -137,6 +143,8 @@ def distill_on_network(seeds: int, as_json: bool) -> None:
             for is_taught in (True, False):
                 for result in run_network(miniature, folder, seed, is_taught=is_taught):
                     show_result(result, as_json=as_json)
+                    results.append(result)
+    return check_bounds({"divergence": has_converged(results, _STAGES[0], _STAGES[-1])}, check)
 
 
 if __name__ == "__main__":

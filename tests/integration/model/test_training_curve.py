@@ -12,28 +12,12 @@ from itertools import islice
 
 import pytest
 import torch
+from lab.bench.training.curve import CONFIG, distance, load_curve, tolerance, train
 
 from psyche_p2p.config import load_run_config
-from psyche_p2p.data.samples import load_builtin_samples
-from tests.support.model.training_curve import CONFIG, Curve, load_curve, train
 
 SHORT = 40
 TOLERANCE = 0.005
-OTHER_TEXT_TOLERANCE = 0.25
-
-
-def distance(losses: list[float], curve: Curve) -> float:
-    """Return the largest difference between the curves' means over ten steps."""
-    return max(
-        abs(sum(losses[i : i + 10]) - sum(curve.losses[i : i + 10])) / 10
-        for i in range(0, len(losses), 10)
-    )
-
-
-def tolerance(curve: Curve, usual: float) -> float:
-    config = load_run_config(CONFIG)
-    is_same_text = load_builtin_samples(config.data).manifest.digest.hex() == curve.manifest
-    return usual if is_same_text else OTHER_TEXT_TOLERANCE
 
 
 @pytest.fixture(autouse=True)

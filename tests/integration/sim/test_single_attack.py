@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
 from itertools import pairwise, product
 from statistics import median
 
 import pytest
-from lab.attacks.catalogue import SIMULATED, Attack
+from lab.attacks.catalogue import Attack
+from lab.bench.attacks.fairness import (
+    LIMIT_MS,
+    LINKS,
+    ONE_GROUP_ATTACKS,
+    honest_ms,
+    is_fair,
+    list_durations_ms,
+    make_world,
+)
 from lab.sim import world as simulation
 from lab.sim.byzantine import ByzantinePeer
 from lab.sim.duties import stub_param_roots
-from lab.sim.network import LinkModel
-from lab.sim.schedule import SHARD_ATTACKS, Fault, FaultKind, Schedule
+from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus.run_application import MAX_CLOCK_BEHIND_MS
@@ -33,11 +40,6 @@ from psyche_p2p.ids import BlobHash, View
 from psyche_p2p.wire import Commitment, Envelope, Phase, Proposal
 from psyche_p2p.wire.records import MemberStatus
 
-LIMIT_MS = 30_000
-"""For a round, at most."""
-LINKS = LinkModel(latency_ms=20, jitter_ms=5)
-ONE_GROUP_ATTACKS = [attack for attack in SIMULATED if attack not in SHARD_ATTACKS]
-
 
 def crash(at_ms: int, index: int) -> Fault:
     """Build a permanent crash of peer `index`."""
@@ -46,48 +48,20 @@ def crash(at_ms: int, index: int) -> Fault:
 
 def play(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[int] = ()) -> World:
     """Simulate a run in which `byzantine`, by default the last f peers, run these attacks."""
-    count = max_faulty(peers) if attacks else 0
-    attackers = tuple((index, attacks) for index in byzantine or range(peers)[::-1][:count])
-    world = World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, byzantine=attackers))
+    world = make_world(peers, rounds, *attacks, byzantine=byzantine)
     result = world.run(rounds * LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
     return world
 
 
-def list_durations_ms(world: World) -> list[int]:
-    """List how long each round was the oldest open one."""
-    steps = pairwise(world.peers[0].disk.states)
-    return [
-        after.time_ms - before.head_since_ms
-        for before, after in steps
-        if after.closed_count > before.closed_count
-    ]
-
-
-@lru_cache
-def honest_ms(peers: int) -> float:
-    """Return the median round duration without attackers."""
-    return median(list_durations_ms(play(peers, 20)))
-
-
-def require_fair(world: World) -> None:
-    """Assert that honest peers stay active and a quorum, and rounds under 4x the usual time."""
-    state = world.peers[0].state
-    honest = {peer.keys.peer for peer in world.peers if peer.is_honest}
-    assert honest <= {member.peer for member in state.active_members}
-    voters = committee_at(state)
-    assert len(honest.intersection(voters)) >= compute_quorum(len(voters))
-    assert max(list_durations_ms(world)[10:]) < 4 * honest_ms(world.peer_count)
-
-
 @pytest.mark.parametrize("attack", ONE_GROUP_ATTACKS)
 def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) -> None:
-    require_fair(play(4, 30, attack))
+    assert is_fair(play(4, 30, attack))
 
 
 def test_four_attackers_of_13_gain_nothing_from_their_turns_to_propose() -> None:
-    require_fair(play(13, 12, Attack.FALSE_SIZE))
+    assert is_fair(play(13, 12, Attack.FALSE_SIZE))
 
 
 def list_failed(world: World) -> set[int]:
@@ -190,10 +164,7 @@ def test_peer_silent_after_warmup_does_not_stall_the_run(peers: int) -> None:
 
 
 def test_six_members_leave_one_by_one_until_two_are_left() -> None:
-    require_progress_as_members_leave(6, 20_000)
-
-
-def require_progress_as_members_leave(peers: int, apart_ms: int) -> None:
+    peers, apart_ms = 6, 20_000
     gone = peers - 2
     faults = tuple(crash(5000 + apart_ms * number, peers - 1 - number) for number in range(gone))
     world = World(Schedule(seed=0, peers=peers, rounds=10_000, links=LINKS, faults=faults))

@@ -12,10 +12,12 @@ import torch
 from lab.trainer.commands import make_train
 
 from psyche_p2p.errors import ModelError
+from psyche_p2p.train import state
 from psyche_p2p.train.ipc.messages import Evaluate
-from psyche_p2p.train.ranks import leader
+from psyche_p2p.train.ranks import leader, rank
+from tests.support.train.audited_run import SMALLEST_BF16, make_config
 from tests.support.train.messages import ask_targets, commit_targets
-from tests.support.train.teams import compare_rounds, trainer_on
+from tests.support.train.teams import audit_round, compare_rounds, trainer_on
 from tests.unit.train.test_distillation import BITS, TEACHER, config_with, stats_of, trainer_in
 
 ANOTHER_MODEL = """
@@ -66,3 +68,26 @@ def test_rank_with_another_model_is_refused(
         trainer_on("cpu,cpu", tmp_path, config_with(), tier=0),
     ):
         pass
+
+
+def test_bf16_ranks_with_local_steps_pass_an_audit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on GPUs, layers are gathered in bf16; rank 0 also checkpoints its activations."""
+    monkeypatch.setattr(state, "is_bfloat16_fast", lambda _: True)
+    monkeypatch.setattr(rank, "choose_recomputation", lambda *_: True)
+    config = make_config(
+        SMALLEST_BF16 | {"num_layers": 2, "num_experts": 2, "experts_per_token": 2}, 4
+    )
+    config = config.model_copy(
+        update={"optimizer": config.optimizer.model_copy(update={"local_steps": 4})}
+    )
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
+        trainer_on("cpu", tmp_path, config, tier=0) as auditor,
+    ):
+        assert team.ready(0).precision == "bfloat16"
+        command = make_train(0, 0, 8, BITS)
+        result = audit_round(auditor, command, team.train(command))
+    assert result.is_same
+    assert result.is_conclusive

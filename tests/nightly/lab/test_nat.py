@@ -1,4 +1,4 @@
-"""Real peers train from homes behind NAT, and recover from their routers' faults."""
+"""The transport and `doctor` across real routers: nftables, conntrack and miniupnpd."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from lab.bench.nat import LIMITS, PAIRS, SCENES
+from lab.bench.nat import PAIRS
 from lab.localnet.plan import PSYCHE_PEER
 from lab.nat.pairs import cross
 from lab.nat.routers import Nat, why_unavailable
@@ -21,12 +21,6 @@ def test_every_pair_delivers(pair: tuple[Nat, Nat]) -> None:
     crossing = cross(pair)
     assert crossing.is_delivered
     assert crossing.is_direct or not PAIRS[pair]
-
-
-@pytest.mark.parametrize("name", SCENES)
-def test_scene_ends_within_its_limits_but_for_wall_time(name: str, tmp_path: Path) -> None:
-    for figure, value in SCENES[name](tmp_path, 0).items():
-        assert figure.endswith("_s") or value <= LIMITS[figure], figure
 
 
 def test_doctor_sees_its_nat_and_each_path(tmp_path: Path) -> None:

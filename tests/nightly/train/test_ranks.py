@@ -1,4 +1,4 @@
-"""More ranks, bf16, and ranks that torchrun starts in another network namespace."""
+"""Ranks that torchrun starts in another network namespace."""
 
 from __future__ import annotations
 
@@ -19,15 +19,10 @@ from lab.wan.network import Wan, why_unavailable
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
-from psyche_p2p.train import state
 from psyche_p2p.train.ipc.messages import Trained
-from psyche_p2p.train.ranks import rank
 from tests.support.paths import ROOT
-from tests.support.train.audited_run import SMALLEST_BF16, make_config
 from tests.support.train.teams import (
     SAME_SIGNS,
-    audit_round,
-    compare_rounds,
     compare_signs,
     make_setup,
     trainer_on,
@@ -37,45 +32,12 @@ from tests.unit.train.test_distillation import BITS
 NANO = load_run_config(ROOT / "configs" / "nano.toml")
 
 
-def test_four_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
-    with (
-        trainer_on("cpu,cpu,cpu,cpu", tmp_path, NANO, tier=0) as team,
-        trainer_on("cpu", tmp_path, NANO, tier=0) as single,
-    ):
-        compare_rounds(team, single, [make_train(n, 7 * n, 7 * n + 7, BITS) for n in range(6)])
-
-
-def test_bf16_ranks_with_local_steps_pass_an_audit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As on GPUs, layers are gathered in bf16; rank 0 also checkpoints its activations."""
-    monkeypatch.setattr(state, "is_bfloat16_fast", lambda _: True)
-    monkeypatch.setattr(rank, "choose_recomputation", lambda *_: True)
-    config = make_config(
-        SMALLEST_BF16 | {"num_layers": 2, "num_experts": 2, "experts_per_token": 2}, 4
-    )
-    config = config.model_copy(
-        update={"optimizer": config.optimizer.model_copy(update={"local_steps": 4})}
-    )
-    with (
-        trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
-        trainer_on("cpu", tmp_path, config, tier=0) as auditor,
-    ):
-        assert team.ready(0).precision == "bfloat16"
-        command = make_train(0, 0, 8, BITS)
-        result = audit_round(auditor, command, team.train(command))
-    print(result)  # noqa: T201
-    assert result.is_same
-    assert result.is_conclusive
-
-
 @pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two ranks on each of two machines. When the peer stops, torchrun ends with 0."""
     command = make_train(0, 0, 7, BITS)
-    monkeypatch.setattr("psyche_p2p.node.training.trainer_client._GRACE_S", 60)
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)  # of an earlier test's group
     with Wan([PathProfile()] * 2, mtu=60000) as wan:
         place = f"{wan.addresses[0]}:29400"

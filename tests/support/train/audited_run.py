@@ -30,7 +30,6 @@ from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
 LOCAL_STEPS, SAMPLES = 16, 16
-_DETUNED_ULPS = 1024
 TINY = {"hidden_size": 32, "intermediate_size": 128, "num_layers": 1}
 """33k parameters: a test must lower `FLOAT32_PARAMETERS` for audits to consider bf16."""
 SMALLEST_BF16 = {"hidden_size": 256, "intermediate_size": 1024, "num_layers": 4}
@@ -63,9 +62,8 @@ class Participant:
 class AuditedRun:
     """Trainers that are one round stale, and an auditor.
 
-    With `is_native` the trainers use torch's bf16 kernels even where the auditor emulates them, so
-    that their rounding errors differ from its own. Without it, a learning rate that is off by 1e-4
-    has that effect.
+    The trainers use torch's bf16 kernels even where the auditor emulates them, so that their
+    rounding errors differ from its own.
     """
 
     def __init__(
@@ -73,11 +71,8 @@ class AuditedRun:
         folder: Path,
         config: RunConfig,
         participants: Sequence[Participant],
-        *,
-        is_native: bool = True,
     ) -> None:
         self._folder, self._config, self._participants = folder, config, participants
-        self._is_native = is_native
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
         self._states = [self._open_state(number) for number in range(len(participants))]
         self._trainers = [
@@ -114,7 +109,7 @@ class AuditedRun:
 
     def _train(self, index: int) -> list[Work]:
         starts = [(index * len(self._trainers) + n) * SAMPLES for n in range(len(self._trainers))]
-        with patch.object(gradients, "is_bfloat16_fast", lambda _: self._is_native):
+        with patch.object(gradients, "is_bfloat16_fast", lambda _: True):
             blobs = tuple(self._make_update(n, index, start) for n, start in enumerate(starts))
         for trainer in self._trainers if self._last else ():
             trainer.apply(self._last[0].settled)
@@ -127,8 +122,7 @@ class AuditedRun:
 
     def _make_update(self, number: int, index: int, start: int) -> BlobHash:
         participant = self._participants[number]
-        rate_bits = self._rate_bits + (0 if self._is_native else _DETUNED_ULPS)
-        command = make_train(index, start, start + SAMPLES, rate_bits)
+        command = make_train(index, start, start + SAMPLES, self._rate_bits)
         if index not in participant.cheats_in:
             return self._trainers[number].train(command).commitment.blob_hash
         samples = self._states[number].samples

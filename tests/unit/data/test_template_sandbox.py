@@ -32,6 +32,7 @@ def make_template(directory: Path, source: str) -> ChatTemplate:
         ("{{ '{:500000000}'.format(1) | length }}", "more than 64 MiB of memory"),
         (DOUBLING, "more than 64 MiB of memory"),
         ("{{ 'a' * 10**6 }}", r"writes more than \d+ characters"),
+        ("{{ 9 ** (9 ** 8) > 0 }}", "takes more than 2 s"),  # within one operation
         (LOOPS, "takes more than 2 s"),
         ("{% macro again() %}{{ again() }}{% endmacro %}{{ again() }}", "recursion"),
         ("{{ cycler.__init__.__globals__.os.getpid() }}", "unsafe"),

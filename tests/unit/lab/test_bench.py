@@ -8,9 +8,11 @@ import pytest
 from click.testing import CliRunner
 from lab.bench import counted_peer
 from lab.bench.__main__ import BENCHMARKS, bench
+from lab.bench.report import check_bounds
 from lab.bench.round import compute_round_costs
 from lab.processes import Sample
 
+from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Recorded, Trained
 
 
@@ -45,3 +47,10 @@ def test_attributes_patched_by_the_counted_peer_exist(
     module: object, name: str, _value: object
 ) -> None:
     assert hasattr(module, name)
+
+
+def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[str]) -> None:
+    assert check_bounds({"loss": True}, is_enforced=True) is ExitCode.OK
+    assert check_bounds({"loss": True, "time": False}, is_enforced=True) is ExitCode.INVALID
+    assert capsys.readouterr().err == "out of bounds: time\n"
+    assert check_bounds({"time": False}, is_enforced=False) is ExitCode.OK

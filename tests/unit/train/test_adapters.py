@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,7 @@ from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
 from psyche_p2p.train.ipc.messages import Evaluate, Save
 from psyche_p2p.train.state import open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
-from tests.support.model.pretrained_models import make_pretrained_run
+from tests.support.model.pretrained_models import LORA_FAMILIES, MULTIMODAL, make_pretrained_run
 from tests.support.train.teams import make_setup
 
 TOKENS = torch.arange(20)[None]
@@ -65,7 +66,12 @@ def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[Roots]
     return roots
 
 
-@pytest.mark.parametrize("family", ["llama", "gemma3_text", "gemma4", "qwen3_moe"])
+_FAMILIES = {"llama", "gemma3_text", "gemma4", "qwen3_moe"}
+if os.environ.get("PSYCHE_TEST_SAMPLES") == "long":
+    _FAMILIES |= {*MULTIMODAL, *LORA_FAMILIES}
+
+
+@pytest.mark.parametrize("family", sorted(_FAMILIES))
 def test_peers_with_different_base_precisions_get_the_same_adapters(
     tmp_path: Path, family: str
 ) -> None:

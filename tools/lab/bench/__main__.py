@@ -12,6 +12,10 @@ BENCHMARKS = {
     "backdoor": "A backdoor on a real network, before and after conviction and rollback.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Time to compute, encode, decode and apply a sign update.",
+    "curve": "The loss of nano with AdamW, against a stored curve.",
+    "demo": "Held-out loss and text of the README's tools/localnet.",
+    "fairness": "Simulated round time under each attack, in long runs.",
+    "snapshot": "Time to store the snapshot of an 8B model.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
     "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
     "gate": "Held-out loss of 3, 8 and 32 peers, with exact and requantized sums.",
@@ -34,6 +38,10 @@ BENCHMARKS = {
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
+    "curve": "training.curve",
+    "demo": "training.demo",
+    "fairness": "attacks.fairness",
+    "snapshot": "transfer.snapshot",
     "gate": "scaling.gate",
     "reduce": "scaling.reduce",
     "fleet": "scaling.fleet",

@@ -1,11 +1,11 @@
 """Look for leaks of memory, files, threads, tasks and objects over many short rounds.
 
     tools/bench endurance                 # 2,000 rounds of nano.toml, trainers that do not sleep
-    tools/bench endurance --rounds 300
+    tools/bench endurance --rounds 1500 --check
 
 Each result is the mean over the last 10% of the rounds minus the mean from 20% to 30%, when caches
 are full. `since_middle` subtracts the mean from 55% to 65% instead: growth that late is not a
-cache.
+cache. With `--check`, the exit code is 11 if it exceeds its bound.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from statistics import fmean
 import click
 
 from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
-from lab.bench.report import report
+from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import config_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.errors import ExitCode
@@ -27,6 +27,8 @@ from psyche_p2p.events import Recorded, RoundClosed
 
 _MIB = 1 << 20
 _BEGIN, _MIDDLE, _LATE, _TENTH = 0.2, 0.55, 0.9, 0.1
+_MAX_GROWTH = {"rss": 1.0, "files": 8.0, "threads": 1.0, "tasks": 4.0, "objects": 2000.0}
+"""Bounds on `since_middle`, for 1,500 rounds. A leak once added 3 MiB or more there."""
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench endurance --rounds 500")
@@ -34,7 +36,8 @@ _BEGIN, _MIDDLE, _LATE, _TENTH = 0.2, 0.55, 0.9, 0.1
 @click.option("--rounds", type=click.IntRange(500), default=2000, show_default=True)
 @config_option("nano")
 @click.option("--keep", type=PATH, help="Keep homes and logs in this directory.")
-def bench(peers: int, rounds: int, path: Path, keep: Path | None) -> ExitCode:
+@check_option
+def bench(peers: int, rounds: int, path: Path, keep: Path | None, check: bool) -> ExitCode:
     with bench_folder(keep) as folder:
         counts = folder / "counts"
         counts.mkdir()
@@ -42,12 +45,14 @@ def bench(peers: int, rounds: int, path: Path, keep: Path | None) -> ExitCode:
         scenario = Scenario(path, peers, rounds, step_s=0.0, program=program)
         record_updates(scenario, folder)
         ran = run_network(scenario, folder, "network")
-        if ran.outcome.ok:
-            _report(ran, counts)
-    return ExitCode.OK if ran.outcome.ok else ExitCode.INVALID
+        if not ran.outcome.ok:
+            return ExitCode.INVALID
+        growth = _report(ran, counts)
+    return check_bounds({name: growth[name] <= most for name, most in _MAX_GROWTH.items()}, check)
 
 
-def _report(ran: NetworkRun, counts: Path) -> None:
+def _report(ran: NetworkRun, counts: Path) -> dict[str, float]:
+    """Report every figure, and return each resource's growth since the middle."""
     early, middle, late = (_window(ran.events[0], begin) for begin in (_BEGIN, _MIDDLE, _LATE))
     details = {"peers": len(ran.events), "rounds": ran.outcome.rounds}
     lines = [_read(path) for path in sorted(counts.iterdir())]
@@ -63,6 +68,7 @@ def _report(ran: NetworkRun, counts: Path) -> None:
         ]
         for samples in ran.samples
     ]
+    growth = {}
     for series, names in ((sampled, ("rss", "files", "threads")), (lines, ("tasks", "objects"))):
         for name in names:
             at_end = [_mean(peer_series, name, late) for peer_series in series]
@@ -76,6 +82,7 @@ def _report(ran: NetworkRun, counts: Path) -> None:
                 )
                 for window in (early, middle)
             )
+            growth[name] = since_middle
             report(
                 f"endurance.{name}",
                 since_early,
@@ -86,6 +93,7 @@ def _report(ran: NetworkRun, counts: Path) -> None:
             )
     seconds = (late[1] - early[0]) / 1000
     report("endurance.round", round(seconds / (0.8 * ran.outcome.rounds), 4), "s", **details)
+    return growth
 
 
 def _window(events: Sequence[Recorded], begin: float) -> tuple[int, int]:

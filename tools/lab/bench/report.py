@@ -1,4 +1,4 @@
-"""Benchmark output as JSON lines, and interleaved timing."""
+"""Benchmark output as JSON lines, bounds on its figures, and interleaved timing."""
 
 from __future__ import annotations
 
@@ -8,10 +8,24 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import click
+
+from psyche_p2p.errors import ExitCode
+
+check_option = click.option("--check", is_flag=True, help="Fail if a figure misses its bound.")
+
 
 def report(figure: str, value: float, unit: str = "", **details: Any) -> None:
     """Print one figure as a line of JSON."""
     print(json.dumps({"figure": figure, "value": value, "unit": unit, **details}), flush=True)
+
+
+def check_bounds(is_met: Mapping[str, bool], is_enforced: bool) -> ExitCode:
+    """Name the figures that miss their bounds, and return the benchmark's exit code."""
+    missed = [figure for figure in is_met if not is_met[figure]]
+    for figure in missed:
+        click.echo(f"out of bounds: {figure}", err=True)
+    return ExitCode.INVALID if missed and is_enforced else ExitCode.OK
 
 
 def time_in_turns(

@@ -57,6 +57,8 @@ class PacedRun:
             yield f"rounds take {self.slowdown:.3f} times the ideal, more than {MAX_SLOWDOWN}"
         if self.dropped:
             yield f"peers were dropped or ejected {self.dropped} times"
+        if not all(self.samples):
+            yield "a machine trained nothing"
         if not self.audits:
             yield "no audit finished"
 

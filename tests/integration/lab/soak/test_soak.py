@@ -12,7 +12,6 @@ from typing import Any
 from tests.integration.lab.localnet.test_localnet import STAND_IN
 
 SOAK = [sys.executable, "-m", "lab.soak", "--headless", "--kill-every", "10"]
-PEER = f"{Path(sys.executable).with_name('psyche-peer')}"
 # the time around it: start-up, and the last one's way back (twice the limit of the watchdog)
 _AROUND_S = 600
 
@@ -33,12 +32,6 @@ def soak(folder: Path, minutes: float, *arguments: str, **stub_faults: Any) -> d
     values: dict[str, Any] = json.loads(report.read_text())
     assert result.returncode == (0 if values["ok"] else 11), result.stderr
     return values
-
-
-def require_unharmed(report: dict[str, Any]) -> None:
-    assert not report["problems"]
-    assert report["disagreements"] == []
-    assert report["compared"] > report["rounds"] > 0, "roots were compared in every round"
 
 
 STAND_INS = ("--peers", "3", "--joins", "0", "--program", f"{sys.executable} {STAND_IN}")

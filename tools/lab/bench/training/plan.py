@@ -6,6 +6,9 @@ The options after `--` go to `run create`. `psyche-peer start` then trains the r
 `plan.memory` is the printed memory, or --max-memory, divided by the peak of all of the peer's
 processes; `plan.duration` the time taken divided by the printed one, which needs an idle machine.
 `plan.silence` is the longest time in which `run create` wrote nothing.
+
+With `--check`, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --max-memory at least
+1. With --minutes, the duration must also be within 30%, and the silence at most 5 s.
 """
 
 from __future__ import annotations
@@ -24,14 +27,15 @@ from typing import Any
 import click
 
 from lab.bench.network import bench_folder
-from lab.bench.report import report
+from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import stop_on_signals
 from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import take_peaks
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.errors import LocalError
+from psyche_p2p.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
+_TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0
 _ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")
 
 
@@ -50,7 +54,10 @@ class Usage:
 @click.argument("options", nargs=-1, required=True)
 @click.option("--max-memory", type=click.FloatRange(0, min_open=True), help="The peer's, in GB.")
 @click.option("--keep", type=PATH, help="Keep the run, the home and the log in this directory.")
-def bench(options: tuple[str, ...], max_memory: float | None, keep: Path | None) -> None:
+@check_option
+def bench(
+    options: tuple[str, ...], max_memory: float | None, keep: Path | None, check: bool
+) -> ExitCode:
     stop_on_signals()
     with bench_folder(keep) as folder:
         plan, silence_s = create_run(options, folder / "run")
@@ -66,6 +73,12 @@ def bench(options: tuple[str, ...], max_memory: float | None, keep: Path | None)
     report("plan.memory", round(printed / usage.peak_bytes, 3), "", **sizes, processes_mb=megabytes)
     times = {"printed_s": planned_s, "taken_s": round(usage.seconds, 1)}
     report("plan.duration", round(usage.seconds / planned_s, 3), "", **times)
+    is_tight = max_memory is not None or printed <= (1 + _TOLERANCE) * usage.peak_bytes
+    bounds = {"plan.memory": usage.peak_bytes <= printed and is_tight}
+    if any(option.startswith("--minutes") for option in options):
+        bounds["plan.duration"] = abs(usage.seconds / planned_s - 1) <= _TOLERANCE
+        bounds["plan.silence"] = silence_s <= _MAX_SILENCE_S
+    return check_bounds(bounds, check)
 
 
 def create_run(options: Sequence[str], out: Path) -> tuple[dict[str, Any], float]:

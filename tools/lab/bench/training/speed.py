@@ -6,7 +6,8 @@
 Both take turns on the same samples, one at a time, in float32 on one thread; a LoRA run is compared
 with peft. The trainer's round includes the Muon step, and encoding, applying and hashing its
 update. Neither side evaluates, and each has a warm-up turn. With --samples, a turn has fewer
-samples than the run's batch, and the gradients' time is scaled to the batch.
+samples than the run's batch, and the gradients' time is scaled to the batch. With `--check`, the
+exit code is 11 if the ratio is below 1 for LoRA, or below 0.9 for all weights.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ import torch
 from torch import Tensor
 
 from lab.bench.network import bench_folder
-from lab.bench.report import report
+from lab.bench.report import check_bounds, check_option, report
 from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.gradients import Precision
@@ -38,6 +40,7 @@ from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import TrainingState, open_training_state
 from psyche_p2p.train.trainer import Trainer
 
+_MIN_LORA_RATIO, _MIN_FULL_RATIO = 1.0, 0.9
 Turn = Callable[[int, BatchInterval], tuple[float, float]]
 """Trains a round on a batch; returns the CPU seconds of its gradients, and of all of it."""
 
@@ -46,7 +49,8 @@ Turn = Callable[[int, BatchInterval], tuple[float, float]]
 @click.argument("run", type=PATH)
 @click.option("--samples", type=click.IntRange(1), help="Per turn.  [default: the run's batch]")
 @click.option("--turns", type=click.IntRange(1), default=2, show_default=True)
-def bench(run: Path, samples: int | None, turns: int) -> None:
+@check_option
+def bench(run: Path, samples: int | None, turns: int, check: bool) -> ExitCode:
     share_one_heap()  # as in a trainer process; the plain loop gains from it too
     config = load_run_config(run / RUN_FILE)
     batch, is_lora = config.rounds.global_batch_size_end, bool(config.model.lora.rank)
@@ -84,7 +88,10 @@ def bench(run: Path, samples: int | None, turns: int) -> None:
         parts = {"sample_s": round(sample_s, 2), "step_s": round(step_s, 2)}
         report(f"speed.{name}", round(speeds[name], 1), "tokens per CPU second", **parts)
     shape = {"batch": batch, "length": config.data.sequence_length, "timed": count * turns}
-    report("speed.ratio", round(speeds["trainer"] / speeds["plain"], 3), "", **shape)
+    ratio = speeds["trainer"] / speeds["plain"]
+    report("speed.ratio", round(ratio, 3), "", **shape)
+    least = _MIN_LORA_RATIO if is_lora else _MIN_FULL_RATIO
+    return check_bounds({"speed.ratio": ratio >= least}, check)
 
 
 class _TimedGradients(GradientAccumulator):

@@ -1,0 +1,91 @@
+"""Simulate long runs in which as many peers as consensus tolerates keep up one attack.
+
+Each result is the slowest round after the tenth, over the median round without attackers. With
+`--check`, the exit code is 11 if that reaches 4, an invariant is violated, the run does not finish,
+or the honest peers do not all stay active and a quorum.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import cache
+from itertools import pairwise
+from statistics import median
+
+import click
+
+from lab.attacks.catalogue import SIMULATED, Attack
+from lab.bench.report import check_bounds, check_option, report
+from lab.sim.network import LinkModel
+from lab.sim.schedule import SHARD_ATTACKS, Schedule
+from lab.sim.world import World
+from psyche_p2p.coordinator import committee_at, compute_quorum, max_faulty
+from psyche_p2p.errors import ExitCode
+
+LIMIT_MS = 30_000
+"""For a round, at most."""
+LINKS = LinkModel(latency_ms=20, jitter_ms=5)
+ONE_GROUP_ATTACKS = [attack for attack in SIMULATED if attack not in SHARD_ATTACKS]
+_MAX_SLOWDOWN = 4
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench fairness --peers 7 --check")
+@click.option(
+    "--peers", "sizes", type=click.IntRange(4), multiple=True, default=(4, 7, 13), show_default=True
+)
+@click.option("--rounds", type=click.IntRange(11), default=500, show_default=True)
+@check_option
+def bench(sizes: tuple[int, ...], rounds: int, check: bool) -> ExitCode:
+    bounds = {}
+    for peers in sizes:
+        for attack in ONE_GROUP_ATTACKS:
+            world = make_world(peers, rounds, attack)
+            result = world.run(rounds * LIMIT_MS)
+            slowdown = round(measure_slowdown(world), 2)
+            report("fairness.slowdown", slowdown, peers=peers, attack=attack.value)
+            is_sound = result.is_finished and not result.violations
+            bounds[f"{attack.value} among {peers}"] = is_sound and is_fair(world)
+    return check_bounds(bounds, check)
+
+
+def make_world(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[int] = ()) -> World:
+    """Set up a run in which `byzantine`, by default the last f peers, run these attacks."""
+    count = max_faulty(peers) if attacks else 0
+    attackers = tuple((index, attacks) for index in byzantine or range(peers)[::-1][:count])
+    return World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, byzantine=attackers))
+
+
+def list_durations_ms(world: World) -> list[int]:
+    """List how long each round was the oldest open one."""
+    steps = pairwise(world.peers[0].disk.states)
+    return [
+        after.time_ms - before.head_since_ms
+        for before, after in steps
+        if after.closed_count > before.closed_count
+    ]
+
+
+@cache
+def honest_ms(peers: int) -> float:
+    """Return the median round duration without attackers."""
+    world = make_world(peers, 20)
+    world.run(20 * LIMIT_MS)
+    return median(list_durations_ms(world))
+
+
+def measure_slowdown(world: World) -> float:
+    """Return the slowest round after the tenth, as a multiple of a round without attackers."""
+    return max(list_durations_ms(world)[10:], default=math.inf) / honest_ms(world.peer_count)
+
+
+def is_fair(world: World) -> bool:
+    """Return True if honest peers stayed active and a quorum, and no round was very slow."""
+    state = world.peers[0].state
+    honest = {peer.keys.peer for peer in world.peers if peer.is_honest}
+    voters = committee_at(state)
+    return (
+        honest <= {member.peer for member in state.active_members}
+        and len(honest.intersection(voters)) >= compute_quorum(len(voters))
+        and measure_slowdown(world) < _MAX_SLOWDOWN
+    )
