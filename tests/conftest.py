@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 _TIERS = ("unit", "integration", "nightly")
 
 # Machines are shared and noisy, so no test fails for being slow; a failing example is printed as a
-# line that reproduces it. Only the nightly tier draws new examples in every run.
+# line that reproduces it. Only PSYCHE_TEST_SAMPLES=long draws new examples in every run.
 for _name, _examples in (("fast", 20), ("default", 40), ("long", 3000)):
     settings.register_profile(
         _name,
@@ -43,7 +43,6 @@ _HANGS_AFTER_S = (
 # Networks, which wait, take turns with simulations, which compute.
 _LONGEST = (
     "lab/soak",
-    "test_smoke.py",
     "node/faults/test_byzantine_peers.py",
     "train/test_audit.py",
     "node/faults/test_faults.py",

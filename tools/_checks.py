@@ -7,8 +7,9 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -19,39 +20,52 @@ STATIC_CHECKS = {
     "imports": ["lint-imports"],
     "unused": ["vulture"],
     "vocabulary": ["python", "tools/_vocabulary.py"],
-    "types": ["mypy", "--no-error-summary"],
 }
+_TYPES = ["mypy", "--no-error-summary"]
+_MACOS_TYPES = [*_TYPES, "--platform=darwin", "--cache-dir=.mypy_cache/darwin"]
+"""In place of `_TYPES` in CI, whose tests run what is specific to Linux: both would cost twice."""
 _MOST_WORKERS = 4
 
 
 @dataclass(frozen=True)
 class Tier:
-    """A selection of tests. Each tier includes the ones before it."""
+    """A selection of static checks and tests."""
 
-    paths: tuple[str, ...]
-    samples: str
+    checks: Mapping[str, list[str]]
+    parallel: tuple[str, ...]
+    """The directories whose tests share the machine with each other and with the static checks."""
+    alone: tuple[str, ...] = ()
+    """The directories whose tests run afterwards, one at a time."""
+    samples: str = "default"
     """The sample sizes of property tests and simulations: a profile in tests/conftest.py."""
-    workers_per_core: int
-    """Unit tests compute, whereas real networks spend much of their time waiting."""
-    has_alone: bool = False
-    """True if some tests are marked `alone`; they run last, one at a time."""
+    workers_per_core: int = 1
+    """Unit tests compute, whereas tests of processes and sockets spend much time waiting."""
 
 
-UNIT = Tier(("tests/unit", "tests/integration/test_smoke.py"), "fast", 1)
-INTEGRATION = Tier(("tests/unit", "tests/integration"), "default", 2)
-NIGHTLY = Tier((*INTEGRATION.paths, "tests/nightly"), "long", 1, has_alone=True)
+UNIT = Tier(STATIC_CHECKS | {"types": _TYPES}, ("tests/unit", "tests/scenarios"), samples="fast")
+INTEGRATION = Tier(
+    STATIC_CHECKS | {"types on macOS": _MACOS_TYPES},
+    (*UNIT.parallel, "tests/integration"),
+    alone=("tests/networks",),
+    workers_per_core=2,
+)
+NIGHTLY = Tier({}, (), alone=("tests/nightly",))
 
 
 def main() -> int:
-    options, pytest_arguments = _parse_arguments()
-    tier = options.tier or (INTEGRATION if pytest_arguments else UNIT)
-    print("static checks, and pytest", *(pytest_arguments or tier.paths), flush=True)
-    with ThreadPoolExecutor(1) as beside:  # the first type check takes a minute, on one core
-        checks = [beside.submit(_static_check, name) for name in STATIC_CHECKS]
+    options, arguments = _parse_arguments()
+    tier = options.tier or (replace(INTEGRATION, checks=UNIT.checks) if arguments else UNIT)
+    # chosen tests run after the checks, which keeps the terminal free for options such as --pdb
+    parallel, alone = ((), tier.parallel + tier.alone) if arguments else (tier.parallel, tier.alone)
+    workers = min(tier.workers_per_core * (os.cpu_count() or 1), _MOST_WORKERS)
+    # whole files, in the order of collection: fixtures of a module are made once
+    spread = [f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder", "--durations=10"]
+    with ThreadPoolExecutor(1) as beside:  # a first type check takes most of a minute, on one core
+        checks = [beside.submit(_static_check, *check) for check in tier.checks.items()]
         try:
-            if pytest_arguments:  # keep the terminal free for options such as --pdb
-                wait(checks)
-            is_tested = _tests(tier, pytest_arguments)
+            is_tested = _tests(tier, parallel, spread)
+            wait(checks)
+            is_tested &= _tests(tier, alone, arguments or ["--durations=10"])
         except KeyboardInterrupt:
             beside.shutdown(wait=False, cancel_futures=True)
             raise
@@ -63,22 +77,22 @@ def main() -> int:
 def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         prog="tools/test",
-        description="Run the static checks, the unit tests and one real three-peer network.",
+        description="Run the static checks, the unit tests and scenarios in virtual time.",
         epilog="Other arguments go to pytest and imply --integration: tools/test tests/unit -x",
         allow_abbrev=False,
     )
     tiers = parser.add_mutually_exclusive_group()
     for option, tier, meaning in (
-        ("--integration", INTEGRATION, "also real networks and faults, as in CI"),
-        ("--nightly", NIGHTLY, "also soaks, the README's flows, real models and full samples"),
+        ("--integration", INTEGRATION, "also real processes and four real networks, as in CI"),
+        ("--nightly", NIGHTLY, "only the tests that need an external program or a real model"),
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
     return parser.parse_known_args()
 
 
-def _static_check(name: str) -> str | None:
+def _static_check(name: str, command: list[str]) -> str | None:
     """Run a static check and print its verdict; return its output if it failed."""
-    program, *arguments = STATIC_CHECKS[name]
+    program, *arguments = command
     began = time.monotonic()
     result = subprocess.run(
         [str(BIN / program), *arguments], cwd=ROOT, text=True, capture_output=True, check=False
@@ -88,21 +102,15 @@ def _static_check(name: str) -> str | None:
     return None if ok else f"FAILED {name}\n{result.stdout}{result.stderr}"
 
 
-def _tests(tier: Tier, arguments: list[str]) -> bool:
-    command = [str(BIN / "python"), "-m", "pytest", "-q", f"--hypothesis-profile={tier.samples}"]
-    command += ["-o", f"testpaths={' '.join(tier.paths)}"]  # unless the arguments name paths
-    passes = [arguments]
-    if not arguments:
-        command.append("--durations=10")
-        # whole files, in the order of collection: fixtures of a module are made once
-        workers = min(tier.workers_per_core * (os.cpu_count() or 1), _MOST_WORKERS)
-        passes = [["-m", "not alone", f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder"]]
-        passes += [["-m", "alone"]] * tier.has_alone
-    environment = {**os.environ, "PSYCHE_TEST_SAMPLES": tier.samples}
+def _tests(tier: Tier, paths: tuple[str, ...], arguments: list[str]) -> bool:
+    """Run pytest on these directories, or on the paths that the arguments name."""
+    if not paths:
+        return True
+    command = [str(BIN / "python"), "-m", "pytest", "-q", "-o", f"testpaths={' '.join(paths)}"]
+    environment = {"PSYCHE_TEST_SAMPLES": tier.samples, **os.environ}
     environment.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
-    codes = [subprocess.call([*command, *words], cwd=ROOT, env=environment) for words in passes]
-    return not any(codes)
+    return subprocess.call([*command, *arguments], cwd=ROOT, env=environment) == 0
 
 
 if __name__ == "__main__":

@@ -13,18 +13,14 @@ from pathlib import Path
 import pytest
 from lab.trainer.commands import make_train
 
-from psyche_p2p.events import Applied, RoundClosed
-from psyche_p2p.ids import Tier
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.train.ipc.messages import Trained
-from tests.support.node.builders import living, make_config, write_run_file
 from tests.support.processes import expect_all_ended, open_pidfd
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS
 
-LIMIT_S = 600.0
 _LOOPBACK = "0100007F"  # 127.0.0.1, as /proc writes it
 
 
@@ -99,22 +95,3 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
         (worker,) = children_of(trainer.pid)
         with watched(worker, trainer.pid):
             os.kill(trainer.pid, signal.SIGKILL)
-
-
-def test_a_peer_with_two_processes_agrees_with_one_that_has_one(tmp_path: Path) -> None:
-    config = make_config(members={"init_min_members": 2})
-    run_file = write_run_file(config, tmp_path / "run.toml")
-
-    async def play() -> None:
-        async with living(tmp_path / "a", run_file=run_file, tier=Tier(0), device="cpu,cpu") as two:
-            address = await two.address()
-            async with living(tmp_path / "b", bootstrap=(address,)) as single:
-                closed = await two.until(RoundClosed, lambda event: len(event.trainers) == 2)
-                after = closed.round + 2  # with another round on top of it
-                ours, theirs = [
-                    await peer.until(Applied, lambda event: event.param_round == after)
-                    for peer in (two, single)
-                ]
-                assert ours.roots[0] == theirs.roots[0]
-
-    asyncio.run(asyncio.wait_for(play(), LIMIT_S))

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.extras import install_apart
-from tests.support.node.faults.network import Network
 from tests.support.observe.otlp_sink import read_points, receiving
+from tests.support.real_peers import expect_progress, found_network, wait_until
 
 
 def test_collector_gets_the_metrics_and_logs_of_a_peer_which_outlives_it(
@@ -27,15 +27,18 @@ def test_collector_gets_the_metrics_and_logs_of_a_peer_which_outlives_it(
             try:
                 monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
                 monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "500")
-                with Network(tmp_path, (0,), ["members.init_min_members=1"]) as network:
+                with found_network(tmp_path, (0,)) as network:
                     (peer,) = network.peers
-                    network.until(
+                    wait_until(
+                        [peer],
                         "the collector has a loss and a line",
                         lambda: "psyche_loss" in sink.metrics and bool(sink.logs),
                     )
                     collector.kill()
-                    network.until("a warning", lambda: "telemetry" in peer.log_path.read_text())
-                    network.rounds_pass(5)
+                    wait_until(
+                        [peer], "a warning", lambda: "telemetry" in peer.log_path.read_text()
+                    )
+                    expect_progress([peer])
             finally:
                 collector.kill()
     assert sink.resource["service.instance.id"] == peer.tally.peer

@@ -30,12 +30,14 @@ Figures = dict[str, float]
 class Homes:
     """One trainer in each of the first sites, with rounds of about a second."""
 
-    def __init__(self, internet: Internet, trainers: int, folder: Path, seed: int) -> None:
+    def __init__(
+        self, internet: Internet, trainers: int, folder: Path, seed: int, changes: Sequence[str]
+    ) -> None:
         self.internet = internet
         self._folder = folder
         self._commands: dict[int, list[str]] = {}
         plan = Plan((0,) * trainers, seed=seed)
-        config = make_run_config(load_run_config(_NANO), plan, 100_000, _CHANGES)
+        config = make_run_config(load_run_config(_NANO), plan, 100_000, changes)
         write_run_file(config, folder / "run.toml")
         self.peers = [self._make_peer(site, seed) for site in range(len(internet.addresses))]
         self.trainers = self.peers[:trainers]
@@ -130,9 +132,11 @@ def _list(peer: Peer, kind: type[EventT]) -> list[EventT]:
 
 
 @contextmanager
-def open_homes(kinds: Sequence[Nat], trainers: int, folder: Path, seed: int) -> Iterator[Homes]:
+def open_homes(
+    kinds: Sequence[Nat], trainers: int, folder: Path, seed: int, changes: Sequence[str] = _CHANGES
+) -> Iterator[Homes]:
     with Internet(kinds, seed=seed) as internet:
-        homes = Homes(internet, trainers, folder, seed)
+        homes = Homes(internet, trainers, folder, seed, changes)
         try:
             yield homes
         finally:

@@ -1,0 +1,100 @@
+"""The README's commands, with a tiny model."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from _environment import TOOLS
+from lab.localnet.peer import Peer, Tally
+from lab.wan.links import PathProfile
+from lab.wan.network import Wan
+
+from psyche_p2p.identity import load_key
+from tests.support.model.pretrained_models import store_pretrained_model
+from tests.support.readme import (
+    INVITED,
+    MODEL,
+    Machine,
+    Terminal,
+    needs_namespaces,
+    read_command,
+    wait_for_line,
+)
+from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress
+from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
+
+_ENDLESS = "--passes 10000 --sequence-length 96 --batch-size 4 --trainers 2"
+"""A tiny model would finish the README's two passes before the second machine has started."""
+
+
+def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
+    _, *program = TOOLS["localnet"]
+    options = ["--tiers=0,1", "--exit-after-steps=6", "--json=out.json", "--keep=network"]
+    options += [f"--set={change}" for change in SMALL_MODEL]
+    subprocess.run([sys.executable, *program, *options], cwd=tmp_path, check=True)
+    assert json.loads((tmp_path / "out.json").read_text())["roots_equal"]
+
+
+@needs_namespaces
+def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> None:
+    with Wan([PathProfile()]) as lan, ExitStack() as stack:
+        enter = stack.enter_context
+        owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
+        first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
+        write_model_and_data(first.home)
+        first.do(f"{read_command('run create')} {_ENDLESS}")
+        founder = enter(first.doing(read_command("start"), owner.device))
+        wait_for_line(first, founder, INVITED)
+        joiner = enter(second.doing(read_command("join"), guest.device))
+        assert "on this LAN asks to join" in owner.say_yes()
+        assert "Join this run?" in guest.say_yes()
+        peers = [enter(closing(watch(*numbered))) for numbered in enumerate((first, second))]
+        expect_progress(peers)
+
+        press_ctrl_c(second, joiner)
+        joiner = enter(second.doing(read_command("join"), guest.device))
+        expect_progress(peers)
+        first.do(f"{read_command('run amend')} --passes 20000")
+
+        press_ctrl_c(first, founder)
+        joiner.kill()
+        assert (first.home / "my-run" / "report.html").exists()
+        first.do(read_command("generate"), "Who jumps?\n")
+
+
+def make_machine(lan: Wan, home: Path) -> Machine:
+    """Return a machine that runs this tree, in a directory whose Python files must not run."""
+    machine = Machine(lan, home, Path(sys.executable).parent)
+    machine.environment["PYTHONPATH"] = os.environ["PYTHONPATH"]
+    for name in ("blake3", "jinja2"):
+        (home / f"{name}.py").write_text("raise SystemExit('imported from the working directory')")
+    return machine
+
+
+def write_model_and_data(home: Path) -> None:
+    """A directory with the name of the README's model takes the place of the hub's."""
+    store_pretrained_model(home / MODEL, "llama", vocab_size=300)
+    (home / MODEL / "chat_template.jinja").unlink()
+    write_chat_model(home / MODEL, PLAIN)
+    (home / "my-data").mkdir()
+    chats = [[*CHAT[:-1], {"role": "assistant", "content": f"{n**3} dogs."}] for n in range(80)]
+    write_chats(home / "my-data" / "chats.jsonl", chats)
+
+
+def watch(number: int, machine: Machine) -> Peer:
+    """Follow the events and the output of a machine's peer."""
+    home = machine.home / ".psyche-p2p"
+    peer = Peer(number, Tally(load_key(home / "peer.key").peer_id, 0, "trainer"), home)
+    peer.log_path = machine.output
+    return peer
+
+
+def press_ctrl_c(machine: Machine, process: subprocess.Popen[bytes]) -> None:
+    process.send_signal(signal.SIGINT)
+    assert process.wait(TIMEOUT_S) == 0, machine.output.read_text()

@@ -1,0 +1,113 @@
+"""The README's commands, and the machines and terminals on which a user types them."""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import shlex
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from lab.wan.network import Wan, why_unavailable
+
+from tests.support.paths import ROOT
+from tests.support.real_peers import TIMEOUT_S
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+INVITED = r"this code admits .*: (psyche-peer join psyche:\S+)"
+needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
+
+
+def read_command(name: str) -> str:
+    """Return the first line of the README's code blocks that runs this command."""
+    text = (ROOT / "README.md").read_text()
+    found = re.search(rf"^    ((psyche-peer )?{name}\b.*)$", text, re.MULTILINE)
+    assert found, name
+    return found[1]
+
+
+class Machine:
+    """A user's computer: a home directory, installed commands, and a namespace as its LAN."""
+
+    def __init__(self, wan: Wan, folder: Path, programs: Path) -> None:
+        self._wan = wan
+        self.home = folder
+        self.output = folder / "output"
+        folder.mkdir()
+        self.environment = {
+            "HOME": str(folder),
+            "PATH": f"{programs}:{os.environ['PATH']}",
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+        }
+
+    @contextmanager
+    def doing(
+        self, line: str, stdin: int = subprocess.DEVNULL
+    ) -> Iterator[subprocess.Popen[bytes]]:
+        """A command as it was typed; it is ended with the block."""
+        command = self._wan.command(0, shlex.split(line))
+        with (
+            self.output.open("ab") as output,
+            subprocess.Popen(
+                command,
+                cwd=self.home,
+                env=self.environment,
+                stdin=stdin,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+            ) as process,
+        ):
+            try:
+                yield process
+            finally:
+                process.terminate()
+
+    def do(self, line: str, typed: str = "") -> str:
+        """Run a command in a shell, and return the end of the output, from where it began."""
+        start = self.count_output()
+        with self.doing(f"sh -c {shlex.quote(line)}", subprocess.PIPE) as process:
+            process.communicate(typed.encode(), TIMEOUT_S)
+            assert process.returncode == 0, self.output.read_text()
+        return self.output.read_text()[start:]
+
+    def count_output(self) -> int:
+        return len(self.output.read_text()) if self.output.exists() else 0
+
+
+class Terminal:
+    """A pseudo-terminal at which a test answers questions."""
+
+    def __init__(self) -> None:
+        self._ours, self.device = os.openpty()
+
+    def say_yes(self) -> str:
+        """Wait for the next question, agree, and return its text."""
+        text = ""
+        while "[y/N]" not in text:
+            assert select.select([self._ours], [], [], TIMEOUT_S)[0], f"no question after {text!r}"
+            text += os.read(self._ours, 4096).decode()
+        os.write(self._ours, b"y\n")
+        return text
+
+    def close(self) -> None:
+        os.close(self._ours)
+        os.close(self.device)
+
+
+def wait_for_line(
+    machine: Machine, process: subprocess.Popen[bytes], pattern: str, start: int = 0
+) -> str:
+    """Wait until a machine prints a line that matches; return the pattern's first group."""
+    end_s = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < end_s and process.poll() is None:
+        found = re.search(pattern, machine.output.read_text()[start:])
+        if found is not None:
+            return found[1]
+        time.sleep(0.2)
+    raise AssertionError(machine.output.read_text())

@@ -1,0 +1,91 @@
+"""Peers as real processes with the shipped timing, and waits for their progress.
+
+Any peer may be late for any round, or be dropped and return. So these waits ask only that something
+happens eventually.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from lab.localnet.network import LocalNetwork
+from lab.localnet.outcome import find_differences
+from lab.localnet.peer import Peer
+from lab.localnet.plan import Plan, make_run_config
+from lab.trainer.options import TrainerOptions
+
+from psyche_p2p.config import load_run_config
+from psyche_p2p.events import Diverged
+
+SMALL_MODEL = (
+    "model.num_layers=1",
+    "model.hidden_size=32",
+    "model.intermediate_size=128",
+    "data.sequence_length=32",
+)
+TIMEOUT_S = 420.0
+"""Guards against a hang only."""
+_PACED = TrainerOptions(step_s=0.5).peer_arguments()
+"""A slow machine, which leaves the CPU to a peer that is starting."""
+_POLL_S = 0.1
+_TAIL_CHARACTERS = 3000
+
+
+@contextmanager
+def found_network(
+    folder: Path, tiers: Sequence[int], changes: Sequence[str] = (), device: str = "cpu"
+) -> Iterator[LocalNetwork]:
+    """Start the founder of an endless run on `device`. The caller starts the other peers."""
+    plan = Plan(tuple(tiers))
+    config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
+    arguments = {
+        number: (*_PACED, "--device", "cpu" if number else device) for number in range(plan.peers)
+    }
+    network = LocalNetwork(plan, config, folder, None, arguments=arguments)
+    founder, *_ = network.assemble()
+    try:
+        network.start(founder)
+        wait_until([founder], "the founder listens", lambda: founder.tally.addresses)
+        yield network
+    finally:
+        for peer in network.peers:
+            peer.kill()
+            peer.close()
+
+
+def wait_until(peers: Sequence[Peer], goal: str, is_reached: Callable[[], object]) -> None:
+    """Follow the peers' events until a goal is reached; fail with their logs if one exits."""
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while True:
+        ended = [peer.name for peer in peers if peer.update()]
+        if is_reached():
+            return
+        if ended or time.monotonic() > deadline_s:
+            logs = (f"--- {p.name}\n{p.log_path.read_text()[-_TAIL_CHARACTERS:]}" for p in peers)
+            raise AssertionError("\n".join([f"not reached: {goal}; ended: {ended}", *logs]))
+        time.sleep(_POLL_S)
+
+
+def expect_progress(peers: Sequence[Peer], trainers: Sequence[Peer] = ()) -> None:
+    """Wait until all peers hold a new update of each trainer, and compare their roots so far.
+
+    By default all peers are such trainers.
+    """
+    tallies = [peer.tally for peer in peers]
+    wait_until(peers, "a round is closed", lambda: any(tally.accepted for tally in tallies))
+    last_open = max(tally.last_round or 0 for tally in tallies) + 2
+    wanted = {peer.tally.peer for peer in trainers or peers}
+
+    def is_reached() -> bool:
+        applied = max(set.intersection(*(set(tally.roots) for tally in tallies)), default=0)
+        accepted = (tallies[0].accepted.get(index, ()) for index in range(last_open + 1, applied))
+        return not wanted.difference(*accepted)
+
+    wait_until(peers, "all peers have applied a new update of each trainer", is_reached)
+    assert find_differences(tallies) == []
+    for tally in tallies:
+        assert not tally.contradicted
+        assert not any(isinstance(event, Diverged) for event in tally.noted)
