@@ -95,6 +95,8 @@ def _dump_sockets(family: int) -> Iterator[bytes]:
                     if kind != _BY_FAMILY:  # the end, or an error
                         return
                     yield body
+    else:
+        yield from ()
 
 
 def _split(data: bytes, head: struct.Struct) -> Iterator[tuple[int, bytes]]:
