@@ -38,11 +38,18 @@ class Tier:
     """The directories whose tests run afterwards, one at a time."""
     samples: str = "default"
     """The sample sizes of property tests and simulations: a profile in tests/conftest.py."""
+    markers: str = ""
+    """A pytest expression that selects among the parallel tests."""
     workers_per_core: int = 1
     """Unit tests compute, whereas tests of processes and sockets spend much time waiting."""
 
 
-UNIT = Tier(STATIC_CHECKS | {"types": _TYPES}, ("tests/unit", "tests/scenarios"), samples="fast")
+UNIT = Tier(
+    STATIC_CHECKS | {"types": _TYPES},
+    ("tests/unit", "tests/scenarios"),
+    samples="fast",
+    markers="not slow",
+)
 INTEGRATION = Tier(
     STATIC_CHECKS | {"types on macOS": _MACOS_TYPES},
     (*UNIT.parallel, "tests/integration"),
@@ -63,7 +70,7 @@ def main() -> int:
     with ThreadPoolExecutor(1) as beside:  # a first type check takes most of a minute, on one core
         checks = [beside.submit(_static_check, *check) for check in tier.checks.items()]
         try:
-            is_tested = _tests(tier, parallel, spread)
+            is_tested = _tests(tier, parallel, ["-m", tier.markers, *spread])
             wait(checks)
             is_tested &= _tests(tier, alone, arguments or ["--durations=10"])
         except KeyboardInterrupt:
