@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -54,8 +54,6 @@ class Registry(Protocol):
     async def lookup(self, run_id: RunId) -> dict[PeerId, FoundPeer]: ...
 
     async def meet(self, run_id: RunId) -> None: ...
-
-    def add_known_addresses(self, addresses: Iterable[Multiaddr]) -> None: ...
 
 
 class Network(Protocol):

@@ -210,7 +210,7 @@ async def _prepare_run(
         wanted, reserved = footprint.store_bytes, count_pending_bytes(footprint, folder)
         store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder.store, reserved)
         options = replace(options, store_bytes=store_bytes)
-    model = await load_model(stack, local.host, config, options, folder, local.peer_id, trainer)
+    model = await load_model(stack, config, options, folder, local.peer_id, trainer)
     return LocalRun(config, options, folder, model)
 
 

@@ -98,6 +98,7 @@ class Driver:
         endpoint, directory = services.endpoint, services.directory
         self._model = ModelWorker(
             services.run.model,
+            services.local.host.make_trainer,
             member,
             services.served,
             endpoint,

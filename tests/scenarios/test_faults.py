@@ -111,6 +111,7 @@ def test_full_disk_ends_a_peer_which_returns_once_there_is_room(world: World) ->
     world.expect_one_root()
 
 
+@pytest.mark.slow
 def test_no_half_of_a_partition_goes_on_alone(world: World) -> None:
     machines = start_run(world, (0, 0, 0, 0))
     world.until_round(1)

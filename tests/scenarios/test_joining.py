@@ -53,6 +53,7 @@ def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -
     world.expect_one_root()
 
 
+@pytest.mark.slow
 def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
     founder = world.add(kept_blocks=1)
     world.start_run(tiny_run(*_PRUNING))

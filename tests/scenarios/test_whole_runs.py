@@ -125,5 +125,5 @@ def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: Worl
 
 
 def _shorten(template: RunConfig) -> RunConfig:
-    changes = {"run.total_tokens": _ROUNDS * template.round_tokens, "schedule.warmup_tokens": 0}
-    return with_changes(template, changes)
+    short = with_changes(template, {"data.sequence_length": 16, "schedule.warmup_tokens": 0})
+    return with_changes(short, {"run.total_tokens": _ROUNDS * short.round_tokens})

@@ -30,7 +30,6 @@ from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
-from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.network.data_mirror import DataMirror
 from psyche_p2p.node.network.peer_directory import PeerDirectory
@@ -51,7 +50,7 @@ from psyche_p2p.node.training.scheduler import (
 )
 from psyche_p2p.node.training.snapshots import Snapshots
 from psyche_p2p.node.training.speed import SpeedRecord
-from psyche_p2p.node.training.trainer_client import TrainerClient
+from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.node.training.uploads import Uploader
 from psyche_p2p.train.ipc.messages import Ready, Setup
 from psyche_p2p.train.options import get_training_options
@@ -68,7 +67,6 @@ _log = get_logger(__name__)
 class LocalModel:
     """The run's model on this machine, which the trainer has been asked to load."""
 
-    host: Host
     config: RunConfig
     options: PeerOptions
     folder: RunFolder
@@ -129,7 +127,6 @@ class LocalModel:
 
 async def load_model(
     stack: AsyncExitStack,
-    host: Host,
     config: RunConfig,
     options: PeerOptions,
     folder: RunFolder,
@@ -149,7 +146,7 @@ async def load_model(
         require_teacher(config, options, peer)
         trainer.set_up(setup)
     speed = SpeedRecord(folder.speed)
-    return LocalModel(host, config, options, folder, footprint, setup, trainer, mirror, speed)
+    return LocalModel(config, options, folder, footprint, setup, trainer, mirror, speed)
 
 
 def make_setup(
@@ -210,6 +207,7 @@ class ModelWorker:
     def __init__(
         self,
         model: LocalModel,
+        make_trainer: Callable[[], TrainerLink],
         member: Member,
         served: ServedRun,
         endpoint: BulkEndpoint,
@@ -228,7 +226,7 @@ class ModelWorker:
         self._checkpoints = self._make_checkpoints()
         self._scheduler = self._make_scheduler()
         self._recounter = Recounter(
-            model.host.make_trainer,
+            make_trainer,
             model.setup,
             served.offers.current,
             lambda tier: self._open_source(tier, lambda _: None),

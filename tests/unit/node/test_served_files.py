@@ -14,7 +14,6 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.node.footprint import compute_footprint
-from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.training.local_model import LocalModel
@@ -49,9 +48,7 @@ def serve(root: Path, *, serve_to_peers: bool, **changes: Any) -> ServedRun:
     options = options_of(root, tier=Tier(0), **{"data_dir": files, "base": str(files)} | changes)
     unused: Any = None
     footprint = compute_footprint(config, options)
-    model = LocalModel(
-        SystemHost(), config, options, RunFolder(root), footprint, unused, None, None, unused
-    )
+    model = LocalModel(config, options, RunFolder(root), footprint, unused, None, None, unused)
     served = ServedRun(config, unused, unused, SystemClock())
     listed = encode_manifest(manifest).decode()
     ready = make_ready(data_files=listed, base=str(files))

@@ -120,7 +120,8 @@ class ByzantineDriver(Driver):
         self._services.outbox.send(signer.seal(message))
 
     def _join_as_sybil(self) -> None:
-        join = replace(self._services.make_join(self._synced.ready), nonce=self._clock.time_ms())
+        own = self._services.make_join(self._synced.ready)
+        join = replace(own, nonce=self._clock.time_ms(), ticket=None)
         self._send_as(Identity.generate(self._services.local.host.entropy), join)
 
     def _choose_batch(self, train: Train) -> BatchInterval:

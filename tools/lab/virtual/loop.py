@@ -66,11 +66,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Return the seconds for which this loop was awake, as CLOCK_MONOTONIC counts them."""
         return self._timeline.now_s - self._suspended_s
 
-    def call_soon(self, *arguments: Any, **named: Any) -> asyncio.Handle:
+    def call_soon(self, *arguments: Any, **named: Any) -> asyncio.Handle:  # type: ignore[override]
         self._ask_for_turn(0.0)
         return super().call_soon(*arguments, **named)
 
-    def run_in_executor(self, _: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+    def run_in_executor(self, _: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Run a thread's job in the next turn."""
 
         async def job() -> Any:

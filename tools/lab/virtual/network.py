@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -13,7 +13,7 @@ from lab.virtual.rpc import VirtualRpc, VirtualServer
 from psyche_p2p import events
 from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun, parse_peer_record, parse_run_listings
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.network import Location
 from psyche_p2p.wire import PeerRecord, RunListing, encode
 from psyche_p2p.wire.requests import Service
@@ -95,9 +95,6 @@ class _Registry:
         }
 
     async def meet(self, run_id: RunId) -> None:
-        pass
-
-    def add_known_addresses(self, addresses: Iterable[Multiaddr]) -> None:
         pass
 
     async def _read(self) -> dict[tuple[RunId, PeerId], _Entry]:

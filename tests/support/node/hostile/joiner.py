@@ -44,7 +44,6 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.consent import obtain_consent
-from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
@@ -172,9 +171,7 @@ class Machine:
         await obtain_consent(config, options, confirm)
         directory = Home(self.home).run_folder(run_id(config))
         async with AsyncExitStack() as stack:
-            model = await load_model(
-                stack, SystemHost(), config, options, directory, identity(2).peer_id, None
-            )
+            model = await load_model(stack, config, options, directory, identity(2).peer_id, None)
         return model.setup
 
     def attempt(
