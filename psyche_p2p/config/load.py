@@ -10,6 +10,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
@@ -136,7 +137,8 @@ def toml_lines(config: RunConfig, *, is_brief: bool = False) -> Iterator[str]:
         yield from _section_lines(f"[{name}]", getattr(config, name), is_brief)
 
 
-def read_field_docs(owner: type) -> dict[str, str]:
+@cache
+def read_field_docs(owner: type) -> Mapping[str, str]:
     """Return the attribute docstrings of a class and its bases, which Python does not keep."""
     docs = {}
     for base in reversed(owner.__mro__):
