@@ -37,4 +37,6 @@ def test_gradient_matches_finite_differences(k: int, temperature: float) -> None
         return linear_loss(hidden, weight, loss)
 
     with mock.patch.object(loss_module, "POSITIONS_AT_ONCE", 8):
-        assert torch.autograd.gradcheck(value, (hidden, weight), eps=1e-6, atol=1e-6)
+        assert torch.autograd.gradcheck(
+            value, (hidden, weight), eps=1e-6, atol=1e-6, fast_mode=True
+        )

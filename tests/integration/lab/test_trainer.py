@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import pytest
 from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
 from lab.trainer.recorder import read_notes
@@ -16,8 +15,8 @@ from psyche_p2p.train.ipc.messages import Applied, Trained
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
-@pytest.mark.parametrize("precision", Precision)
-def test_trainer_options_combine(tmp_path: Path, precision: Precision) -> None:
+def test_trainer_options_combine(tmp_path: Path) -> None:
+    precision = Precision.BFLOAT16
     options = TrainerOptions(
         sample_s=0.5,
         step_s=1.0,

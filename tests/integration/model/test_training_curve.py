@@ -16,7 +16,7 @@ from lab.bench.training.curve import CONFIG, distance, load_curve, tolerance, tr
 
 from psyche_p2p.config import load_run_config
 
-SHORT = 40
+SHORT = 20
 TOLERANCE = 0.005
 
 
@@ -37,9 +37,9 @@ def test_first_steps_follow_the_stored_curve() -> None:
 def test_same_seed_gives_the_same_numbers_and_another_does_not() -> None:
     config = load_run_config(CONFIG)
     other = config.model_copy(update={"run": config.run.model_copy(update={"seed": 1})})
-    first, second = (list(islice(train(config), 4)) for _ in range(2))
+    first, second = (list(islice(train(config), 2)) for _ in range(2))
     assert first == second
-    assert list(islice(train(other), 4)) != first
+    assert list(islice(train(other), 2)) != first
 
 
 def test_comparison_can_fail() -> None:

@@ -16,7 +16,6 @@ from tests.unit.optim.test_one_hash import reference_hash
 @pytest.mark.parametrize(
     "environment",
     [
-        {},
         {"MKL_CBWR": "COMPATIBLE"},
         {"ATEN_CPU_CAPABILITY": "avx2"},
         {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2"},

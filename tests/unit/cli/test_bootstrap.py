@@ -1,4 +1,4 @@
-"""`psyche-peer bootstrap`, run as a subprocess."""
+"""`psyche-peer bootstrap` refuses bad addresses."""
 
 from __future__ import annotations
 

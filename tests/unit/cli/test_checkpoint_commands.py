@@ -185,7 +185,7 @@ def test_run_directory_shows_its_result_beside_its_initial_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
     run_folder, prompt = tmp_path / "run", ("--prompt", "def ", "--tokens", 5)
-    shell("run", "create", "nano", "--out", run_folder)
+    shell("run", "create", "nano", "--sequence-length", 8, "--out", run_folder)
     before = shell.json("eval", run_folder, "--samples", 1)
     initial = shell("generate", run_folder, *prompt)
     shell("generate", run_folder, *prompt, "--compare", code=8)
@@ -249,7 +249,17 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     data = said.split("[data]")[1].strip()
     text = NANO.read_text().replace("vocab_size = 256", "vocab_size = 600")
     run_file.write_text(text.replace('provider = "builtin"', data))
-    shell("run", "create", run_file, "--data-dir", tokens, "--out", tmp_path / "run")
+    shell(
+        "run",
+        "create",
+        run_file,
+        "--sequence-length",
+        8,
+        "--data-dir",
+        tokens,
+        "--out",
+        tmp_path / "run",
+    )
     checkpoint = tmp_path / "run" / "checkpoint"
     made = load_run_config(tmp_path / "run" / "run.toml")
     assert made.resume.param_root, "joining peers get the tokenizer from the first peer"

@@ -1,4 +1,4 @@
-"""The CLI as a subprocess: its output and exit codes."""
+"""The CLI's entry point: its output and exit codes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import stat
 import subprocess
 import sys
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
 from pathlib import Path
 
 import click
@@ -17,6 +19,7 @@ from psyche_p2p.cli.main import cli
 from psyche_p2p.config import load_run_config, parse_run_config, run_id, toml_lines
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import PeerId, public_key_from_peer_id
+from tests.support.cli.shell import run
 from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT
 
@@ -24,7 +27,14 @@ CONFIGS = ROOT / "configs"
 
 
 def peer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run psyche-peer as its entry point does."""
+    """Run psyche-peer's entry point in this process."""
+    with redirect_stdout(StringIO()) as stdout, redirect_stderr(StringIO()) as stderr:
+        code = run(*arguments)
+    return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
+
+
+def peer_process(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run psyche-peer's entry point in a new process."""
     code = "from psyche_p2p.cli.main import main; main()"
     command = [sys.executable, "-c", code, *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
@@ -49,7 +59,7 @@ def test_exit_skips_the_final_garbage_collection() -> None:
 
 def test_keys_new_and_show_print_the_same_peer_id(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
-    made = peer("keys", "new", "--out", path)
+    made = peer_process("keys", "new", "--out", path)
     assert (made.returncode, made.stderr) == (0, "")
     public_key_from_peer_id(PeerId(made.stdout.strip()))
     assert made.stdout == made.stdout.strip() + "\n"
@@ -71,7 +81,7 @@ def test_bad_keys_are_one_line_and_exit_code_4(tmp_path: Path) -> None:
 
 
 def test_log_json_also_formats_errors(tmp_path: Path) -> None:
-    result = peer("--log-json", "keys", "show", tmp_path / "peer.key")
+    result = peer_process("--log-json", "keys", "show", tmp_path / "peer.key")
     record = json.loads(result.stderr)
     assert (record["level"], record["exit_code"]) == ("error", ExitCode.IDENTITY)
     assert "peer.key' does not exist" in record["event"]
@@ -157,8 +167,9 @@ def test_an_upload_without_a_login_is_refused_before_anything_is_trained(
     monkeypatch.setenv("HF_HOME", str(tmp_path))
     monkeypatch.delenv("HF_TOKEN", raising=False)
     place = ("--home", tmp_path, "--run-file", CONFIGS / "nano.toml")
-    code, line = refused("start", *place, "--upload", "me/model")
-    assert code is ExitCode.CONFIG
+    result = peer_process("start", *place, "--upload", "me/model")  # HF_HOME is read on import
+    (line,) = result.stderr.splitlines()
+    assert (result.returncode, result.stdout) == (ExitCode.CONFIG, "")
     assert line.endswith("run `hf auth login`, or set HF_TOKEN")
 
 

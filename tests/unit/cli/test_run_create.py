@@ -17,6 +17,8 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from tests.support.paths import ROOT
 
 NANO = str(ROOT / "configs" / "nano.toml")
+SMALL = ("--set", "model.num_layers=1", "--sequence-length", "8")
+"""Creating a run measures its model, which takes seconds at nano's size."""
 
 
 def create(*arguments: str) -> Result:
@@ -24,7 +26,7 @@ def create(*arguments: str) -> Result:
 
 
 def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_path: Path) -> None:
-    result = create("--out", str(tmp_path / "run"), "--json")
+    result = create("--out", str(tmp_path / "run"), "--json", "--sequence-length", "8")
     assert result.exit_code == 0, result.output
     values = json.loads(result.stdout)
     config = load_run_config(tmp_path / "run" / "run.toml")
@@ -33,11 +35,14 @@ def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_pat
     checkpoint = open_checkpoint(tmp_path / "run" / "checkpoint")
     assert checkpoint.manifest is not None
     assert checkpoint.manifest.param_root.hex() == values["param_root"]
+    assert values["update_bytes"] == 48_793
 
 
 def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
-    whole = json.loads(create("--out", str(tmp_path / "a"), "--json").stdout)
-    light = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
+    whole = json.loads(create("--out", str(tmp_path / "a"), "--json", *SMALL).stdout)
+    light = json.loads(
+        create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint", *SMALL).stdout
+    )
     assert light["param_root"] == whole["param_root"]
     first, second = (load_run_config(Path(made["run_file"])) for made in (light, whole))
     assert first.run.owner != second.run.owner
@@ -47,16 +52,10 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
     assert not (tmp_path / "b" / "checkpoint").exists()
 
 
-def test_create_reports_the_traffic_per_round(tmp_path: Path) -> None:
+def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
     """1.1 million parameters at 0.35 bits."""
-    output = create("--out", str(tmp_path / "a"), "--no-checkpoint").stdout
-    assert "with 4 members, each sends and receives 0.15 MB a round: 0.12 s" in output
-    values = json.loads(create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint").stdout)
-    assert values["update_bytes"] == 48_793
-
-
-def test_create_reports_the_disk_requirement(tmp_path: Path) -> None:
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint").stdout
+    assert "with 4 members, each sends and receives 0.15 MB a round: 0.12 s" in output
     assert "up to 17 GB of updates and weights" in output
     assert "0.013 GB of checkpoints" in output
 
@@ -92,15 +91,19 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
 def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
     tmp_path: Path, options: tuple[str, ...], is_open: bool, trainers: int
 ) -> None:
-    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *options).exit_code == 0
+    assert (
+        create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL, *options).exit_code == 0
+    )
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.members.open, config.members.init_min_members) == (is_open, trainers)
     assert load_key(tmp_path / "run" / "owner.key").peer_id == config.run.owner
 
 
 def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
-    options = ["--tokens", "5000", "--learning-rate", "0.003", "--set", "run.seed=7"]
-    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *options).exit_code == 0
+    options = ["--tokens", "312", "--learning-rate", "0.003", "--set", "run.seed=7"]
+    assert (
+        create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL, *options).exit_code == 0
+    )
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert config.run.total_tokens == 3 * config.round_tokens
     assert (config.schedule.learning_rate, config.run.seed) == (0.003, 7)
@@ -108,9 +111,9 @@ def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
 
 
 def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
-    assert create("--out", str(tmp_path / "run"), "--no-checkpoint").exit_code == 0
+    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL).exit_code == 0
     text = (tmp_path / "run" / "run.toml").read_text()
-    assert "# The number of tokens per training sample.\nsequence_length = 128\n" in text
+    assert "# The number of tokens per training sample.\nsequence_length = 8\n" in text
     assert "\nprotocol_version = " in text
     assert "momentum" not in text
     assert "[network]" not in text

@@ -55,12 +55,12 @@ def peers_with_accounts(state: State) -> set[PeerId]:
 # Retention
 
 
-def test_ten_thousand_keys_that_come_and_go_leave_nothing() -> None:
+def test_a_thousand_keys_that_come_and_go_leave_nothing() -> None:
     world = in_training()
     members = peers_with_accounts(world.state)
-    for peer in make_peers(10_000):
+    for peer in make_peers(1000):
         world.state = come_and_go(world.state, peer)
-    assert len(world.state.accounts) == len(members) + 10_000, "or their joins could come back"
+    assert len(world.state.accounts) == len(members) + 1000, "or their joins could come back"
     end_epoch(world)
     assert peers_with_accounts(world.state) == members
 

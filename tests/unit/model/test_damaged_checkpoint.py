@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import os
 import struct
-import subprocess
-import sys
 import time
+import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -241,13 +240,13 @@ def test_files_are_closed_with_their_checkpoint(tmp_path: Path) -> None:
     assert all(tensor.untyped_storage().nbytes() == tensor.nbytes for tensor in state.values())
 
 
-def test_duplicate_among_a_million_keys_is_found_in_linear_time(tmp_path: Path) -> None:
-    """A quadratic search would take hours on a hostile checkpoint."""
-    pairs = ",".join(f'"{number}":0' for number in (*range(1_000_000), 999_999))
+def test_duplicate_among_200_000_keys_is_found_in_linear_time(tmp_path: Path) -> None:
+    """A quadratic search would take minutes on a hostile checkpoint."""
+    pairs = ",".join(f'"{number}":0' for number in (*range(200_000), 199_999))
     began = time.process_time()
-    with pytest.raises(ModelError, match="the key '999999' appears twice"):
+    with pytest.raises(ModelError, match="the key '199999' appears twice"):
         read_header(write_file(tmp_path / "m.safetensors", f"{{{pairs}}}".encode(), b"", None))
-    assert time.process_time() - began < 30
+    assert time.process_time() - began < 6
 
 
 def test_empty_file_is_refused(tmp_path: Path) -> None:
@@ -261,23 +260,14 @@ def test_oversized_header_is_refused_without_being_read(tmp_path: Path) -> None:
     with path.open("wb") as file:
         file.write(struct.pack("<Q", 10 << 30))
         file.truncate(11 << 30)  # sparse: takes no disk
-    script = (
-        "import resource, sys\n"
-        "from pathlib import Path\n"
-        "from psyche_p2p.errors import ModelError\n"
-        "from psyche_p2p.model.checkpoint.safetensors import read_header\n"
-        "before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss\n"
-        "try:\n"
-        "    read_header(Path(sys.argv[1]))\n"
-        "except ModelError as error:\n"
-        "    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before, error)\n"
-    )
-    result = subprocess.run(
-        [sys.executable, "-c", script, str(path)], capture_output=True, text=True, check=True
-    )
-    grown_kib, _, message = result.stdout.partition(" ")
-    assert "claims 10737418240 bytes" in message
-    assert int(grown_kib) < 4 * MAX_HEADER_BYTES >> 10
+    tracemalloc.start()
+    try:
+        with pytest.raises(ModelError, match="claims 10737418240 bytes"):
+            read_header(path)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < MAX_HEADER_BYTES
 
 
 @pytest.mark.parametrize("size", [0, 7, 100, -1000, -1])

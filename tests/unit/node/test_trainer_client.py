@@ -115,19 +115,7 @@ def test_restart_waits_for_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     asyncio.run(play())
 
 
-def test_trainers_that_keep_dying_end_the_peer(tmp_path: Path) -> None:
-    async def play() -> None:
-        async with trainer_with(
-            tmp_path, ["dies when asked", "dies before it is ready"]
-        ) as trainer:
-            await trainer.started()
-            with pytest.raises(ResourceError, match="the trainer died 5 times"):
-                await trainer.ask(Evaluate(1))
-
-    asyncio.run(play())
-
-
-def test_crash_limit_also_applies_after_a_long_uptime(tmp_path: Path) -> None:
+def test_trainers_that_keep_dying_end_the_peer_even_after_a_long_uptime(tmp_path: Path) -> None:
     async def play() -> None:
         fates = ["dies when asked", "dies before it is ready"]
         async with trainer_with(tmp_path, fates) as trainer:

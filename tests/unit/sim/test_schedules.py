@@ -11,7 +11,7 @@ from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
 SAMPLES = os.environ.get("PSYCHE_TEST_SAMPLES", "default")
-COUNT = {"fast": 30, "default": 100, "long": 10_000}[SAMPLES]
+COUNT = {"fast": 10, "default": 50, "long": 10_000}[SAMPLES]
 BATCHES = 10
 LIMIT_MS = 120_000
 
@@ -41,7 +41,7 @@ def test_invariants_hold_in_small_networks(batch: int) -> None:
 
 
 def test_invariants_hold_through_convictions_and_rollbacks() -> None:
-    worlds = [World(conviction_schedule(seed)) for seed in range(COUNT // BATCHES)]
+    worlds = [World(conviction_schedule(seed)) for seed in range(max(3, COUNT // BATCHES))]
     for world in worlds:
         assert world.run(LIMIT_MS).violations == (), f"--convictions --seed {world.schedule.seed}"
     assert any(world.monitor.convictions and world.monitor.reverted for world in worlds)

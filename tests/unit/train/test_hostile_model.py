@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +65,9 @@ def test_hub_is_offline_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) 
 def test_every_call_of_transformers_refuses_remote_code() -> None:
     checked = 0
     for path in PACKAGE.rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text())))
+        if not re.search("from_pretrained|from_config|trust_remote_code", text := path.read_text()):
+            continue
+        nodes = list(ast.walk(ast.parse(text)))
         loaders = [
             node
             for node in nodes
