@@ -33,7 +33,9 @@ simulate = partial(run_program, "simulate_training")
 )
 def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
     """The tool itself fails if the peers' masters differ by a bit at the end."""
-    result = CliRunner().invoke(simulate_training, [*arguments, "--json"], catch_exceptions=False)
+    result = CliRunner().invoke(
+        simulate_training, [*arguments, "--micro", "--json"], catch_exceptions=False
+    )
     assert result.exit_code == 0, result.output
     outcome = json.loads(result.stdout)
     assert all(loss < 5.5 for loss in outcome["heldout"].values())  # ln 256 is 5.545

@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import grpc
@@ -40,6 +41,7 @@ from tests.support.net.builders import (
     serve_members,
 )
 from tests.support.net.tcp import TcpClient
+from tests.support.timeouts import NEVER_S
 
 SERVER, ALICE, BOB = (make_person(name) for name in ("server", "alice", "bob"))
 serve = partial(serve_members, SERVER, members=[ALICE, BOB])
@@ -86,25 +88,22 @@ async def test_call_flood_is_refused_and_others_are_served(
             while time.monotonic() < until:
                 await honest.have(host.contact(), [])  # raises if it is refused
                 await asyncio.sleep(0.1)  # the honest caller's own pace, under its limit
-            attempted, served = await flood
+            served = await flood
             grown = memory_bytes() - before
         assert served <= limit * (time.monotonic() - until + seconds + 1.0) + 1
-        assert attempted > served
         assert grown < 64 * MIB
 
 
-async def flood_until(
-    client: BulkClient, host: Host, until: float, calls_per_s: int
-) -> tuple[int, int]:
-    """Call in bursts of 0.1 s worth; return the numbers of calls made and served."""
+async def flood_until(client: BulkClient, host: Host, until: float, calls_per_s: int) -> int:
+    """Call in bursts of 0.1 s worth, at least until one is refused; count those served."""
     attempted = served = 0
-    while time.monotonic() < until:
+    while time.monotonic() < until or attempted == served:
         burst = [client.have(host.contact(), []) for _ in range(calls_per_s // 10)]
         results = await asyncio.gather(*burst, return_exceptions=True)
         attempted += len(results)
         served += sum(not isinstance(result, BaseException) for result in results)
         assert all(isinstance(outcome, tuple | Busy | Unreachable) for outcome in results)
-    return attempted, served
+    return served
 
 
 async def test_idle_connections_do_not_block_members(tmp_path: Path) -> None:
@@ -239,17 +238,16 @@ async def test_bandwidth_is_limited_per_caller(tmp_path: Path) -> None:
 
 async def test_excess_concurrent_calls_are_refused(tmp_path: Path) -> None:
     async with (
-        serve(tmp_path, limits=CallLimits(concurrent_calls=2, stall_s=0.5)) as host,
+        serve(tmp_path, limits=CallLimits(concurrent_calls=2, stall_s=NEVER_S)) as host,
         raw_channel(host) as channel,
     ):
-        waiting = [channel.stream_unary(f"/{MEMBER_SERVICE}/Push")() for _ in range(4)]
-        refused = [
-            result
-            for result in await asyncio.gather(*waiting, return_exceptions=True)
-            if isinstance(result, grpc.aio.AioRpcError)
-            and result.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        ]
-        assert len(refused) == 2
+        calls = [channel.stream_unary(f"/{MEMBER_SERVICE}/Push")() for _ in range(4)]
+        codes = asyncio.as_completed([call.code() for call in calls])
+        refused = [await code for code in islice(codes, 2)]
+        assert refused == [grpc.StatusCode.RESOURCE_EXHAUSTED] * 2
+        for call in calls:
+            await call.done_writing()
+        assert [await code for code in codes] == [grpc.StatusCode.OK] * 2
 
 
 async def test_joiner_flood_from_one_address_does_not_block_another(tmp_path: Path) -> None:

@@ -152,11 +152,8 @@ async def test_peer_in_client_mode_is_found_and_finds_others() -> None:
         assert alice.generation == 0
 
 
-async def test_client_recovers_after_all_known_peers_were_suspended(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_client_recovers_after_all_known_peers_were_suspended() -> None:
     """No peer queries a client, so nothing refills its routing table; its connections stay up."""
-    monkeypatch.setattr("psyche_p2p.net.dht.node.RPC_TIMEOUT_S", 0.3)
     async with swarm("seed", "alice", "bob") as ((seed, _), (_, at_alice), (bob, at_bob)):
         await announce(bob, at_bob)
         await set_reachable(at_alice, is_reached=False)

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -70,8 +71,10 @@ CHUNKS = 12
 MAX_BYTES = CHUNKS << 20
 ROUNDS = Wanted(TIER, range(100), MAX_BYTES)
 SLOW = CallLimits(bytes_per_s=8 << 20)
+STALL_S = 3.0
 
 
+@cache
 def make_parameters(
     param_round: int, claimed_round: int | None = None, tier: int = 1
 ) -> SealedBlob:
@@ -159,7 +162,7 @@ class Joiner:
     """A joining peer without a certificate that knows the run id and some contacts."""
 
     def __init__(
-        self, folder: Path, client: BulkClient, stall_s: float = 3.0, deadline_s: float = 600.0
+        self, folder: Path, client: BulkClient, stall_s: float = STALL_S, deadline_s: float = 600.0
     ) -> None:
         self.client = client
         self.store = open_store(folder / "newcomer")
@@ -206,7 +209,7 @@ async def test_parameters_are_fetched_from_four_donors_in_parallel(tmp_path: Pat
 
 
 def test_equal_parameters_give_equal_blobs() -> None:
-    assert make_parameters(7).blob_hash == make_parameters(7).blob_hash
+    assert make_parameters(7).blob_hash == make_parameters.__wrapped__(7).blob_hash
     assert make_parameters(7).blob_hash != make_parameters(8).blob_hash
 
 
@@ -343,7 +346,7 @@ async def test_slow_disk_does_not_count_as_source_stall(
         receive = joiner.store.receive
 
         def receive_slowly(manifest: ChunkManifest) -> PartialBlob | None:
-            time.sleep(0.6)
+            time.sleep(1.1 * STALL_S)
             return receive(manifest)
 
         monkeypatch.setattr(joiner.store, "receive", receive_slowly)

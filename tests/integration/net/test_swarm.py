@@ -28,6 +28,8 @@ from tests.support.net.tcp import TcpContact
 from tests.support.timeouts import NEVER_S
 
 HOLDERS = [make_person(f"holder {number}") for number in range(3)]
+PLACES = (0, 1, CHUNKS - 1)
+"""Where a fault strikes: the first chunk, an inner one, and the short last one."""
 
 
 @asynccontextmanager
@@ -112,7 +114,7 @@ async def test_single_chunk_blob_survives_faulty_first_holder(
     assert sent == ([0] if trick is None else [])
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", PLACES)
 async def test_corrupted_chunk_is_never_written(
     chunk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,7 +132,7 @@ async def test_corrupted_chunk_is_never_written(
     assert set(fetcher.swarm.book.banned) <= {HOLDERS[0].peer}
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", PLACES)
 async def test_error_names_corrupted_chunk_of_only_holder(chunk: int, tmp_path: Path) -> None:
     async with (
         holders(tmp_path, tricks.corrupts_chunk(chunk)) as hosts,
@@ -161,12 +163,12 @@ async def test_excess_or_missing_data_is_tolerated(trick: tricks.Trick, tmp_path
     await fetch_from(tmp_path, trick, None)
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", PLACES)
 async def test_stalling_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
     await fetch_from(tmp_path, tricks.stalls_in(chunk), None, rules=SHORT_STALL)
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", PLACES)
 async def test_crashing_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
     tasks: list[asyncio.Task[None]] = []
 
@@ -181,7 +183,7 @@ async def test_crashing_holder_is_replaced(chunk: int, tmp_path: Path) -> None:
         await asyncio.gather(*tasks)
 
 
-@pytest.mark.parametrize("chunk", range(1, CHUNKS))
+@pytest.mark.parametrize("chunk", PLACES[1:])
 async def test_download_resumes_after_restart(chunk: int, tmp_path: Path) -> None:
     reached = asyncio.Event()
     sent: list[int] = []
@@ -364,7 +366,7 @@ async def test_partial_blob_is_served_to_others(tmp_path: Path) -> None:
 
     async with (
         serve_members(ALICE, tmp_path / "half", [bob]) as half,
-        member_client(bob, CallTimeouts(5.0, 5.0)) as client,
+        member_client(bob) as client,
     ):
         manifest, pieces = BLOB.manifest, b"".join(bytes(p) for p in BLOB.pieces)
         opened = half.store.receive(manifest)

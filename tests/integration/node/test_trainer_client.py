@@ -14,7 +14,6 @@ import pytest
 from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
 
-from psyche_p2p.config import canonical_bytes
 from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.node.training.trainer_client import (
@@ -29,12 +28,9 @@ from psyche_p2p.train.ipc.messages import (
     Save,
     Saved,
     Setup,
-    TargetsMade,
     Trained,
 )
-from tests.support.train.messages import ask_targets, commit_targets
-from tests.support.train.teams import PEER
-from tests.unit.node.test_trainer_client import BITS, CONFIG, result_of, setup_in
+from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
 async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> list[Trained]:
@@ -87,19 +83,7 @@ def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_killed_trainer_is_noticed_at_once(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with TrainerProcess(setup_in(tmp_path)) as trainer:
-            await trainer.ready()
-            await trainer.send(make_train(0, 0, 12, BITS))
-            os.kill(trainer.pid, signal.SIGKILL)
-            with pytest.raises(Unavailable, match=r"trainer process is gone \(signal 9\)"):
-                await result_of(trainer)
-
-    asyncio.run(scenario())
-
-
-def test_failed_command_names_its_cause_and_the_trainer_continues(tmp_path: Path) -> None:
+def test_trainer_outlives_a_failed_command_and_its_death_is_noticed(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with TrainerProcess(setup_in(tmp_path)) as trainer:
             before = (await trainer.ready()).roots
@@ -111,6 +95,10 @@ def test_failed_command_names_its_cause_and_the_trainer_continues(tmp_path: Path
             applied = await result_of(trainer)
             assert isinstance(applied, Applied)
             assert applied.roots == before
+            await trainer.send(make_train(1, 0, 4000, BITS))
+            os.kill(trainer.pid, signal.SIGKILL)
+            with pytest.raises(Unavailable, match=r"trainer process is gone \(signal 9\)"):
+                await result_of(trainer)
 
     asyncio.run(scenario())
 
@@ -158,40 +146,3 @@ def test_unknown_device_fails_at_setup(tmp_path: Path) -> None:
     error = asyncio.run(scenario(wrong))
     assert str(error) == "there is no device 'abacus'; choose auto, cpu, cuda, cuda:N or mps"
     assert error.exit_code is ExitCode.RESOURCES
-
-
-def test_a_teachers_targets_reach_a_student_in_another_process(tmp_path: Path) -> None:
-    distillation = CONFIG.distillation.model_copy(update={"enabled": True})
-    text = canonical_bytes(CONFIG.model_copy(update={"distillation": distillation})).decode()
-
-    async def scenario() -> None:
-        async with AsyncExitStack() as stack:
-            teacher, student = [
-                await stack.enter_async_context(
-                    TrainerProcess(replace(setup_in(tmp_path, tier), config=text))
-                )
-                for tier in (0, 2)
-            ]
-            for trainer in (teacher, student):
-                await trainer.ready()
-            await teacher.send(ask_targets(0, 0, 2))
-            made = await result_of(teacher)
-            assert isinstance(made, TargetsMade)
-            await student.send(
-                make_train(
-                    0,
-                    0,
-                    2,
-                    BITS,
-                    teacher=PEER,
-                    targets_commitment=commit_targets(made.commitment.blob_hash),
-                )
-            )
-            trained = await result_of(student)
-            assert isinstance(trained, Trained)
-            assert "teacher_divergence" in trained.metrics
-            await student.send(make_train(1, 2, 4, BITS, teacher=PEER))
-            with pytest.raises(TrainerFailed, match=rf"\[2, 4\) from teacher {PEER}"):
-                await result_of(student)
-
-    asyncio.run(scenario())

@@ -17,8 +17,8 @@ from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.shards import Plan, prepare
 from tests.support.manual_clock import ManualClock
 
-SHARD_BYTES = 100_000
-BATCH_BYTES = 150_000
+SHARD_BYTES = 10_000
+BATCH_BYTES = 15_000
 
 
 class FastForwardClock(ManualClock):

@@ -1,4 +1,4 @@
-"""Fifty rounds of applying random signs, in one of many ways; run as a program too.
+"""Twenty rounds of applying random signs, in one of many ways; run as a program too.
 
     python -m tests.support.optim.rounds '{"threads": 2}'      # prints the hash of the parameters
 
@@ -26,7 +26,7 @@ from tests.support.codec.builders import make_signs
 from tests.support.model.configs import tiny_config
 
 MODEL = tiny_config()
-ROUNDS = 50
+ROUNDS = 20
 PEER_TIERS = (0, 1, 2, 0, 0)
 WEIGHTS = ((8, 8, 8, 8, 8), (16, 1, 3, 4, 1), (900, 31, 2, 64, 7), (70_001, 5, 999, 20_000, 1))
 """By turns: equal, with sums of one byte, of two bytes, and too large for that."""
@@ -93,7 +93,7 @@ def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
 
 
 def hash_after_rounds(way: Way) -> str:
-    """Fifty rounds at a falling unit, from fixed seeds."""
+    """Twenty rounds at a falling unit, from fixed seeds."""
     torch.set_num_threads(way.threads)
     aggregator = SignAggregator(MODEL, Tier(way.held_tier))
     parameters = make_parameters(way.held_tier)

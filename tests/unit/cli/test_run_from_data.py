@@ -123,7 +123,7 @@ def test_token_width_follows_the_tokenizer_not_the_embedding(tmp_path: Path) -> 
     store_pretrained_model(tmp_path / "model", "llama", vocab_size=(1 << 16) + 64)
     write_chat_model(tmp_path / "model", PLAIN)
     (tmp_path / "a.txt").write_text(TEXT * 400)
-    small = ("--sequence-length", "4", "--batch-size", "2")  # every token has 65,600 logits
+    small = ("--sequence-length", "16", "--batch-size", "2")  # every token has 65,600 logits
     result = create(tmp_path / "model", tmp_path / "a.txt", tmp_path / "run", *small)
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")

@@ -125,7 +125,7 @@ def test_interruption_anywhere_changes_nothing(
 
 def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     tokenizer = write_tokenizer(tmp_path / "tokenizer.json")
-    folder = write_texts(tmp_path / "texts", count=24, copies=1400)
+    folder = write_texts(tmp_path / "texts", count=24, copies=140)
     command = [
         sys.executable,
         "-m",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from psyche_p2p.blobs import SealedBlob
@@ -24,7 +26,9 @@ from tests.support.net.builders import (
     open_store,
 )
 from tests.support.net.tcp import TcpContact, TcpTransport
+from tests.support.timeouts import NEVER_S
 
+Fetch = Callable[[SealedBlob], Coroutine[None, None, int]]
 ALICE = make_person("alice")
 CHUNKS = 5
 PARAMETERS, UPDATE = make_blob(CHUNKS, seed=1), make_blob(CHUNKS, seed=2)
@@ -47,9 +51,11 @@ def open_endpoint(
     ), served
 
 
-async def test_snapshots_are_rate_limited_and_updates_are_not(tmp_path: Path) -> None:
+@asynccontextmanager
+async def serving(folder: Path, parameters_bytes_per_s: float) -> AsyncIterator[Fetch]:
+    """Serve a snapshot and an update; yield a function that downloads one and counts its bytes."""
     transport = TcpTransport()
-    endpoint, served = open_endpoint(tmp_path, transport, RATE_CHUNKS * CHUNK)
+    endpoint, served = open_endpoint(folder, transport, parameters_bytes_per_s)
     for blob in (PARAMETERS, UPDATE):
         served.store.add(blob)
     for number, blob in enumerate((PARAMETERS, make_blob(1), make_blob(2))):  # no longer the newest
@@ -62,12 +68,20 @@ async def test_snapshots_are_rate_limited_and_updates_are_not(tmp_path: Path) ->
             pieces = client.fetch(contact, blob.blob_hash, range(CHUNKS))
             return sum([len(piece) async for piece in pieces])
 
+        yield fetch
+
+
+async def test_snapshots_are_rate_limited(tmp_path: Path) -> None:
+    async with serving(tmp_path, RATE_CHUNKS * CHUNK) as fetch:
         began = asyncio.get_running_loop().time()
+        assert await fetch(PARAMETERS) == PARAMETERS.manifest.size_bytes
+        took_s = asyncio.get_running_loop().time() - began
+    assert took_s > (CHUNKS - 2) / RATE_CHUNKS, "the first chunk is the burst, the last is small"
+
+
+async def test_update_does_not_wait_for_a_rate_limited_snapshot(tmp_path: Path) -> None:
+    async with serving(tmp_path, CHUNK / NEVER_S) as fetch:
         slow = asyncio.create_task(fetch(PARAMETERS))
         assert await fetch(UPDATE) == UPDATE.manifest.size_bytes
-        assert not slow.done()
-        assert await slow == PARAMETERS.manifest.size_bytes
-        took_s = asyncio.get_running_loop().time() - began
-        assert took_s > (CHUNKS - 2) / RATE_CHUNKS, (
-            "the first chunk is the burst, the last is small"
-        )
+        assert slow.cancel()
+        await asyncio.wait([slow])

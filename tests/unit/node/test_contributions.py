@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from lab.virtual.loop import run_virtually
 
 from psyche_p2p.blobs import (
     BlobError,
@@ -447,4 +448,4 @@ def test_closed_round_fetches_only_its_accepted_updates(tmp_path: Path) -> None:
         await contributions.close()
         assert all(task.cancelled() for task in checks)
 
-    asyncio.run(scenario(Harness(tmp_path)))
+    run_virtually(scenario(Harness(tmp_path)))

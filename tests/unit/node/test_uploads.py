@@ -6,6 +6,7 @@ import asyncio
 import logging
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
+from itertools import chain, repeat
 from pathlib import Path
 
 import pytest
@@ -113,10 +114,10 @@ def test_refusal_is_logged_with_its_reason_and_stop_does_not_wait(
 
 
 def test_hung_upload_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    commands = [["sleep", "1000"], ["echo", "done"]]
+    commands = chain([["sleep", "1000"]], repeat(["echo", "done"]))  # which may time out too
 
     async def start(*_: object) -> asyncio.subprocess.Process:
-        return await asyncio.create_subprocess_exec(*commands.pop(0), stdout=PIPE, stderr=PIPE)
+        return await asyncio.create_subprocess_exec(*next(commands), stdout=PIPE, stderr=PIPE)
 
     monkeypatch.setattr(Uploader, "_start", start)
     monkeypatch.setattr("psyche_p2p.node.training.uploads.UPLOAD_TIMEOUT_S", 1.0)

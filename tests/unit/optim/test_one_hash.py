@@ -1,4 +1,4 @@
-"""One hash everywhere: fifty rounds end in the same bits however they are computed."""
+"""One hash everywhere: twenty rounds end in the same bits however they are computed."""
 
 from __future__ import annotations
 

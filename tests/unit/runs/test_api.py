@@ -11,6 +11,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.runs.create import create_run
 from psyche_p2p.runs.infer import evaluate, generate, load_checkpoint
+from psyche_p2p.runs.plan import Choices
 from psyche_p2p.runs.progress import Progress
 
 
@@ -18,7 +19,10 @@ def test_created_run_can_be_evaluated_and_sampled(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     messages: list[str] = []
-    run = create_run("nano", tmp_path / "run", progress=Progress(on_step=messages.append))
+    short = Choices(changes={"data.sequence_length": 16})
+    run = create_run(
+        "nano", tmp_path / "run", choices=short, progress=Progress(on_step=messages.append)
+    )
     assert load_run_config(run.run_file) == run.config
     assert "initializing weights" in messages
     assert run.summary.initial_loss == pytest.approx(math.log(256), abs=0.3)

@@ -6,6 +6,7 @@ import configparser
 import os
 from collections import Counter
 from importlib.metadata import distributions
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -68,10 +69,9 @@ def read_lock() -> list[Requirement]:
     return [Requirement(line) for line in lines if not line.startswith("#")]
 
 
-@pytest.mark.parametrize("python", ["3.10", "3.11", "3.12", "3.13", "3.14"])
-def test_installed_pins_support_every_python_that_they_are_locked_for(python: str) -> None:
+def test_installed_pins_support_every_python_that_they_are_locked_for() -> None:
     installed = {canonicalize_name(found.name): found for found in distributions()}
-    for pin in read_lock():
+    for pin, python in product(read_lock(), ("3.10", "3.11", "3.12", "3.13", "3.14")):
         found = installed.get(canonicalize_name(pin.name))
         applies = pin.marker is None or pin.marker.evaluate({"python_version": python})
         if applies and found is not None and found.version in pin.specifier:
