@@ -40,23 +40,8 @@ _HANGS_AFTER_S = (
 """When a test that is a coroutine fails, by where it is: the first that fits."""
 
 # Started first: one worker runs a whole file, so a long file that starts last delays all.
-# Networks, which wait, take turns with simulations, which compute.
-_LONGEST = (
-    "lab/soak",
-    "node/faults/test_byzantine_peers.py",
-    "train/test_audit.py",
-    "node/faults/test_faults.py",
-    "sim/test_schedules.py",
-    "node/faults/test_bad_input.py",
-    "node/hostile",
-    "node/faults",
-    "lab",
-    "train",
-    "sim",
-    "node",
-    "net",
-    "model",
-)
+# Tests of processes and sockets, which wait, take turns with those that compute.
+_LONGEST = ("lab", "train", "net", "node", "sim", "cli", "model")
 
 _EXPECTED_SKIPS = (
     "this machine has a GPU",

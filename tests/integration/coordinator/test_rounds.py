@@ -9,6 +9,7 @@ import pytest
 
 from psyche_p2p.coordinator import (
     committee_at,
+    due_commands,
     due_times_ms,
     proposer_at,
     proposer_order,
@@ -121,11 +122,15 @@ def test_one_dead_trainer_costs_one_grace_and_is_dropped(depth: int) -> None:
 
 def train(world: World, needs_s: dict[PeerId, float]) -> float:
     """Play one round with these training times, and return its duration in seconds."""
-    since = world.clock_ms
+    since, statements = world.clock_ms, None
     while True:
         elapsed_s = (world.clock_ms - since) / 1000
-        world.busy = {peer for peer, needed in needs_s.items() if needed > elapsed_s}
-        if world.step():
+        busy = {peer for peer, needed in needs_s.items() if needed > elapsed_s}
+        if statements is None or busy != world.busy:  # only then has a peer anything new to say
+            world.busy = busy
+            statements = world.statements()
+        if commands := due_commands(world.state, statements, world.clock_ms):
+            world.decide(*commands)
             return elapsed_s
         world.wait(0.1)
 

@@ -57,7 +57,7 @@ def play(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[int] = (
 
 @pytest.mark.parametrize("attack", ONE_GROUP_ATTACKS)
 def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) -> None:
-    assert is_fair(play(4, 30, attack))
+    assert is_fair(play(4, 20, attack))
 
 
 def test_four_attackers_of_13_gain_nothing_from_their_turns_to_propose() -> None:

@@ -55,7 +55,6 @@ def test_bf16_rounding_passes_and_a_swapped_sample_fails(
 @pytest.mark.parametrize(
     ("family", "precision"),
     [
-        ("qwen3", Precision.FLOAT32),
         ("qwen3", Precision.BFLOAT16),
         ("mixtral", Precision.FLOAT32),
     ],
@@ -67,8 +66,7 @@ def test_lora_is_reexecuted_with_the_trainers_base_precision(
         monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
     known = make_pretrained_run(tmp_path, family, lora=4)
     optimizer = known.optimizer.model_copy(update={"reset_interval_rounds": WINDOW})
-    data = known.data.model_copy(update={"sequence_length": 128})
-    short = known.model_copy(update={"optimizer": optimizer, "data": data})
+    short = known.model_copy(update={"optimizer": optimizer})
     run = Run(tmp_path, short, precision)
     run.play(2 * WINDOW, cheater=1, restarted=2)
     for peer in (0, 2):

@@ -15,9 +15,11 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
+from lab.localnet.__main__ import localnet as localnet_command
 from lab.localnet.plan import identity_of
 from lab.wan.network import why_unavailable
 
+from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.config import load_run_config, run_id
 from tests.support.paths import ROOT, SUPPORT
 from tests.support.processes import expect_all_ended, open_pidfd
@@ -100,26 +102,20 @@ def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> Non
     assert f"psyche-peer generate {place} " in result.stdout.splitlines()[-1]
 
 
-def test_witnesses_vote_because_the_configuration_names_them(tmp_path: Path) -> None:
-    work = tmp_path / "work"
-    arguments = ["--witnesses", "1", "--exit-after-steps", "3", "--keep", str(work)]
-    result, outcome = localnet(tmp_path, *arguments)
-    assert result.returncode == 0, result.stdout + result.stderr
-    allowed = load_run_config(work / "run.toml").members.allowlist
-    assert set(allowed) == {peer["id"] for peer in outcome["peers"]}
-
-
 def test_peer_command_lines(tmp_path: Path) -> None:
     work = tmp_path / "work"
     arguments = ["--tiers", "0,2", "--witnesses", "1", "--authority", "--seed", "7"]
     arguments += ["--exit-after-steps", "3", "--set", "rounds.pipeline_depth=0"]
     until_all_started = {"0": {"hold_at": 0, "until_launches": 3}}
-    result, _ = localnet(tmp_path, *arguments, "--keep", str(work), misfortunes=until_all_started)
+    result, outcome = localnet(
+        tmp_path, *arguments, "--keep", str(work), misfortunes=until_all_started
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     config = load_run_config(work / "run.toml")
     first = identity_of(7, 0).peer_id
     assert config.committee.authorities == (first,)
     assert config.members.init_min_members == 3
+    assert set(config.members.allowlist) == {peer["id"] for peer in outcome["peers"]}
     assert config.run.total_tokens == 3 * config.round_tokens
     assert config.rounds.pipeline_depth == 0
     words = [launches(work / f"peer{number}")[0]["argv"] for number in range(3)]
@@ -235,20 +231,16 @@ def endless_network(
             process.kill()
 
 
-def test_one_dashboard_shows_all_peers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
         assert shown["progress"].startswith("3 rounds")
         assert [peer["state"][0] for peer in shown["peers"]] == ["running"] * 3
         assert len({peer["peer"][0] for peer in shown["peers"]}) == 3
-        process.send_signal(signal.SIGINT)
-        expect_all_ended(descriptors)
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupt_leaves_nothing_behind(tmp_path: Path, number: signal.Signals) -> None:
-    with endless_network(tmp_path, ENDLESS) as (process, descriptors, _):
         process.send_signal(number)
         assert process.wait(WAIT_S) == 130
         expect_all_ended(descriptors)
@@ -306,9 +298,17 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
     ],
 )  # fmt: skip
 def test_mistakes_are_one_line_and_start_nothing(
-    tmp_path: Path, arguments: list[str], code: int, expected: str
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    arguments: list[str],
+    code: int,
+    expected: str,
 ) -> None:
-    result, outcome = localnet(tmp_path, *arguments)
-    assert result.returncode == code, result.stderr
-    assert expected in result.stderr
-    assert not outcome
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)  # its handlers would outlive the test
+    outcome = tmp_path / "out.json"
+    with pytest.raises(SystemExit, check=lambda stopped: stopped.code == code):
+        run_command(localnet_command, [*PROGRAM, *NANO, "--json", str(outcome), *arguments])
+    assert expected in capsys.readouterr().err
+    assert not outcome.exists()
