@@ -141,6 +141,7 @@ def _find_definition(path: Path, name: str) -> str:
     return ast.get_source_segment(text, nodes[0]) or ""
 
 
+@pytest.mark.slow
 def test_code_tour_follows_the_path_of_an_update() -> None:
     """Each row's "reached by" name occurs in its definition, and in a file further up."""
     text = (DOCS / "internals" / "code-tour.md").read_text()

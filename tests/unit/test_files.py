@@ -79,6 +79,7 @@ def test_impossible_paths_have_a_cause(tmp_path: Path, name: str) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_moment_leaves_the_old_or_the_new(tmp_path: Path) -> None:
     """A child rewrites the file for ever; after SIGKILL it holds one whole version."""
     path, size = tmp_path / "file", 200_000

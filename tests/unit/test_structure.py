@@ -113,10 +113,12 @@ def find_late_attributes(modules: Modules) -> Iterator[str]:
         yield from (f"{module}.{owner.name}.{name}" for name in sorted(late))
 
 
+@pytest.mark.slow
 def test_there_is_no_import_cycle(modules: Modules) -> None:
     assert find_cycle(modules) == []
 
 
+@pytest.mark.slow
 def test_no_attribute_is_first_set_outside_of_its_constructor(modules: Modules) -> None:
     assert list(find_late_attributes(modules)) == []
 

@@ -9,7 +9,7 @@ from psyche_p2p.model.checkpoint.pretrained import (
     require_same_loss,
 )
 from psyche_p2p.model.nn.gradients import compute_loss
-from tests.unit.model.test_pretrained import load
+from tests.integration.model.test_pretrained import load
 
 
 def test_real_model_is_found_by_its_name_on_the_hub() -> None:

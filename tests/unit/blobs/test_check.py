@@ -70,6 +70,7 @@ def test_intact_store_has_nothing_to_report(store: BlobStore) -> None:
     assert (report.blobs, report.size_bytes, report.damaged) == (2, sum(sizes), ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "missing"),
     [

@@ -78,6 +78,7 @@ def test_a_blob_appears_only_when_all_of_it_is_there(store: BlobStore) -> None:
     assert store.receive(sealed.manifest) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=20)  # every example waits for the disk
 @given(kept=st.sets(st.integers(0, 4)))
 def test_a_transfer_resumes_with_what_it_had(

@@ -257,6 +257,7 @@ def test_sections_that_claim_more_or_less_than_there_is_are_refused(by: int) -> 
 ABSURD_SHAPES = [(2**62, 2**62), (2**40,), (0, 5), (1,) * 5000, (2**62,) * 3000, (3, 2**31)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ABSURD_SHAPES, ids=lambda shape: f"{shape!r:.20}")
 @pytest.mark.parametrize("kind", MAKERS)
 def test_absurd_counts_take_no_memory(kind: str, shape: tuple[int, ...]) -> None:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -173,6 +174,7 @@ def test_checking_a_large_blob_takes_little_memory() -> None:
     assert peak < 4 << 20
 
 
+@pytest.mark.slow
 def test_the_most_a_small_blob_can_claim_stays_in_bounds(tmp_path: Path) -> None:
     """Two megabytes of signs on all of eight million parameters, in limited memory."""
     blocks = 2000
@@ -185,6 +187,7 @@ def test_the_most_a_small_blob_can_claim_stays_in_bounds(tmp_path: Path) -> None
     assert validate_in_child(path, 200 << 20) == "[]"
 
 
+@pytest.mark.slow
 def test_a_blob_of_the_largest_size_is_checked_in_a_small_process(tmp_path: Path) -> None:
     """The file is mapped, so that its size counts as well; beyond it next to nothing is used."""
     size = 96 << 20

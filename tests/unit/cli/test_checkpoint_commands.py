@@ -181,6 +181,7 @@ def test_eval_refuses_too_little_text(shell: Shell, nano: Path, tmp_path: Path) 
     assert "give a text with --data" in shell.error
 
 
+@pytest.mark.slow
 def test_run_directory_shows_its_result_beside_its_initial_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
@@ -198,6 +199,7 @@ def test_run_directory_shows_its_result_beside_its_initial_model(
     )
 
 
+@pytest.mark.slow
 def test_byte_level_checkpoint_has_a_tokenizer_that_no_run_pins(nano: Path) -> None:
     from transformers import AutoTokenizer  # takes seconds
 
@@ -207,6 +209,7 @@ def test_byte_level_checkpoint_has_a_tokenizer_that_no_run_pins(nano: Path) -> N
     assert read_tokenizer_files(nano) == {}
 
 
+@pytest.mark.slow
 def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
     base = ["generate", nano, "--prompt", "def ", "--tokens", "20"]
     first = shell(*base, "--seed", 1)
@@ -236,6 +239,7 @@ def test_generate_refuses_invalid_options(
     assert message in shell.error
 
 
+@pytest.mark.slow
 def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ def test_json_lines_are_tokenized(texts: Path) -> None:
     assert json.loads(run(*arguments)[1])["tokens"] == made["tokens"] - 100
 
 
+@pytest.mark.slow
 def test_rows_of_synth_become_conversations(tmp_path: Path) -> None:
     rows, out = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "out")
     code, printed = run("prepare", rows, "--format", "synth", "--out", out, "--json")
@@ -64,6 +65,7 @@ def test_rows_of_synth_become_conversations(tmp_path: Path) -> None:
     assert {"id": 200_007, "content": "<|end|>"}.items() <= tokenizer["added_tokens"][9].items()
 
 
+@pytest.mark.slow
 def test_a_copy_for_megatron_comes_with_a_warning(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -78,6 +80,7 @@ def test_a_copy_for_megatron_comes_with_a_warning(
     assert found == [*names, "conversations_tokens.idx"]
 
 
+@pytest.mark.slow
 def test_rows_of_synth_that_are_skipped_are_counted_and_the_first_is_named(tmp_path: Path) -> None:
     rows, out = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "out")
     _, printed = run("prepare", rows, "--format", "synth", "--out", out)

@@ -81,6 +81,7 @@ def test_latest_agreed_checkpoint_is_scored_unless_the_result_is_newer(training:
     assert training.call(folder) == {"base": base, "model": resumed}
 
 
+@pytest.mark.slow
 def test_latest_adapter_is_scored_on_the_base_in_the_run_directory(training: Training) -> None:
     base, adapter = training.run.folder / "base", training.checkpoints / "round-00000008"
     before = training.write(base)

@@ -257,6 +257,7 @@ def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> N
     assert "Examples:" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_command_runs_as_a_subprocess(tmp_path: Path) -> None:
     path = save(tmp_path, "a", make_update())
     command = [sys.executable, "-m", "psyche_p2p.cli", "inspect-blob", str(path)]

@@ -81,6 +81,7 @@ def test_home_directory_resolves_to_its_newest_log(tmp_path: Path) -> None:
     assert isinstance(run("show", tmp_path / "runs").exception, StorageError)
 
 
+@pytest.mark.slow
 def test_broken_pipe_is_not_an_error(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     code = "from psyche_p2p.cli.main import main; main()"
@@ -176,6 +177,7 @@ def test_junk_is_not_a_log(tmp_path: Path, junk: bytes) -> None:
     assert reason
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_is_found(tmp_path: Path) -> None:
     whole = bytearray(RECORDED.write(tmp_path / "run.log").read_bytes())
     for position in range(0, len(whole), 509):

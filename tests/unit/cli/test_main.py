@@ -161,6 +161,7 @@ def test_validate_lists_every_mistake(tmp_path: Path) -> None:
     assert line.endswith("must be at least 0; 1 more: see psyche-peer run validate")
 
 
+@pytest.mark.slow
 def test_an_upload_without_a_login_is_refused_before_anything_is_trained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

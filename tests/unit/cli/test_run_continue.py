@@ -60,6 +60,7 @@ def write_taken(
 run = partial(shell.run, "run", "continue")
 
 
+@pytest.mark.slow
 def test_run_continues_at_the_checkpoints_round_and_sample(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -89,6 +90,7 @@ def test_run_continues_at_the_checkpoints_round_and_sample(
     )
 
 
+@pytest.mark.slow
 def test_result_of_a_run_directory_continues_with_a_plain_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,6 +103,7 @@ def test_result_of_a_run_directory_continues_with_a_plain_start(
     assert links == {"checkpoint": "model", "owner.key": "owner.key", "tokens": "tokens"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["allowlist", "denylist"])
 def test_bans_and_invitations_carry_over(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str
@@ -124,6 +127,7 @@ def test_bans_and_invitations_carry_over(
     assert set(members.allowlist) == (allowed if key == "allowlist" else {GUEST.peer_id})
 
 
+@pytest.mark.slow
 def test_a_finished_run_needs_more_tokens(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,6 +39,7 @@ _BLOCKED = "import signal; signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGI
 run = partial(shell.run, "run")
 
 
+@pytest.mark.slow
 def test_withdraw_signals_the_peer_and_waits_for_its_exit(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -51,6 +52,7 @@ def test_withdraw_signals_the_peer_and_waits_for_its_exit(
     assert capsys.readouterr().out == f"the peer in {tmp_path} has left\n"
 
 
+@pytest.mark.slow
 def test_withdraw_times_out_if_the_peer_keeps_running(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

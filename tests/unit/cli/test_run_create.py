@@ -38,6 +38,7 @@ def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_pat
     assert values["update_bytes"] == 48_793
 
 
+@pytest.mark.slow
 def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
     whole = json.loads(create("--out", str(tmp_path / "a"), "--json", *SMALL).stdout)
     light = json.loads(
@@ -52,6 +53,7 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
     assert not (tmp_path / "b" / "checkpoint").exists()
 
 
+@pytest.mark.slow
 def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
     """1.1 million parameters at 0.35 bits."""
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint").stdout
@@ -84,6 +86,7 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_open", "trainers"),
     [((), False, 1), (("--open",), True, 1), (("--open", "--trainers", "3"), True, 3)],
@@ -99,6 +102,7 @@ def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
     assert load_key(tmp_path / "run" / "owner.key").peer_id == config.run.owner
 
 
+@pytest.mark.slow
 def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
     options = ["--tokens", "312", "--learning-rate", "0.003", "--set", "run.seed=7"]
     assert (

@@ -21,6 +21,7 @@ def test_round_trip(size: int, share: float, seed: int) -> None:
     assert_same(decode_signs(encode_signs(sent, size), size), sent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blocks", "share"), [(2, 0.0), (2, 0.07), (2, 0.9), (3, 1.0), (257, 1e-3), (513, 0.02)]
 )
@@ -141,6 +142,7 @@ def _damaged(data: bytes) -> st.SearchStrategy[bytes]:
     return st.one_of(flipped, cut, extended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.02, 0.3, 0.5, 0.7, 0.95, 1.0])
 def test_encoding_takes_at_most_three_bits_per_parameter(share: float) -> None:
     """Larger updates are refused before they are fetched."""

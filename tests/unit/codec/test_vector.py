@@ -20,6 +20,7 @@ def test_the_tensors_share_the_vectors_memory() -> None:
     assert vector[layout.parts["norm"].start + 3] == -1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source_tier", [0, 1, 2])
 @pytest.mark.parametrize("target_tier", [0, 1, 2])
 def test_elements_of_one_tier_are_found_in_another(source_tier: int, target_tier: int) -> None:

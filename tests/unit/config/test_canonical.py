@@ -180,6 +180,7 @@ files = ["code/*.bin"]
 """
 
 
+@pytest.mark.slow
 def test_data_mixture_round_trips_through_canonical_bytes_and_toml() -> None:
     text = NANO.replace(
         'provider = "builtin"\nsequence_length = 128', f"sequence_length = 128\n{MIXTURE}"

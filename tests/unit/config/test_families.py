@@ -72,12 +72,14 @@ def assert_same_model(values: dict[str, Any]) -> None:
     assert with_hf_names(parameter_shapes(model), values) == shapes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_model_keeps_its_tensors_and_settings(name: str) -> None:
     assert_same_model(PUBLISHED[name])
     join(make_run(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_defaults_and_flags_give_the_tensors_of_transformers(family: str) -> None:
     sizes = {"hidden_size": 128, "num_hidden_layers": 1, "num_attention_heads": 64}
@@ -119,6 +121,7 @@ HOSTILE: list[tuple[dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "named"), HOSTILE, ids=[named for _, named in HOSTILE])
 def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) -> None:
     config = make_run(**keys)
@@ -198,6 +201,7 @@ def test_import_drops_inert_keys_and_refuses_others() -> None:
         check_config(PUBLISHED["Ministral-3-3B"] | {"quantization_config": {"bits": 4}}, NO_FILES)
 
 
+@pytest.mark.slow
 def test_validation_imports_neither_torch_nor_transformers() -> None:
     program = (
         "import sys; from psyche_p2p.config import decode_run_config;"

@@ -40,6 +40,7 @@ def start(phase: Phase = Phase.TRAIN, rounds: int = 2) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("phase", "rounds", "epoch"),
     [

@@ -84,6 +84,7 @@ def test_fast_trainers_mostly_audit_each_other_and_never_pause() -> None:
         assert list_pauses(state).keys() == {audit.auditor for audit in slow}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speed", "longest"), [(2, WINDOW), (4, 8), (30, 1)])
 def test_slow_auditor_replays_fewer_rounds_and_is_paused_for_them(speed: int, longest: int) -> None:
     """At half speed it replays whole windows, so no claim just above that ends long audits."""
@@ -107,6 +108,7 @@ def test_pause_covers_the_bf16_pass_of_a_large_model() -> None:
     assert list_pauses(draw_audits(replace(with_members(state, idle), rules=rules)))[peer(1)] >= 40
 
 
+@pytest.mark.slow
 def test_paused_auditor_gets_no_slots_and_no_more_audits_and_stays_a_member() -> None:
     world = start([30, 1])
     world.run_until(Phase.TRAIN, rounds=WINDOW + 1)
@@ -128,6 +130,7 @@ def test_trainer_without_a_slot_audits_those_that_it_keeps_up_with() -> None:
     assert max(audit.rounds for audit in audits if audit.auditor == peer(2)) > 1
 
 
+@pytest.mark.slow
 def test_light_auditor_is_paused_rather_than_hold_up_the_run() -> None:
     states = draw(start([30, 30, 1, 1]))
     light = {peer(2), peer(3)}
@@ -140,6 +143,7 @@ def test_light_auditor_is_paused_rather_than_hold_up_the_run() -> None:
     assert all(len(paused) == 1 and paused.keys() < light for paused in pauses)
 
 
+@pytest.mark.slow
 def test_colluders_that_claim_a_hundredfold_speed_do_not_choose_their_auditor() -> None:
     """As founders they are believed, and take nearly all samples."""
     states = draw(start([100, 100, 1, 1, 1, 1, 1]))
@@ -152,6 +156,7 @@ def test_colluders_that_claim_a_hundredfold_speed_do_not_choose_their_auditor() 
         assert max(pauses.values(), default=0) <= AUDIT_WINDOWS * WINDOW
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", [0, 1, 1 << 60])
 def test_claim_without_the_samples_changes_nothing_about_a_trainers_audits(claim: int) -> None:
     honest, lying = start([4] * 5), start([4] * 5)

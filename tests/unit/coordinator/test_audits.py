@@ -122,6 +122,7 @@ def test_trainer_that_left_before_sampling_is_still_audited() -> None:
     assert account.failed_round is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 16])
 def test_busiest_auditor_stays_within_the_audit_fraction(peers: int) -> None:
     world = audited(peers, share=0.1, window=16)
@@ -159,6 +160,7 @@ def test_first_failed_audit_forfeits_points_and_second_ejects() -> None:
     assert account.is_banned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", range(5, 18))
 def test_f_byzantine_judges_can_neither_convict_nor_acquit(count: int) -> None:
     """That holds while the honest judges are silent, and they decide without the Byzantine."""
@@ -218,6 +220,7 @@ def test_pass_closes_an_audit_with_the_next_block_and_gets_none_of_its_own() -> 
     assert audit not in world.state.audits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", [AuditOutcome.ABSTAIN, AuditOutcome.UNAUDITABLE])
 def test_declined_audit_goes_on_and_only_a_quorum_blames_the_work(outcome: AuditOutcome) -> None:
     """Even then it convicts no trainer, however often: a crash can make honest work unauditable."""
@@ -250,6 +253,7 @@ def test_suspect_is_audited_in_every_window_until_one_passes() -> None:
         assert is_suspect(world.state, peer) is stays
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", range(5, 14))
 def test_f_byzantine_judges_harm_no_trainer_however_many_honest_ones_abstain(count: int) -> None:
     world, most = audited(count), max_faulty(count)

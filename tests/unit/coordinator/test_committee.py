@@ -105,6 +105,7 @@ def test_a_small_committee_knows_every_tier_that_a_member_holds(
     assert seated[:kept] == trained[:kept]
 
 
+@pytest.mark.slow
 def test_seats_and_proposals_are_shared_evenly_over_many_seeds() -> None:
     members = [new_member(identity(index).peer_id, make_join()) for index in range(1, 13)]
     seats, proposals = Counter[PeerId](), Counter[PeerId]()

@@ -131,6 +131,7 @@ def test_statements_follow_one_another_without_overlap() -> None:
     assert sum(share.points for share in first.shares + second.shares) == state.points_issued
 
 
+@pytest.mark.slow
 def test_status_and_dashboard_agree_on_the_points_of_present_and_former_members() -> None:
     world, history = World.start(CONFIG), PeerHistory()
     while (before := world.state).phase is not Phase.FINISHED:

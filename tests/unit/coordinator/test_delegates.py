@@ -60,6 +60,7 @@ def earned(state: State, key: Identity) -> int:
     return account.earned_points
 
 
+@pytest.mark.slow
 def test_100_delegates_add_no_voice_and_less_than_a_third_of_the_samples() -> None:
     alone = start_invited()
     crowd = with_delegates(start_invited(), [identity(100 + n) for n in range(100)])

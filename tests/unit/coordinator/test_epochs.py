@@ -47,6 +47,7 @@ from tests.support.coordinator.world import (
 OWNER = identity(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 7])
 def test_a_run_finishes_with_every_round_settled(depth: int, peers: int) -> None:

@@ -55,6 +55,7 @@ def peers_with_accounts(state: State) -> set[PeerId]:
 # Retention
 
 
+@pytest.mark.slow
 def test_a_thousand_keys_that_come_and_go_leave_nothing() -> None:
     world = in_training()
     members = peers_with_accounts(world.state)
@@ -150,6 +151,7 @@ def time_a_block(world: World) -> float:
     return min(times)
 
 
+@pytest.mark.slow
 def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
     """Rehashing the whole ledger in every block takes a hundred times as long."""
     world, times = in_training(), []

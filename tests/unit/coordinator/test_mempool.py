@@ -456,6 +456,7 @@ def list_flood(world: World, peer: PeerId) -> Iterator[Any]:
     yield warm_statement(state)
 
 
+@pytest.mark.slow
 def test_one_members_statements_take_two_megabytes_at_most() -> None:
     world = in_training()
     pool, attacker = Mempool(world.state), head(world).slots[0].trainer
@@ -469,6 +470,7 @@ def test_one_members_statements_take_two_megabytes_at_most() -> None:
     assert held_bytes < 2_000_000
 
 
+@pytest.mark.slow
 def test_joins_of_unknown_keys_take_three_megabytes_at_most() -> None:
     world, addresses = in_training(), tuple(f"{number}" * 256 for number in range(8))
     capabilities = replace(make_join().capabilities, device="d" * 128)

@@ -62,6 +62,7 @@ def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True
     return RecordVerdict(audit.auditor, verdict, world.sign(signer, signed).signature)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("founders", "slots"), [(1, 1), (3, 1), (4, 1), (5, 2), (7, 3)])
 def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
     founders: int, slots: int
@@ -190,6 +191,7 @@ def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
     assert invited in {update.trainer for update in train(world, 4)[-1].accepted}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("audit_fraction", "expected"),
     [

@@ -171,6 +171,7 @@ def test_second_conviction_during_a_rollback_waits_its_turn() -> None:
     assert sorted(run.reverted) == sorted(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reach", "steps"), [(4, [(6, 10, 0, 0), (0, 6, 6, 0)]), (0, [(0, 10, 10, 0)])]
 )

@@ -67,6 +67,7 @@ def test_rounds_grow_on_slow_links_and_shrink_on_fast_ones() -> None:
     assert count_samples(newest(world)) == 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("percent", [1, 150])
 def test_rounds_stay_as_they_are_where_updates_come_in_time(percent: int) -> None:
     world = playing(percent)
@@ -89,6 +90,7 @@ def test_max_stretch_limits_the_round_size(limit: int, expected: int) -> None:
     assert play(world, 3) == [expected] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "faulty"), [(4, 1), (7, 2)])
 @pytest.mark.parametrize(("honest", "expected"), [(1, 1), (120, 1), (280, 2)])
 @pytest.mark.parametrize("false_percent", [0, 1, MAX_TRANSFER_PERCENT])

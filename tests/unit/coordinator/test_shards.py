@@ -181,6 +181,7 @@ def test_mempool_refuses_malformed_late_and_misplaced_statements() -> None:
     assert not take(replace(receipt, time_ms=6))
 
 
+@pytest.mark.slow
 def test_settlement_of_256_voters_fits_a_block_whatever_witnesses_attest() -> None:
     world = start_sharded(256)
     opened = world.state.open_rounds[0]

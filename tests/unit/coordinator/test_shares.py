@@ -82,6 +82,7 @@ def test_division_equals_dealing_each_sample_to_the_first_to_finish(
     assert divide(total, *zip(*trainers, strict=True)) == dealt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("speeds", "samples", "expected"),
     [
@@ -198,6 +199,7 @@ def test_unproven_trainers_together_stay_below_a_third_until_audited() -> None:
     assert trials == world.cheats
 
 
+@pytest.mark.slow
 def test_limit_grows_with_each_passed_audit_and_a_conviction_resets_it() -> None:
     world = with_fast_delegates(DELEGATE, committee={"audit_fraction": 1.0})
     join_with(world, identity(12), make_code(world.run_id, salt=5))  # a jury needs four others
@@ -221,6 +223,7 @@ def test_owner_grants_a_delegate_its_full_share() -> None:
     assert samples_of(world, DELEGATE) == 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("accusers", "expected"), [(1, 11), (3, 4)])
 def test_overdue_trainer_is_cut_back_for_the_epoch_if_most_witnesses_say_so(
     accusers: int, expected: int

@@ -84,6 +84,7 @@ def peers(indices: Iterable[int]) -> set[PeerId]:
     return {identity(index).peer_id for index in indices}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [3, 9])
 def test_sybil_keys_never_vote(keys: int) -> None:
     """They send every statement that takes no work: WarmupDone and attestations."""
@@ -116,6 +117,7 @@ def test_single_founder_gains_one_voter_per_epoch() -> None:
     assert counts == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_previous_voters_remain_a_quorum_without_the_new_ones() -> None:
     world = World.start(LONG, 4)
     join(world, range(5, 25))
@@ -131,6 +133,7 @@ def test_previous_voters_remain_a_quorum_without_the_new_ones() -> None:
     assert sizes == [5, 7, 10, 14, 20]
 
 
+@pytest.mark.slow
 def test_joining_peers_enter_soon_after_a_join_flood() -> None:
     world = World.start(LONG, 4)
     before = begin_next_epoch(world)
@@ -211,6 +214,7 @@ def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
     assert trainers(world) == peers(range(1, 7))
 
 
+@pytest.mark.slow
 def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
     world = World.start(LONG, 4)
     honest = begin_next_epoch(world)

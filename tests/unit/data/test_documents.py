@@ -48,6 +48,7 @@ def test_pieces_concatenate_to_the_text_and_split_no_character(text: str) -> Non
     assert all(len(part) <= 24 for part in parts)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pieces")
 def test_reading_resumes_after_any_piece(tmp_path: Path) -> None:
     texts = ["ä" * 333, "words and lines\n" * 50, "", "x " * 90]

@@ -125,6 +125,7 @@ def write_broken_files(folder: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_broken_file_is_one_line_alone_and_is_named_in_a_directory(tmp_path: Path) -> None:
     folder, out = tmp_path / "mixed", tmp_path / "out"
     expected = write_broken_files(folder)
@@ -152,6 +153,7 @@ def test_broken_file_is_one_line_alone_and_is_named_in_a_directory(tmp_path: Pat
         assert sum(f" {name}" in line and said in line for line in lines) == 1, name
 
 
+@pytest.mark.slow
 def test_zip_bomb_that_lies_about_its_size_is_not_unpacked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

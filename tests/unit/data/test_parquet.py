@@ -71,6 +71,7 @@ def test_packed_sequences_become_samples_of_their_own(tmp_path: Path) -> None:
     assert all_rows(tmp_path) == [[1, 2, 3, PAD, PAD], [4, 5, PAD, PAD, PAD]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [

@@ -98,6 +98,7 @@ class StoppingEncoder(ByteEncoder):
         return super().encode(pieces)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard_bytes", [70_000, 64 << 10, 1 << 20])
 def test_interruption_anywhere_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shard_bytes: int
@@ -123,6 +124,7 @@ def test_interruption_anywhere_changes_nothing(
         assert list(find_bad_shards(out, manifest, lambda _: None)) == []
 
 
+@pytest.mark.slow
 def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     tokenizer = write_tokenizer(tmp_path / "tokenizer.json")
     folder = write_texts(tmp_path / "texts", count=24, copies=140)

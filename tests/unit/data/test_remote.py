@@ -237,6 +237,7 @@ def only_for_shards(fault: Behaviour) -> Behaviour:
     return behave
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "reason"), ALL_FAULTS)
 def test_bad_mirror_is_logged_and_the_next_is_tried(
     corpus: Path,
@@ -260,6 +261,7 @@ def test_bad_mirror_is_logged_and_the_next_is_tried(
     mirrors.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "reason"), ALL_FAULTS)
 def test_error_lists_the_reasons_if_every_mirror_fails(
     corpus: Path, tmp_path: Path, serve: Serve, fault: Behaviour, reason: str
@@ -375,6 +377,7 @@ def test_another_corpus_is_refused_and_the_next_mirror_asked(
     alone.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "size", "message"),
     [
@@ -466,6 +469,7 @@ def test_samples_over_http_are_those_of_the_files(
     assert remote.heldout_samples(0, 5).tolist() == local.heldout_samples(0, 5).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mixture", [False, True])
 @pytest.mark.parametrize("own_bytes", [b"mine" * 100, bytes(3 * BLOCK_BYTES)], ids=len)
 def test_downloads_never_touch_the_data_directory(

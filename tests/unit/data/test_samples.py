@@ -111,6 +111,7 @@ def test_another_manifest_is_refused_with_both_hashes() -> None:
         load_builtin_samples(pinned)
 
 
+@pytest.mark.slow
 @given(size=st.integers(1, 700), seed=st.integers(0, 2**53 - 1))
 def test_every_index_is_hit_exactly_once(size: int, seed: int) -> None:
     permutation = Permutation(size, seed, "test")

@@ -250,6 +250,7 @@ def test_built_in_text_needs_a_vocabulary_of_bytes() -> None:
         load_samples(config.model_copy(update={"model": model}))
 
 
+@pytest.mark.slow
 def test_large_file_is_mapped_and_not_read_into_memory(tmp_path: Path) -> None:
     path = tmp_path / "a.bin"
     with path.open("wb") as file:

@@ -86,6 +86,7 @@ def test_tokens_outside_top_k_form_one_bucket(k: int, temperature: float) -> Non
 finite = st.floats(-30, 30, width=32)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_kl_is_never_negative(data: st.DataObject) -> None:
     """This holds for any logits, even if the teacher's logsumexp is off."""

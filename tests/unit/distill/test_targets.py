@@ -64,6 +64,7 @@ def test_micro_batches_change_nothing() -> None:
     torch.testing.assert_close(whole.logsumexp_bt, parts.logsumexp_bt)
 
 
+@pytest.mark.slow
 def test_only_the_last_positions_are_kept_and_computed() -> None:
     found, flops = [], []
     for kept in (0, 3):

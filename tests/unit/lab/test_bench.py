@@ -16,6 +16,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import Recorded, Trained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BENCHMARKS)
 def test_every_benchmark_has_help_with_an_example(name: str) -> None:
     result = CliRunner().invoke(bench, [name, "--help"])

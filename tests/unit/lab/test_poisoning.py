@@ -90,6 +90,7 @@ def test_attacker_that_knows_the_samples_just_passes_every_judge() -> None:
     assert min(sample.count_gains(0, signs_n)[0] for sample in samples) in (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COVERED)
 def test_covered_attack_passes_every_filter_but_the_spectral_norm(
     name: str, monkeypatch: pytest.MonkeyPatch

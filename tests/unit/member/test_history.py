@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
+import pytest
+
 from psyche_p2p.coordinator import Statements
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.ids import RoundIndex
@@ -74,6 +76,7 @@ class TrainerTimeline:
         self.history.on_state(world.decide(make_close_round(world.state, opened, statements)))
 
 
+@pytest.mark.slow
 def test_every_accepted_update_can_be_audited() -> None:
     for first, second, is_slow in product(FATES, FATES, (False, True)):
         timeline = TrainerTimeline(first, second, "delivered", "delivered", is_slow=is_slow)

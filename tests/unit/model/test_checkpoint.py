@@ -32,6 +32,7 @@ def assert_same(left: dict[str, Tensor], right: dict[str, Tensor]) -> None:
         assert torch.equal(tensor, right[name]), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_shard_bytes", [1 << 30, 10_000, 1])
 @pytest.mark.parametrize("tier", [0, 1, 2])
 def test_checkpoint_round_trip(tmp_path: Path, max_shard_bytes: int, tier: int) -> None:
@@ -141,6 +142,7 @@ EXPORTS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [True, False])
 @pytest.mark.parametrize("shape", EXPORTS)
 def test_transformers_loads_a_checkpoint_without_warnings(
@@ -158,6 +160,7 @@ def test_transformers_loads_a_checkpoint_without_warnings(
     assert (tmp_path / "c" / "psyche.json").exists() != plain
 
 
+@pytest.mark.slow
 def test_transformers_loads_a_slice_as_a_smaller_model(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -172,6 +175,7 @@ def test_transformers_loads_a_slice_as_a_smaller_model(
         assert (reference(tokens_bt).logits - expected).abs().max() < 1e-5
 
 
+@pytest.mark.slow
 def test_checkpoint_saved_by_transformers_is_loaded(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     config = transformers.LlamaConfig(

@@ -94,6 +94,7 @@ def test_wrong_tensors_are_refused(tmp_path: Path, change: Any, message: str) ->
         load(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -240,6 +241,7 @@ def test_files_are_closed_with_their_checkpoint(tmp_path: Path) -> None:
     assert all(tensor.untyped_storage().nbytes() == tensor.nbytes for tensor in state.values())
 
 
+@pytest.mark.slow
 def test_duplicate_among_200_000_keys_is_found_in_linear_time(tmp_path: Path) -> None:
     """A quadratic search would take minutes on a hostile checkpoint."""
     pairs = ",".join(f'"{number}":0' for number in (*range(200_000), 199_999))
@@ -336,6 +338,7 @@ def test_damaged_manifest_is_refused(tmp_path: Path, change: Any, message: str) 
         open_checkpoint(folder)
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(data=st.data())
 def test_any_damage_is_a_readable_error_or_harmless(tmp_path: Path, data: st.DataObject) -> None:

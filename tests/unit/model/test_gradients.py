@@ -30,6 +30,7 @@ def test_cpu_uses_bf16_only_if_it_is_faster() -> None:
     assert measure_s(chosen) < 3 * measure_s(other)
 
 
+@pytest.mark.slow
 def test_micro_batches_cause_no_host_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading a scalar from a GPU would wait for it; only a CPU may look for masked positions."""
     monkeypatch.setattr(torch.Tensor, "is_cpu", False)

@@ -72,6 +72,7 @@ def seed_in(folder: Path) -> int:
     return seeds[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("existed", [True, False])
 def test_writer_killed_anywhere_leaves_the_old_or_the_new_directory(
     tmp_path: Path, existed: bool

@@ -39,6 +39,7 @@ def plan(tmp_path: Path, held: int, tier: int | None, strategy: LoadStrategy = A
     return plan_load(checkpoint, None if tier is None else Tier(tier), strategy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("held", "tier", "strategy", "runs_at", "effective"),
     [

@@ -16,6 +16,7 @@ from psyche_p2p.model.spec.lora import BasePrecision
 from tests.support.model.configs import tiny_config
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("precision", "error"),
     [("float32", 0), ("bfloat16", 0.002), ("int8", 0.01), ("nf4", 0.1)],
@@ -33,6 +34,7 @@ def test_quantized_linear_has_small_error_and_exact_input_gradient(
     torch.testing.assert_close(x.grad, 2 * x @ dequantized.T @ dequantized)
 
 
+@pytest.mark.slow
 def test_nf4_rounds_to_the_nearest_code() -> None:
     numbers = torch.linspace(-1, 1, 64 * 999).view(64, 999).T.contiguous()
     numbers[:, 0] = 1.0  # the absmax of each row, which is one quantization group

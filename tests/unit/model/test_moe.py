@@ -31,6 +31,7 @@ def make_model() -> Transformer:
     return model
 
 
+@pytest.mark.slow
 def test_every_tier_opens_in_transformers(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 

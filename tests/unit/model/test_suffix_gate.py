@@ -54,6 +54,7 @@ def test_open_gate_is_bit_identical_to_no_gate() -> None:
     assert torch.equal(logits(model_with(1.0)), logits(model_with(None)))
 
 
+@pytest.mark.slow
 def test_closed_gate_skips_the_suffix_flops() -> None:
     small, full = (flops(model_with(None), tier) for tier in (1, 0))
     assert small < full

@@ -43,6 +43,7 @@ HOSTILE: list[tuple[str, str, Any]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "key", "value"), HOSTILE, ids=[key for _, key, _ in HOSTILE])
 def test_hostile_setting_is_never_written(tmp_path: Path, name: str, key: str, value: Any) -> None:
     files = {name: json.dumps(HONEST[name] | {key: value}).encode()}

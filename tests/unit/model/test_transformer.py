@@ -87,6 +87,7 @@ def shaken_model(config: ModelConfig, seed: int) -> Transformer:
     return model_from_state(config, state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", _SHAPES)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_logits_equal_those_of_transformers(shape: str, seed: int) -> None:
@@ -99,6 +100,7 @@ def test_logits_equal_those_of_transformers(shape: str, seed: int) -> None:
     assert (logits_btv - expected_btv).abs().max() < 1e-5
 
 
+@pytest.mark.slow
 def test_loss_and_gradients_equal_those_of_transformers() -> None:
     model = shaken_model(tiny_config(), 3)
     reference = reference_llama(model)
@@ -122,6 +124,7 @@ def test_micro_batches_add_up_to_the_whole_batch() -> None:
         torch.testing.assert_close(grad, expected[name], rtol=1e-4, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_activation_checkpointing_gives_identical_gradients() -> None:
     model = initial_model(tiny_config(), 1)
     tokens_bt = random_tokens(model.config, 2, 9)

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from psyche_p2p.blobs import SealedBlob
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.ids import RoundIndex, Tier
@@ -71,6 +73,7 @@ async def serving(folder: Path, parameters_bytes_per_s: float) -> AsyncIterator[
         yield fetch
 
 
+@pytest.mark.slow
 async def test_snapshots_are_rate_limited(tmp_path: Path) -> None:
     async with serving(tmp_path, RATE_CHUNKS * CHUNK) as fetch:
         began = asyncio.get_running_loop().time()

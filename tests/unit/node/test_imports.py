@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.slow
 def test_a_peer_runs_without_torch_and_leaves_hivemind_whole_for_others() -> None:
     code = (
         "import sys, psyche_p2p.node.peer\n"

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import BlobStore
@@ -95,6 +96,7 @@ class Peer(Harness):
         return find_parameters_fault(self._store, CONFIG, offer, self.history.agreed_roots)
 
 
+@pytest.mark.slow
 def test_snapshot_in_mid_window_and_the_later_rounds_give_the_runs_root(tmp_path: Path) -> None:
     assert len(STRETCHES) < CONFIG.optimizer.reset_interval_rounds
     log = train_run(tmp_path)

@@ -156,6 +156,7 @@ def test_failure_while_pruning_loses_nothing(
     assert list(tmp_path.iterdir()) == [log.path]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("height", [0, 5, 12])
 @pytest.mark.parametrize("kept", [0, 1])
 def test_new_or_returning_peer_skips_old_epochs(kept: int, height: int, tmp_path: Path) -> None:

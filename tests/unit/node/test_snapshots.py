@@ -255,6 +255,7 @@ def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
         require_room(CONFIG.model, Tier(0), size - 1, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("update_bytes", [30_000, 70_000], ids=["most fits", "hardly anything"])
 def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -> None:
     """A refused update would be missing from its round, and a refused snapshot frees nothing."""

@@ -101,6 +101,7 @@ def test_loading_and_commands_are_shown_as_activities(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_restart_waits_for_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trainer_module, "_WAIT_S", 0.01)
 
@@ -115,6 +116,7 @@ def test_restart_waits_for_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_trainers_that_keep_dying_end_the_peer_even_after_a_long_uptime(tmp_path: Path) -> None:
     async def play() -> None:
         fates = ["dies when asked", "dies before it is ready"]
@@ -146,6 +148,7 @@ def test_setup_failure_keeps_the_trainers_message_and_exit_code(tmp_path: Path) 
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_warning_before_a_crash_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[str] = []
     monkeypatch.setattr(trainer_module, "_log", RecordingLog(warnings))

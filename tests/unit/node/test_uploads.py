@@ -52,6 +52,7 @@ def upload(work: dict[int, Path]) -> list[Event]:
     return emitted
 
 
+@pytest.mark.slow
 def test_a_checkpoint_becomes_a_commit_of_a_private_repository(
     tmp_path: Path, hub: StandInHub
 ) -> None:
@@ -64,6 +65,7 @@ def test_a_checkpoint_becomes_a_commit_of_a_private_repository(
     assert [path.name for path in tmp_path.iterdir()] == [folder.name]  # nothing is left over
 
 
+@pytest.mark.slow
 def test_only_the_newest_waiting_checkpoint_is_uploaded(tmp_path: Path, hub: StandInHub) -> None:
     hub.refusals = 1
     work = {n: write_folder(tmp_path / f"round-{n:08}", f"of {n}") for n in (8, 16)}
@@ -84,6 +86,7 @@ class RecordingHandler(logging.Handler):
         self.has_record.set()
 
 
+@pytest.mark.slow
 def test_refusal_is_logged_with_its_reason_and_stop_does_not_wait(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

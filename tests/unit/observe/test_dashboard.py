@@ -120,6 +120,7 @@ def test_only_own_scripts_may_run(page: Dashboard, path: str) -> None:
     assert "Access-Control-Allow-Origin" not in headers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "headers",
     [
@@ -220,6 +221,7 @@ def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
     assert found["psyche_rollout_tokens", "high"] == 300.5
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
 def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
     """Check the loss curve, escaping of peer-supplied text, and peers that stop and return."""
@@ -258,6 +260,7 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
         assert all("ERR_CONNECTION" in complaint for complaint in chromium.complaints)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
 def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events: Path) -> None:
     breakout = f"</script><!--<script>{EVIL}"

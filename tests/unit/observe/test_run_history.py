@@ -125,6 +125,7 @@ def test_former_members_are_listed_with_their_points() -> None:
     assert former == "Former contributors: SecondP2 (29% of all work), <b> (18% of all work)"
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_run_and_no_part_of_the_curve_is_lost() -> None:
     run_history = after(5000).run_history
     points = run_history.loss.points()

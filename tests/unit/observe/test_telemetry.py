@@ -52,6 +52,7 @@ def export(events: Path) -> list[str]:
     return [line for line in stream.getvalue().splitlines() if "WARNING" in line]
 
 
+@pytest.mark.slow
 def test_export_has_the_samples_of_a_scrape_and_lines_without_invite_codes(
     events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +106,7 @@ def test_missing_extra_is_a_warning(events: Path, monkeypatch: pytest.MonkeyPatc
     assert "psyche-p2p[otel]" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collector", ["refuses", "hangs"])
 def test_dead_collector_is_at_most_one_line_and_the_exit_does_not_wait(
     events: Path, collector: str

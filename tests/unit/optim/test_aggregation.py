@@ -97,6 +97,7 @@ def flood(contribution: Contribution) -> Contribution:
     return replace(contribution, signs=SignUpdate(positions, positions % 3 == 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("share", "weights", "missing"),
     [(0.2, (1, 1, 1, 1), 0), (0.02, (1, 1, 1, 1), 0), (0.02, (7, 300, 1, 20), 9)],
@@ -300,6 +301,7 @@ def test_filters_are_off_with_two_contributors() -> None:
     assert included_by([first, flood(other)]) == (True, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 7])
 @pytest.mark.parametrize("tensor", TOKEN_TENSORS)
 def test_one_peer_cannot_write_a_token_that_the_data_never_uses(tensor: str, peers: int) -> None:
@@ -358,6 +360,7 @@ def test_update_larger_than_its_tier_is_refused() -> None:
         included_by([replace(whole, tier=Tier(1))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [127, 128, 256])
 @pytest.mark.parametrize("sign", [-1, 1])
 def test_the_largest_sum_fits(peers: int, sign: int) -> None:

@@ -145,6 +145,7 @@ def test_untrusted_helper_is_left_out_where_few_trusted_peers_share_its_block() 
     assert not included_by([*trusted, replace(guest, neurons=BLOCKS[1])])[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_helpers", [True, False])
 def test_sharded_sums_keep_the_full_peer_and_the_scale_of_each_band(has_helpers: bool) -> None:
     """Some stripes have no neuron of the smaller peers, who must not object there."""

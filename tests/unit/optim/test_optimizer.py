@@ -245,6 +245,7 @@ def test_small_models_take_the_same_steps_on_every_device(
     assert choose_dtype([torch.empty(size, device="meta")]) is dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("widening", [1, 1.5, 4])
 @pytest.mark.parametrize(("rows", "least", "error"), [(16, 0.02, 0.53), (272, 0.01, 0.29)])
 def test_matrices_become_nearly_orthogonal(

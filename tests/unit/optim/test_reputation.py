@@ -75,6 +75,7 @@ def test_signs_are_checked_against_the_unpublished_gradient(
     assert all(sample.count_gains(0, right - repeated) > seen / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tier", "reported"), [(0, ()), (1, (ATTACKER,)), (2, (ATTACKER,))])
 def test_trainer_checks_its_own_tier_and_smaller_ones(tier: int, reported: tuple[PeerId]) -> None:
     parameters = dict(initial_model(MODEL, 0, Tier(1)).named_parameters())
@@ -157,6 +158,7 @@ def test_ten_uphill_rounds_in_either_kind_of_tensor_are_reported(gains: tuple[in
     assert reports == [()] * 9 + [(ATTACKER,)]
 
 
+@pytest.mark.slow
 def test_noisy_judge_does_not_report_a_peer_that_is_downhill_on_average() -> None:
     """A third of the rounds look uphill, as they may to a judge with a single sample."""
     tracker, rng = make_reputation(), np.random.default_rng(0)
@@ -183,6 +185,7 @@ def test_one_stripe_is_enough_for_a_report(attack: str) -> None:
     assert tracker.peers == (ATTACKER,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(128, 128), (64, 256), (256, 64)])
 @pytest.mark.parametrize("steps", [0, 3, 8])
 def test_drift_is_measured_through_noise(shape: tuple[int, int], steps: int) -> None:
@@ -227,6 +230,7 @@ def test_audits_are_ignored_if_most_peers_fail_them() -> None:
         assert add_round(tracker, index) == reported
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "fault_bound", "needed"),
     [(2, 0, 2), (3, 0, 2), (3, 1, 2), (4, 1, 3), (5, 1, 3), (5, 2, 4), (7, 2, 4), (3, 2, 3)],

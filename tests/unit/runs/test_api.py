@@ -15,6 +15,7 @@ from psyche_p2p.runs.plan import Choices
 from psyche_p2p.runs.progress import Progress
 
 
+@pytest.mark.slow
 def test_created_run_can_be_evaluated_and_sampled(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -71,6 +71,7 @@ def test_stopped_run_leaves_its_last_and_best_model(
     assert sorted(path.name for path in out.iterdir()) == ["model", "report.html"]
 
 
+@pytest.mark.slow
 def test_adapter_is_merged_for_ollama(
     adapted: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +86,7 @@ def test_adapter_is_merged_for_ollama(
     assert find_checkpoint(str(out), prefers_adapter=True).folder == out / "adapter"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free", "limit"), [(1000, 0), (1 << 40, 1000)])
 def test_adapter_stays_if_the_merge_does_not_fit_in_memory(
     free: int,

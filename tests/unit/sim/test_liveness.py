@@ -38,6 +38,7 @@ def bound_ms(peers: int, view: int, delay_ms: int) -> int:
     return timeouts.resend_ms + delay_ms + lasting
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 7, 13])
 def test_a_decision_takes_less_than_four_delays(peers: int) -> None:
     result = World(Schedule(seed=1, peers=peers, rounds=10, links=LINKS)).run(600_000)
@@ -66,6 +67,7 @@ def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None
     assert max(pauses) < max_round_train_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "seed"), [(2, 0), (3, 0), (4, 0), (4, 1), (4, 2), (7, 0), (10, 0)]
 )
@@ -89,6 +91,7 @@ def test_a_healed_network_decides_within_the_bound(peers: int, seed: int) -> Non
     assert all(peer.state.height > before["height"] for peer in world.peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skews_ms", [(0, 0, -3000, -3000), (1500, 0, 0, -1500)])
 def test_clock_skew_drops_no_member_and_does_not_stall(
     skews_ms: tuple[int, ...], monkeypatch: pytest.MonkeyPatch

@@ -173,6 +173,7 @@ def test_false_size_costs_only_the_attacker_its_round() -> None:
     assert world.accused == {attacker}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack", [Attack.COPYING_TRAINER, Attack.LAZY_WITNESS, Attack.STALE_CLOSER]
 )
@@ -191,6 +192,7 @@ def test_attacks_on_training_earn_no_extra_points_and_do_not_stall(attack: Attac
         assert points[world.peer_id(1)] <= max(honest)
 
 
+@pytest.mark.slow
 def test_free_rider_earns_less_than_honest_trainers() -> None:
     """Averaged over positions, because a random draw picks one of two equal payloads."""
     copied, worked = 0, 0.0

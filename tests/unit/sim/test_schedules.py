@@ -47,12 +47,14 @@ def test_invariants_hold_through_convictions_and_rollbacks() -> None:
     assert any(world.monitor.convictions and world.monitor.reverted for world in worlds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [9037, 9264])
 def test_equivocating_attacker_is_not_checked_as_an_honest_peer(seed: int) -> None:
     """Found by the 10,000: a double voter's proof of a block repeats both of its own votes."""
     require_no_violation(seed, None, None, LIMIT_MS, is_uniform=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [529, 2226, 21137, 5485])
 def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: int) -> None:
     """Also found by the 10,000: their epochs never ended, as neither of the two is a quorum."""
@@ -61,11 +63,13 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
     assert result.is_finished
 
 
+@pytest.mark.slow
 def test_excluded_update_of_an_epochs_last_round_is_not_paid() -> None:
     """Found by the 10,000: the final attestations overtook the reports of the exclusion."""
     require_no_violation(8701, None, None, LIMIT_MS)
 
 
+@pytest.mark.slow
 def test_same_seed_gives_the_same_result() -> None:
     first, second = (World(random_schedule(7)).run(LIMIT_MS) for _ in range(2))
     assert first == second

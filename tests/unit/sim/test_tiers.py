@@ -54,6 +54,7 @@ def states_of(world: World, index: int = 0) -> list[State]:
     return states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiers", MIXTURES, ids=str)
 def test_every_root_advances_in_every_round(tiers: tuple[int | None, ...]) -> None:
     states = states_of(run(tiers))
@@ -86,6 +87,7 @@ def test_without_its_witnesses_a_trainer_has_no_quorum() -> None:
     assert both.peers[0].state.phase is Phase.TRAIN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiers", "byzantine"),
     [

@@ -120,6 +120,7 @@ def test_a_damaged_stamp_makes_it_again(tmp_path: Path, content: str) -> None:
     assert installs(root) == ["run", "run"]
 
 
+@pytest.mark.slow
 def test_many_that_start_at_once_install_once(tmp_path: Path) -> None:
     root = project(tmp_path)
     context = multiprocessing.get_context("fork")

@@ -69,6 +69,7 @@ def read_lock() -> list[Requirement]:
     return [Requirement(line) for line in lines if not line.startswith("#")]
 
 
+@pytest.mark.slow
 def test_installed_pins_support_every_python_that_they_are_locked_for() -> None:
     installed = {canonicalize_name(found.name): found for found in distributions()}
     for pin, python in product(read_lock(), ("3.10", "3.11", "3.12", "3.13", "3.14")):

@@ -221,6 +221,7 @@ class Run:
         return results
 
 
+@pytest.mark.slow
 def test_honest_work_passes_and_a_swapped_sample_fails(tmp_path: Path, config: RunConfig) -> None:
     run = Run(tmp_path, config)
     run.play(2 * WINDOW, cheater=1, restarted=2)
@@ -234,6 +235,7 @@ def test_honest_work_passes_and_a_swapped_sample_fails(tmp_path: Path, config: R
     assert second.is_same is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [WINDOW - 1, WINDOW, WINDOW + 2])
 def test_round_missing_from_the_log_changes_no_verdict(
     tmp_path: Path, config: RunConfig, lost: int
@@ -248,6 +250,7 @@ def test_round_missing_from_the_log_changes_no_verdict(
     assert (cheating.round, cheating.is_same) == (WINDOW + 1, False)
 
 
+@pytest.mark.slow
 def test_work_of_a_larger_tier_is_not_audited(tmp_path: Path, config: RunConfig) -> None:
     """An auditor may be assigned such work after it has rejoined at a smaller tier."""
     run = Run(tmp_path, config)
@@ -258,6 +261,7 @@ def test_work_of_a_larger_tier_is_not_audited(tmp_path: Path, config: RunConfig)
         smaller.reexecute(Reexecute(run.works[WINDOW][0], replay_start))
 
 
+@pytest.mark.slow
 def test_slices_are_micro_batches_and_change_no_result(
     tmp_path: Path, config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -288,6 +292,7 @@ def test_slices_are_micro_batches_and_change_no_result(
     assert slices > 2 * SAMPLES // command.micro_batch
 
 
+@pytest.mark.slow
 def test_trainer_without_staleness_passes(tmp_path: Path, config: RunConfig) -> None:
     run = Run(tmp_path, config)
     run.play(2 * WINDOW, is_prompt=True)
@@ -295,6 +300,7 @@ def test_trainer_without_staleness_passes(tmp_path: Path, config: RunConfig) -> 
         assert max(result.differing for result in run.audit(peer)) <= SAME
 
 
+@pytest.mark.slow
 def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path) -> None:
     """A student that trains on another batch, with targets for that batch, fails as well."""
     config = config_with(

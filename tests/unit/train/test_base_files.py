@@ -149,6 +149,7 @@ def test_hub_file_that_is_not_the_pinned_one_is_not_kept(
     assert not any(path.stat().st_size for path in (tmp_path / "base").iterdir())
 
 
+@pytest.mark.slow
 def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     tmp_path: Path, hub: WebServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -245,6 +245,7 @@ INVALID: dict[str, tuple[Callable[[Trainer, TopLogits], SealedBlob], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("never_trains")
 @pytest.mark.parametrize("case", INVALID)
 def test_invalid_targets_are_never_trained_on(tmp_path: Path, case: str) -> None:
@@ -309,6 +310,7 @@ def gated_config() -> RunConfig:
     return config_with(distillation={"enabled": False, "suffix_gate": gate, "synergy": synergy})
 
 
+@pytest.mark.slow
 def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_path: Path) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config())
     for round_index in range(7):

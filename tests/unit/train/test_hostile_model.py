@@ -52,6 +52,7 @@ def test_model_type_that_loads_remote_code_is_refused(tmp_path: Path) -> None:
         open_training_state(make_setup(tmp_path, config, 0))
 
 
+@pytest.mark.slow
 def test_hub_is_offline_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import constants, model_info
 
@@ -83,6 +84,7 @@ def test_every_call_of_transformers_refuses_remote_code() -> None:
     assert checked >= 2
 
 
+@pytest.mark.slow
 def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +110,7 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     assert not joiner.tokenizer_files
 
 
+@pytest.mark.slow
 def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> None:
     config, base = make_pretrained_run(tmp_path, "qwen3", lora=4), tmp_path / "known"
 

@@ -242,6 +242,7 @@ def test_cpu_with_ample_memory_takes_large_samples_one_at_a_time(
     assert largest_micro_batch(load_run_config(CONFIGS / "nano.toml"), Tier(0), CPU, 12) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES])
 def test_activation_estimate_covers_what_autograd_saves(
     config: RunConfig, tmp_path: Path, family: str
@@ -263,6 +264,7 @@ def test_activation_estimate_covers_what_autograd_saves(
     assert 1 <= estimate_sample_bytes(run, Tier(0)) / sum(saved.values()) < 2.4  # with heap slack
 
 
+@pytest.mark.slow
 def test_memory_limit_checkpoints_activations_and_changes_no_sign(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

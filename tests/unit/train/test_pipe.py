@@ -44,6 +44,7 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
     return st.from_type(hint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 @given(data=st.data())
 def test_messages_round_trip(kind: Any, data: st.DataObject) -> None:

@@ -85,6 +85,7 @@ def run_config(data: dict[str, Any]) -> RunConfig:
     return check_run_config(values, "test")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [builtin, tokens, http, parquet, mixture])
 def test_a_run_of_every_provider_trains_a_step(
     folder: Path, server: WebServer, tmp_path: Path, make: Make

@@ -68,6 +68,7 @@ def test_progress_is_reported_after_every_micro_batch(tmp_path: Path, nano: RunC
     assert reports == [Progress(0, done, 5) for done in (2, 4, 5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "lora"), [("llama", 0), ("qwen3", 4)])
 def test_cached_generation_leaves_the_next_update_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, lora: int

@@ -75,6 +75,7 @@ class ReadingsOf(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return function(*given, **(named or {}))
 
 
+@pytest.mark.slow
 def test_batch_reads_the_master_weights_once_and_hashes_none(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +116,7 @@ def test_small_model_disables_tf32(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert not torch.backends.cudnn.allow_tf32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "message",
     [
@@ -184,6 +186,7 @@ def test_nan_loss_never_reaches_the_momentum(
     assert len(applied.roots) == 1
 
 
+@pytest.mark.slow
 def test_stretch_multiplies_the_local_steps(tmp_path: Path) -> None:
     """Every peer applies the round with that multiplier, whether or not it trained in it."""
     payloads, roots = set(), set()
@@ -209,6 +212,7 @@ def test_snapshot_is_deterministic_and_loads_back(trainer: Trainer) -> None:
     assert trainer.snapshot(Snapshot(4, 2)).offer.blob_hash != first.offer.blob_hash
 
 
+@pytest.mark.slow
 def test_snapshot_of_a_smaller_tier_makes_no_copy(tmp_path: Path) -> None:
     trainer = open_trainer(tmp_path, load_run_config(CONFIG), [], tier=0)
     with ReadingsOf(next(iter(trainer._state.optimizer.masters.values()))) as readings:
@@ -217,6 +221,7 @@ def test_snapshot_of_a_smaller_tier_makes_no_copy(tmp_path: Path) -> None:
     assert not readings.sizes
 
 
+@pytest.mark.slow
 def test_applying_many_updates_does_not_hold_them_all_in_memory(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +242,7 @@ def test_applying_many_updates_does_not_hold_them_all_in_memory(
     assert many - few < 8 * (update.positions.nbytes + update.down.nbytes) / 2
 
 
+@pytest.mark.slow
 def test_peer_reported_by_a_majority_is_excluded_by_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -277,6 +283,7 @@ def test_peer_reported_by_a_majority_is_excluded_by_all(
     assert trainers[0].apply(as_delegate).uncounted == (2,), "reports follow the member"
 
 
+@pytest.mark.slow
 def test_benchmark_changes_no_update_and_no_generator(
     tmp_path: Path, trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

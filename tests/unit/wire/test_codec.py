@@ -66,6 +66,7 @@ def test_truncated_messages_raise_nothing_but_wire_errors(
     assert shorter != message
 
 
+@pytest.mark.slow
 def test_every_message_type_is_exercised_by_the_strategies() -> None:
     """Each is drawn by itself here: among so many, chance might leave one out above."""
 

@@ -35,6 +35,7 @@ def numbered(number: int, size_bytes: int) -> bytes:
     return number.to_bytes(4, "little").ljust(size_bytes, b".")
 
 
+@pytest.mark.slow
 @given(st.lists(profiles, min_size=3, max_size=3), sendings, st.integers(0, 99))
 def test_every_packet_is_delivered_in_order_or_counted(
     ends: list[PathProfile], packets: list[tuple[int, int, int, float]], seed: int

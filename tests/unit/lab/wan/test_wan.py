@@ -34,6 +34,7 @@ def namespaces_on_this_machine() -> set[str]:
     return {namespace_of(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()}
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_peers_are_reachable_only_from_inside_the_network() -> None:
     listen = "import socket; s = socket.create_server(('{}', 7000)); print('up', flush=True); s.accept()[0].sendall(b'hello')"  # noqa: E501
@@ -94,6 +95,7 @@ def start_a_run() -> tuple[subprocess.Popen[bytes], list[int]]:
     return running, [int(pid) for line in lines for pid in line.split()]
 
 
+@pytest.mark.slow
 @needs_namespaces
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_nothing_is_left_when_the_tool_is_killed(how: signal.Signals) -> None:
@@ -134,6 +136,7 @@ def run_tool(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_the_tool_fills_in_addresses_and_passes_the_exit_code_on() -> None:
     script = "echo {peer} {address} {first} {addresses}; exit {peer}"
@@ -146,6 +149,7 @@ def test_the_tool_fills_in_addresses_and_passes_the_exit_code_on() -> None:
     assert json.loads(result.stderr.partition("packets: ")[2])["lost"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

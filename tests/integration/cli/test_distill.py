@@ -17,8 +17,8 @@ from psyche_p2p.events import (
     Metrics,
 )
 from psyche_p2p.observe.event_log import read_events
+from tests.integration.distill.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import ROWS, write_synth
-from tests.unit.distill.test_teachers import save_tiny_model
 
 PLAN = """
 evaluate_every = 1

@@ -13,7 +13,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.train.teacher import load_hf_model
-from tests.unit.distill.test_teachers import save_tiny_model
+from tests.integration.distill.test_teachers import save_tiny_model
 
 
 def upcycle(*arguments: str) -> int:
