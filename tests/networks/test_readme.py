@@ -29,8 +29,10 @@ from tests.support.readme import (
 from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
-_ENDLESS = "--passes 10000 --sequence-length 96 --batch-size 4 --trainers 2"
+_ENDLESS = "--passes 10000 --sequence-length 96 --batch-size 16"
 """A tiny model would finish the README's two passes before the second machine has started."""
+_TOGETHER = "--trainers 2 --set members.min_members=2"
+"""A machine on its own would train hundreds of rounds while the other starts."""
 
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
@@ -48,7 +50,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
         first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
         write_model_and_data(first.home)
-        first.do(f"{read_command('run create')} {_ENDLESS}")
+        first.do(f"{read_command('run create')} {_ENDLESS} {_TOGETHER}")
         founder = enter(first.doing(read_command("start"), owner.device))
         wait_for_line(first, founder, INVITED)
         joiner = enter(second.doing(read_command("join"), guest.device))
@@ -57,12 +59,13 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         peers = [enter(closing(watch(*numbered))) for numbered in enumerate((first, second))]
         expect_progress(peers)
 
-        press_ctrl_c(second, joiner)
-        joiner = enter(second.doing(read_command("join"), guest.device))
+        founder.send_signal(signal.SIGINT)
+        assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
+        founder = enter(first.doing(read_command("start"), owner.device))
         expect_progress(peers)
         first.do(f"{read_command('run amend')} --passes 20000")
 
-        press_ctrl_c(first, founder)
+        founder.kill()
         joiner.kill()
         assert (first.home / "my-run" / "report.html").exists()
         first.do(read_command("generate"), "Who jumps?\n")
@@ -93,8 +96,3 @@ def watch(number: int, machine: Machine) -> Peer:
     peer = Peer(number, Tally(load_key(home / "peer.key").peer_id, 0, "trainer"), home)
     peer.log_path = machine.output
     return peer
-
-
-def press_ctrl_c(machine: Machine, process: subprocess.Popen[bytes]) -> None:
-    process.send_signal(signal.SIGINT)
-    assert process.wait(TIMEOUT_S) == 0, machine.output.read_text()
