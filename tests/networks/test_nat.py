@@ -8,7 +8,7 @@ import pytest
 from lab.nat.routers import Nat, why_unavailable
 from lab.nat.scenes import open_homes
 
-from tests.support.real_peers import SMALL_MODEL, expect_progress
+from tests.support.real_peers import SLOW_MACHINE, SMALL_MODEL, expect_progress
 
 REASON = why_unavailable()
 
@@ -17,6 +17,8 @@ REASON = why_unavailable()
 def test_homes_behind_nat_reach_equal_roots(tmp_path: Path) -> None:
     """The founder maps a port. The joiners cannot reach each other, and need it as their hub."""
     kinds = (Nat.UPNP, Nat.PRESERVING, Nat.SYMMETRIC)
-    with open_homes(kinds, len(kinds), tmp_path, seed=0, changes=SMALL_MODEL) as homes:
+    with open_homes(
+        kinds, len(kinds), tmp_path, seed=0, changes=SMALL_MODEL, pace=SLOW_MACHINE
+    ) as homes:
         homes.join(homes.found())
         expect_progress(homes.trainers)

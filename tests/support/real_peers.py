@@ -28,8 +28,8 @@ SMALL_MODEL = (
 )
 TIMEOUT_S = 420.0
 """Guards against a hang only."""
-_PACED = TrainerOptions(step_s=0.5).peer_arguments()
-"""A slow machine, which leaves the CPU to a peer that is starting."""
+SLOW_MACHINE = TrainerOptions(sample_s=0.1)
+"""It sleeps for most of a round, and leaves the CPU to a peer that is starting."""
 _POLL_S = 0.1
 _TAIL_CHARACTERS = 3000
 
@@ -42,7 +42,8 @@ def found_network(
     plan = Plan(tuple(tiers))
     config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
     arguments = {
-        number: (*_PACED, "--device", "cpu" if number else device) for number in range(plan.peers)
+        number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu" if number else device)
+        for number in range(plan.peers)
     }
     network = LocalNetwork(plan, config, folder, None, arguments=arguments)
     founder, *_ = network.assemble()
@@ -69,22 +70,20 @@ def wait_until(peers: Sequence[Peer], goal: str, is_reached: Callable[[], object
         time.sleep(_POLL_S)
 
 
-def expect_progress(peers: Sequence[Peer], trainers: Sequence[Peer] = ()) -> None:
-    """Wait until all peers hold a new update of each trainer, and compare their roots so far.
-
-    By default all peers are such trainers.
-    """
+def expect_progress(peers: Sequence[Peer], *, do_all_train: bool = True) -> None:
+    """Wait until all peers hold a new update of each, or of any, and compare their roots so far."""
     tallies = [peer.tally for peer in peers]
     wait_until(peers, "a round is closed", lambda: any(tally.accepted for tally in tallies))
     last_open = max(tally.last_round or 0 for tally in tallies) + 2
-    wanted = {peer.tally.peer for peer in trainers or peers}
+    wanted = {tally.peer for tally in tallies}
 
     def is_reached() -> bool:
         applied = max(set.intersection(*(set(tally.roots) for tally in tallies)), default=0)
         accepted = (tallies[0].accepted.get(index, ()) for index in range(last_open + 1, applied))
-        return not wanted.difference(*accepted)
+        missing = wanted.difference(*accepted)
+        return not missing if do_all_train else missing != wanted
 
-    wait_until(peers, "all peers have applied a new update of each trainer", is_reached)
+    wait_until(peers, "all peers have applied new updates", is_reached)
     assert find_differences(tallies) == []
     for tally in tallies:
         assert not tally.contradicted

@@ -20,6 +20,7 @@ from psyche_p2p.identity import save_key
 
 _NANO = Path(__file__).parents[3] / "configs" / "nano.toml"
 _CHANGES = ("model.num_layers=1", "rounds.equal_batches=true", "committee.audit_fraction=0")
+_PACE = TrainerOptions(step_s=1.0)
 _BOOTSTRAP_PORT = 4001
 _GIVE_UP_S = 300.0
 _POLL_S = 0.1
@@ -31,10 +32,17 @@ class Homes:
     """One trainer in each of the first sites, with rounds of about a second."""
 
     def __init__(
-        self, internet: Internet, trainers: int, folder: Path, seed: int, changes: Sequence[str]
+        self,
+        internet: Internet,
+        trainers: int,
+        folder: Path,
+        seed: int,
+        changes: Sequence[str],
+        pace: TrainerOptions,
     ) -> None:
         self.internet = internet
         self._folder = folder
+        self._pace = pace
         self._commands: dict[int, list[str]] = {}
         plan = Plan((0,) * trainers, seed=seed)
         config = make_run_config(load_run_config(_NANO), plan, 100_000, changes)
@@ -119,7 +127,7 @@ class Homes:
 
     def _start_trainer(self, peer: Peer, arguments: Sequence[str]) -> None:
         unattended = ["--home", str(peer.home), "--yes", "--dashboard-port", "off"]
-        self._start(peer, [*arguments, *unattended, *TrainerOptions(step_s=1.0).peer_arguments()])
+        self._start(peer, [*arguments, *unattended, *self._pace.peer_arguments()])
 
     def _start(self, peer: Peer, arguments: Sequence[str]) -> None:
         command = ["env", "PSYCHE_UPNP=true", "OMP_NUM_THREADS=1", *PSYCHE_PEER, *arguments]
@@ -133,10 +141,15 @@ def _list(peer: Peer, kind: type[EventT]) -> list[EventT]:
 
 @contextmanager
 def open_homes(
-    kinds: Sequence[Nat], trainers: int, folder: Path, seed: int, changes: Sequence[str] = _CHANGES
+    kinds: Sequence[Nat],
+    trainers: int,
+    folder: Path,
+    seed: int,
+    changes: Sequence[str] = _CHANGES,
+    pace: TrainerOptions = _PACE,
 ) -> Iterator[Homes]:
     with Internet(kinds, seed=seed) as internet:
-        homes = Homes(internet, trainers, folder, seed, changes)
+        homes = Homes(internet, trainers, folder, seed, changes, pace)
         try:
             yield homes
         finally:
