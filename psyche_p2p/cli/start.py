@@ -291,7 +291,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
             begin, past = find_tracker(tracker, options.home), follow_events(options.event_log)
             tracking = stack.enter_context(Tracking(begin, past))
             emit = _fan_out(log.write, tracking.on_event)
-        is_restart = (options.home / "runs").is_dir()
+        is_restart = any(run.consent.exists() for run in home.list_runs())
         if is_restart:
             log.write(Restarted("node", "started again in its home"))
         try:
