@@ -66,4 +66,5 @@ nav:
   - benchmarks.md
   - Internals:
       - internals/code-tour.md
+      - internals/virtual-peers.md
       - internals/decisions.md

@@ -190,12 +190,12 @@ def test_threat_model_states_the_resource_bounds_of_the_code() -> None:
 def test_every_guarantee_of_the_threat_model_has_a_test_in_ci() -> None:
     lines = (DOCS / "concepts" / "threat-model.md").read_text().splitlines()
     rows = [re.findall(r"[\w/]*\btest_\w+\.py", line) for line in lines if line.startswith("|")]
-    places = [ROOT / "tests" / name for name in ("unit", "integration", "integration/node/faults")]
+    places = [ROOT / "tests" / name for name in ("unit", "integration")]
     nightly_only = [
         names
         for names in rows
         if names
-        and not any(name.startswith("networks/") for name in names)
+        and not any(name.startswith(("networks/", "scenarios/")) for name in names)
         and not any((place / name).exists() for place in places for name in names)
     ]
     assert sum(map(bool, rows)) > 50

@@ -20,10 +20,12 @@ import pytest
 from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.errors import ExitCode
+from psyche_p2p.events import RoundClosed
 from psyche_p2p.identity import Identity
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.node.network.invite_code import parse_invite_code
 from psyche_p2p.node.options import parse_listen
+from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.cli.operator import WAIT_S, end, read_until, require_one_error, running
 from tests.support.cli.shell import run
@@ -49,7 +51,7 @@ def founding(folder: Path, trainers: int, listen: str = "127.0.0.1") -> Iterator
     members = {"open": False, "init_min_members": trainers, "vesting_epochs": 0}
     config = make_config(run={"total_rounds": 100_000}, members=members, model=SMALL_MODEL)
     write_run_file(config, folder / "run.toml")
-    words = ("--listen", listen, "--threads", "1", *TrainerOptions(step_s=0.5).peer_arguments())
+    words = ("--listen", listen, "--threads", "1", *TrainerOptions(sample_s=0.04).peer_arguments())
     with running(folder / "home", "start", str(folder), *words) as process:
         address = read_until(process, "bootstrap=").split("bootstrap=")[1].strip()
         code = read_until(process, "this code admits").split()[-1]
@@ -226,7 +228,9 @@ def test_owner_invites_pauses_pays_amends_and_resumes(tmp_path: Path, capsys: Ca
         paid = run_json(capsys, "run", "payout", "--paid", statement, *remote)
         assert paid == made | {"status": "logged as paid"}
 
-        tokens = (status["round"] + 12) * make_config().round_tokens
+        recorded = (entry.event for entry in read_events(founder.home / "events.jsonl"))
+        spent = max(event.tokens for event in recorded if isinstance(event, RoundClosed))
+        tokens = spent + 8 * make_config().round_tokens
         run_json(capsys, "run", "amend", "--tokens", tokens, "--learning-rate", 2**-16, *remote)
         run_json(capsys, "run", "resume", *remote)
         printed, _ = founder.process.communicate(timeout=WAIT_S)
