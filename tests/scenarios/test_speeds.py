@@ -38,12 +38,14 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
 
 @pytest.mark.slow
 def test_slow_link_makes_rounds_larger_and_drops_no_peer(world: World) -> None:
-    machines = start_run(world, (0, 0), "model.hidden_size=128", "model.intermediate_size=256")
+    """The size of a round is revised once in each optimizer window."""
+    wider = ("model.hidden_size=128", "model.intermediate_size=256")
+    machines = start_run(world, (0, 0), *wider, "optimizer.reset_interval_rounds=8")
     machines[1].link.mbit = 0.1
     for machine in machines:
         machine.device.tokens_per_s = 1000
-    world.until_round(12)
-    first, last = (sum(count_samples(machine, index) for machine in machines) for index in (0, 12))
+    world.until_round(18)
+    first, last = (sum(count_samples(machine, index) for machine in machines) for index in (0, 18))
     assert last >= 2 * first
     assert not list_dropped(world)
 
