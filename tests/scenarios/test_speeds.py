@@ -1,4 +1,4 @@
-"""Machines and links of unequal speed, with the shipped shares, grace periods and stretch."""
+"""Machines and links of unequal speed, with the shipped shares and grace periods."""
 
 from __future__ import annotations
 
@@ -37,17 +37,18 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
 
 
 @pytest.mark.slow
-def test_slow_link_makes_rounds_larger_and_drops_no_peer(world: World) -> None:
-    """The size of a round is revised once in each optimizer window."""
-    wider = ("model.hidden_size=128", "model.intermediate_size=256")
-    machines = start_run(world, (0, 0), *wider, "optimizer.reset_interval_rounds=8")
-    machines[1].link.mbit = 0.1
-    for machine in machines:
-        machine.device.tokens_per_s = 1000
-    world.until_round(18)
-    first, last = (sum(count_samples(machine, index) for machine in machines) for index in (0, 18))
-    assert last >= 2 * first
-    assert not list_dropped(world)
+def test_saturated_link_sets_the_pace_and_its_peer_still_trains(world: World) -> None:
+    founder, remote = start_run(
+        world, (0, 0), "model.hidden_size=128", "model.intermediate_size=256"
+    )
+    founder.device.tokens_per_s = remote.device.tokens_per_s = 1000
+    remote.link.mbit = 0.1
+    world.until_round(2)
+    began_s, before_bytes = world.now_s, remote.link.sent_bytes
+    world.until_training(founder, remote)
+    world.expect_one_root()
+    mbit = 8e-6 * (remote.link.sent_bytes - before_bytes) / (world.now_s - began_s)
+    assert remote.link.mbit / 2 < mbit < 1.1 * remote.link.mbit, "the last bytes are only queued"
 
 
 def test_rounds_take_the_time_of_the_cost_model_since_transfers_overlap(world: World) -> None:
