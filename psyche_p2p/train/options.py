@@ -1,7 +1,8 @@
 """The operator's options that the trainer process receives. Imports no torch.
 
-To add one, declare a field of `TrainingOptions`, and read it from the `Setup`, the `RankSetup` or
-`TrainingState.options`. `start` and `join` get its flag from the declaration.
+To add one, declare a field of `TrainingOptions`, and read it from the `Setup` or
+`TrainingState.options`; a number or a switch is also in the `RankSetup`. `start` and `join` get its
+flag from the declaration.
 """
 
 from __future__ import annotations

@@ -370,7 +370,10 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class RankSetup(TrainingOptions):
-    """The settings that all ranks of a trainer share; most are as in `Setup`."""
+    """The settings that all ranks of a trainer share; most are as in `Setup`.
+
+    Of the operator's options it has the numbers and switches. The others are at their defaults.
+    """
 
     config: str
     tier: int

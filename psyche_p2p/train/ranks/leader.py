@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from ipaddress import IPv4Address
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -84,8 +84,9 @@ class Launch:
         """Send the ranks their setup, wait for them, and shard the model."""
         setup, devices = self.setup, choose_devices(self.setup.device)
         ranks, device = len(devices) + setup.remote_ranks, devices[0]
-        # anyone who reaches the store can read it, and a URL may hold a secret
-        options = get_training_options(replace(setup, teacher=""))
+        # anyone who reaches the store can read it, so paths, hosts and URLs stay here
+        given = get_training_options(setup).items()
+        options: dict[str, Any] = {k: v for k, v in given if isinstance(v, int | float)}
         shared = RankSetup(setup.config, setup.tier, ranks, device.type, precision.value, **options)
         config, model, own = prepare_rank(shared, device, count_on_cpu(devices))
         if ranks > (tensors := len(model.state_dict())):

@@ -8,6 +8,7 @@ from collections import deque
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,10 +17,11 @@ import torch
 from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.model.nn.gradients import share_of
+from psyche_p2p.model.nn.gradients import Precision, share_of
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.train.ipc.pipe import decode_message
 from psyche_p2p.train.ranks.group import read_value, write_value
-from psyche_p2p.train.ranks.leader import launch_ranks
+from psyche_p2p.train.ranks.leader import Launch, launch_ranks
 from psyche_p2p.train.ranks.rank import assign_owners
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
@@ -68,3 +70,17 @@ def test_unusable_rendezvous_is_refused(tmp_path: Path, place: str) -> None:
     setup = make_setup(tmp_path, NANO, 0, remote_ranks=1, rendezvous=place)
     with ExitStack() as stack, pytest.raises(ResourceError, match="give --rendezvous an IPv4"):
         launch_ranks(setup, stack, print)
+
+
+def test_rendezvous_learns_no_path_host_or_repository(tmp_path: Path) -> None:
+    texts = dict.fromkeys(("teacher", "base", "upload"), "secret")
+    paths = dict.fromkeys(("data_dir", "checkpoint"), Path("secret"))
+    setup = make_setup(
+        tmp_path, NANO, 2, micro_batch=3, allowed_hosts=("secret",), **texts, **paths
+    )
+    store = Mock(set=Mock(side_effect=ConnectionResetError))
+    with ExitStack() as stack, pytest.raises(ConnectionResetError):
+        Launch(setup, "127.0.0.1", store, (), stack, print).join(Precision.FLOAT32)
+    _, line = store.set.call_args.args
+    assert b"secret" not in line
+    assert decode_message(line).micro_batch == 3
