@@ -12,6 +12,8 @@ from lab.nat.pairs import cross
 from lab.nat.routers import Nat, why_unavailable
 from lab.nat.scenes import open_homes
 
+from tests.support.real_peers import SLOW_MACHINE, SMALL_MODEL
+
 REASON = why_unavailable()
 pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
 
@@ -25,7 +27,7 @@ def test_every_pair_delivers(pair: tuple[Nat, Nat]) -> None:
 
 def test_doctor_sees_its_nat_and_each_path(tmp_path: Path) -> None:
     kinds = (Nat.UPNP, Nat.SYMMETRIC, Nat.PRESERVING)
-    with open_homes(kinds, 2, tmp_path, seed=0) as homes:
+    with open_homes(kinds, 2, tmp_path, seed=0, changes=SMALL_MODEL, pace=SLOW_MACHINE) as homes:
         code = homes.found()
         homes.join(code)
         command = homes.internet.command(2, [*PSYCHE_PEER, "doctor", code, "--upnp"])
