@@ -116,7 +116,7 @@ class Account:
     """Of a delegate, the full member whose vote, slot, points and faults it shares."""
     delegate_count: int = 0
     has_passed_probation: bool = False
-    """True for founders as well; a conviction takes it back."""
+    """True for the founder as well; a conviction takes it back."""
     is_founder: bool = False
     proven_permille: int = 0
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
