@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 from dataclasses import asdict
@@ -75,7 +74,7 @@ def amend(**args: Any) -> None:
         amendment = Amendment(args["epoch"], tokens, args["learning_rate"], version)
         return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
-    signed = asyncio.run(target.submit(make_order))
+    signed = target.submit(make_order)
     values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
     text = f"in the log: {describe_amendment(values)}"
     click.echo(json.dumps(values) if args["as_json"] else text)

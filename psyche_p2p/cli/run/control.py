@@ -8,11 +8,11 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -50,7 +50,7 @@ from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.sync.light_client import (
     Bookmarks,
-    DecidedOrder,
+    LightClient,
     give_order,
     require_owner,
     revoke_invitation,
@@ -63,6 +63,7 @@ from psyche_p2p.wire.messages import InviteCode, OwnerAction, OwnerOrder, Phase
 START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
 _POLL_S = 0.1
 _DAY_MS = 86_400_000
+ResultT = TypeVar("ResultT")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 wait_option = click.option(
     "--wait",
@@ -124,7 +125,7 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
             raise
         report = _read_local_report(run_folder, folder / EVENTS)
     else:
-        report = asyncio.run(_fetch_report(*target, home))
+        report = ask_run(*target, home, _fetch_report)
     if as_json:
         click.echo(json.dumps(report))
     else:
@@ -222,7 +223,12 @@ def invite(
     home: Path = args["home"]
     key = _load_inviter_key(key_path, home)
     addresses, run = find_run(args["bootstrap"], args["run"], home, trust_lan=False)
-    code = asyncio.run(_locate_as_inviter(addresses, run, key, home, is_owner=not delegate))
+    code = ask_run(
+        addresses,
+        run,
+        home,
+        lambda client: _locate_as_inviter(client, addresses, key, is_owner=not delegate),
+    )
     expires_ms = SystemClock().time_ms() + round(days * _DAY_MS)
     voucher = make_voucher(code.run_id, key, expires_ms, uses)
     text = format_invite_code(replace(code, voucher=voucher))
@@ -259,15 +265,12 @@ def revoke(
         raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
     key, (signed, _) = _load_inviter_key(key_path, home), open_voucher(code.run_id, code.voucher)
     addresses = parse_bootstrap(bootstrap) or addresses_of(code)
-
-    async def submit() -> DecidedOrder:
-        clock = SystemClock()
-        async with visit(
-            addresses, code.run_id.hex(), SystemHost(), open_bookmarks(home)
-        ) as visitor:
-            return await revoke_invitation(visitor, key, signed, clock, wait_s)
-
-    result = asyncio.run(submit())
+    result = ask_run(
+        addresses,
+        code.run_id.hex(),
+        home,
+        lambda client: revoke_invitation(client, key, signed, SystemClock(), wait_s),
+    )
     admitted = result.state.roster.find_record(signed.invitation).admitted
     values = {"run_id": code.run_id.hex(), "height": result.height, "admitted": admitted}
     line = f"revoked at height {result.height}; it has admitted {', '.join(admitted) or 'no peer'}"
@@ -275,20 +278,19 @@ def revoke(
 
 
 async def _locate_as_inviter(
-    addresses: tuple[Multiaddr, ...], run: str | None, key: Identity, home: Path, *, is_owner: bool
+    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, *, is_owner: bool
 ) -> InviteCode:
     """Check that the run would honour this key's invitations, and return its public code."""
-    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
-        if is_owner:
-            require_owner(visitor.config, key)
-        state = await visitor.look()
+    if is_owner:
+        require_owner(client.config, key)
+    state = await client.look()
     if not is_owner and (state is None or not state.roster.is_full_member(key.peer_id)):
         raise Rejected(
-            f"this machine's peer is not a full member of run {visitor.config.run.name}",
+            f"this machine's peer is not a full member of run {client.config.run.name}",
             "only a peer that the owner invited can have delegates, once the run has begun",
         )
     trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
-    code = make_invite_code(visitor.run_id, addresses, trusted_block)
+    code = make_invite_code(client.run_id, addresses, trusted_block)
     assert code is not None, "the run was found through these addresses"
     return code
 
@@ -333,28 +335,22 @@ def withdraw(home: Path, wait_s: float) -> None:
     click.echo(f"the peer in {home} has left")
 
 
-async def _fetch_report(
-    addresses: tuple[Multiaddr, ...], run: str | None, home: Path
-) -> dict[str, Any]:
-    async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
-        await visitor.look()
-        report = report_run(visitor.config, visitor.state, visitor.heights)
-        return report | {"losses": [asdict(loss) for loss in visitor.losses]}
+async def _fetch_report(client: LightClient) -> dict[str, Any]:
+    state = await client.look()
+    return report_run(client.config, state, client.heights, client.losses)
 
 
 def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
     """Build the status report from a stopped peer's own block log and events."""
     with copied_log(run_folder.log) as log:
         state = replay_own(log, lambda _: None)
-        report = report_run(log.head.config, state, {})
     history = PeerHistory()
     for recorded in follow_events(events):
         history.on_event(recorded)
+    report = report_run(log.head.config, state, {}, report_losses(history.run_history))
     is_over = state.phase is Phase.FINISHED
-    return report | {
-        "standstill": None if is_over else "no peer is reachable: showing the local log",
-        "losses": [asdict(loss) for loss in report_losses(history.run_history)],
-    }
+    report["standstill"] = None if is_over else "no peer is reachable: showing the local log"
+    return report
 
 
 def _submit_command(
@@ -370,23 +366,33 @@ def _submit_command(
 ) -> None:
     """Submit an owner command, wait until it is committed, and print the result."""
     key, (addresses, run) = load_owner_key(key_path), find_live_run(bootstrap, run, home)
-
-    async def submit() -> dict[str, Any]:
-        clock = SystemClock()
-        async with visit(addresses, run, SystemHost(), open_bookmarks(home)) as visitor:
-            order = OwnerOrder(action, clock.time_ms(), peer)
-            result = await give_order(visitor, key, order, wait_s)
-        return {
-            "run_id": result.state.run_id.hex(),
-            "order": action.name.lower(),
-            "peer": peer,
-            "height": result.height,
-            "phase": result.state.phase.name,
-            "is_pause_pending": result.state.is_pause_pending,
-        }
-
-    values = asyncio.run(submit())
+    order = OwnerOrder(action, SystemClock().time_ms(), peer)
+    result = ask_run(addresses, run, home, lambda client: give_order(client, key, order, wait_s))
+    values = {
+        "run_id": result.state.run_id.hex(),
+        "order": action.name.lower(),
+        "peer": peer,
+        "height": result.height,
+        "phase": result.state.phase.name,
+        "is_pause_pending": result.state.is_pause_pending,
+    }
     click.echo(json.dumps(values) if as_json else _format_result(values))
+
+
+def ask_run(
+    addresses: tuple[Multiaddr, ...],
+    run: str | None,
+    home: Path | None,
+    ask: Callable[[LightClient], Awaitable[ResultT]],
+) -> ResultT:
+    """Call `ask` with a light client. Without a home's bookmarks, it verifies from genesis."""
+    bookmarks = None if home is None else Bookmarks(Home(home.expanduser()).bookmarks)
+
+    async def connect() -> ResultT:
+        async with visit(addresses, run, SystemHost(), bookmarks) as client:
+            return await ask(client)
+
+    return asyncio.run(connect())
 
 
 def find_live_run(
@@ -414,10 +420,6 @@ def _parse_peer(text: str) -> PeerId:
         where = "`psyche-peer run status` shows full PeerIds"
         raise click.BadParameter(f"not a PeerId: {error}; {where}", param_hint="PEER") from None
     return PeerId(text)
-
-
-def open_bookmarks(home: Path) -> Bookmarks:
-    return Bookmarks(Home(home.expanduser()).bookmarks)
 
 
 def _format_result(values: Mapping[str, Any]) -> str:

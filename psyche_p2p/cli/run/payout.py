@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 from dataclasses import asdict
@@ -13,6 +12,7 @@ import click
 
 from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.run.control import ask_run
 from psyche_p2p.cli.run.target import RunTarget, run_target_options
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
@@ -24,7 +24,7 @@ from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.sync.catch_up import OnState
-from psyche_p2p.node.sync.light_client import require_begun, require_owner, sign_order
+from psyche_p2p.node.sync.light_client import LightClient, require_begun, require_owner, sign_order
 from psyche_p2p.node.sync.stopped_run import apply_receipts, keep_receipt, open_receipt
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -93,7 +93,7 @@ def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
     """Sign a statement as paid; return the order, and where it is recorded."""
     order = OwnerOrder(OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout())
     if (finished := target.find_finished()) is None:
-        return asyncio.run(target.submit(lambda _config, _state: order)), "logged as paid"
+        return target.submit(lambda _config, _state: order), "logged as paid"
     (folder, config, state), key = finished, target.load_key()
     require_owner(config, key)
     signed = sign_order(state, key, order)
@@ -104,14 +104,13 @@ def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
 def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
     """Verify the run's log from genesis. In a home, its receipts count too."""
 
-    async def fetch() -> State:
-        async with target.visit(None) as client:
-            return await client.look(on_state) or await require_begun(client)
+    async def fetch(client: LightClient) -> State:
+        return await client.look(on_state) or await require_begun(client)
 
     if log is not None:
         return verify_log(log, on_state)[1]
     if (folder := target.find_folder()) is None:
-        return asyncio.run(fetch())
+        return ask_run(*target.find_live(), home=None, ask=fetch)
     with copied_log(folder.log) as copy:
         return apply_receipts(folder, verify_log(copy.path, on_state)[1])
 

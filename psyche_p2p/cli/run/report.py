@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields
 from typing import Any
 
@@ -18,6 +18,7 @@ from psyche_p2p.observe.summary import describe_figures, describe_setup
 from psyche_p2p.text import make_printable
 from psyche_p2p.wire.messages import Join
 from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire.requests import LossReport
 
 _NOT_BEGUN = "NOT_BEGUN"
 
@@ -26,6 +27,7 @@ def report_run(
     config: RunConfig,
     state: State | None,
     heights: Mapping[PeerId, Height],
+    losses: Sequence[LossReport] = (),
 ) -> dict[str, Any]:
     """Build a run's status report. `state` is None before genesis."""
     report: dict[str, Any] = {
@@ -35,6 +37,7 @@ def report_run(
         "standstill": "no peer that answers has the founder's genesis",
         "answered": dict(sorted(heights.items())),
         "members": [],
+        "losses": [asdict(loss) for loss in losses],
     }
     if state is not None:
         report |= _report_state(state)
@@ -161,7 +164,7 @@ def _as_history(report: Mapping[str, Any]) -> RunHistory:
     """Return what a report knows of the history that panel and page describe."""
     seen = RunHistory()
     seen.run = RunFound(*(report[field.name] for field in fields(RunFound)))
-    for loss in report.get("losses", ()):
+    for loss in report["losses"]:
         curve = (
             seen.loss if loss["tier"] is None else seen.heldout.setdefault(loss["tier"], Curve())
         )

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +12,10 @@ from psyche_p2p.cli.network import bootstrap_option, run_option
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.control import (
     START_FIRST,
+    ask_run,
     find_live_run,
     json_option,
     load_owner_key,
-    open_bookmarks,
     run_home_option,
     wait_option,
 )
@@ -25,17 +23,11 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.identity import Identity
-from psyche_p2p.node.host import SystemHost
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.options import OWNER_KEY, RUN_FILE
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.light_client import (
-    Bookmarks,
-    LightClient,
-    give_order,
-    require_begun,
-    visit,
-)
+from psyche_p2p.node.sync.light_client import LightClient, give_order, require_begun
 from psyche_p2p.node.sync.stopped_run import find_original, read_local_state
 from psyche_p2p.wire import Envelope, Phase
 from psyche_p2p.wire.messages import OwnerOrder
@@ -97,20 +89,19 @@ class RunTarget:
             raise Unavailable(cause, START_FIRST)
         return folder, config, state
 
-    @asynccontextmanager
-    async def visit(self, bookmarks: Bookmarks | None) -> AsyncIterator[LightClient]:
-        """Open a light client for the run; without bookmarks it verifies the log from genesis."""
-        bootstrap, home = self._args["bootstrap"], self._args["home"]
-        found = await asyncio.to_thread(find_live_run, bootstrap, self._name_run(), home)
-        async with visit(*found, SystemHost(), bookmarks) as client:
-            yield client
+    def find_live(self) -> tuple[tuple[Multiaddr, ...], str | None]:
+        """Return the peers to contact and the run to request."""
+        return find_live_run(self._args["bootstrap"], self._name_run(), self._args["home"])
 
-    async def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+    def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
         """Sign an order, and return it once the run's peers have put it into the log."""
         key = self.load_key()
-        async with self.visit(open_bookmarks(self._args["home"])) as client:
+
+        async def give(client: LightClient) -> Envelope:
             order = make(client.config, await require_begun(client))
             return (await give_order(client, key, order, self._args["wait_s"])).envelope
+
+        return ask_run(*self.find_live(), self._args["home"], give)
 
     def _name_run(self) -> str | None:
         """Return the name or id of the run, if the command line implies one."""

@@ -34,7 +34,7 @@ def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
     """The amendments that reach the run, whose peer is up again. Only the gossip is left out."""
     home, amendments = Home(stopped.home), []
 
-    async def submit(target: RunTarget, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+    def submit(target: RunTarget, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
         state = read_local_state(home.locate_run(run_id(CONFIG)))
         signed = sign_order(state, target.load_key(), make(CONFIG, state))
         amendments.append(signed.message.amendment)
