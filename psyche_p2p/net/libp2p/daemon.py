@@ -127,10 +127,6 @@ class Daemon:
         return max(self.generation, 0)
 
     @property
-    def is_running(self) -> bool:
-        return self._is_running
-
-    @property
     def control(self) -> ControlSocket:
         """The running daemon's control socket; raises Unavailable while it is down."""
         if not self._is_running or self._folder is None:

@@ -104,9 +104,9 @@ class PeerDirectory:
             if peer != self._me and peer not in self._skipped
         }
 
-    async def find_join_endpoints(self, count: int) -> list[Contact]:
-        """Wait for at least `count` join endpoints, and return all."""
-        while len(self.join_endpoints()) < count:
+    async def find_join_endpoints(self) -> list[Contact]:
+        """Wait for a join endpoint, and return all."""
+        while not self.join_endpoints():
             self._has_changed.clear()
             await self._has_changed.wait()
         return list(self.join_endpoints().values())

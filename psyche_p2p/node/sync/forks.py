@@ -38,8 +38,8 @@ class ForkedLog(RemoteError):
 class JoinEndpoints(Protocol):
     """The subset of `PeerDirectory` that lists join endpoints."""
 
-    async def find_join_endpoints(self, count: int) -> list[Contact]:
-        """Wait for at least `count` endpoints, and return all."""
+    async def find_join_endpoints(self) -> list[Contact]:
+        """Wait for an endpoint, and return all."""
 
     def join_endpoints(self) -> Mapping[PeerId, Contact]:
         """Return the endpoints known now."""
@@ -109,7 +109,7 @@ async def compare_later(log: BlockLog, client: BulkClient, directory: JoinEndpoi
 
     It runs only once: otherwise a former founder could stop peers at any time.
     """
-    await directory.find_join_endpoints(1)
+    await directory.find_join_endpoints()
     await asyncio.sleep(_FORK_CHECK_DELAY_S)
     await require_one_log(log, client, list(directory.join_endpoints().values()))
 

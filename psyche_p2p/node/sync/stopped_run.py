@@ -23,7 +23,7 @@ from psyche_p2p.node.founding import fill_template, records_founding
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
-from psyche_p2p.node.sync.catch_up import OnState, replay_own
+from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.wire import Envelope, Phase, open_envelope
 from psyche_p2p.wire.messages import OwnerOrder, Payout
 
@@ -32,10 +32,10 @@ _MAX_NAMED_CHANGES = 4
 _RECEIPT = ".receipt"
 
 
-def read_local_state(folder: RunFolder, on_state: OnState = lambda _: None) -> State:
+def read_local_state(folder: RunFolder) -> State:
     """Replay a run's local block log and its receipts."""
     with copied_log(folder.log) as log:
-        return apply_receipts(folder, replay_own(log, on_state))
+        return apply_receipts(folder, replay_own(log, lambda _: None))
 
 
 def keep_receipt(folder: RunFolder, signed: Envelope) -> None:

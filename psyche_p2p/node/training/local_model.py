@@ -81,7 +81,7 @@ class LocalModel:
     def open_mirror(self, endpoint: BulkEndpoint, directory: PeerDirectory) -> None:
         """Let the trainer download missing files from other peers."""
         if self.mirror is not None:
-            self.mirror.open(endpoint.joiner_client, lambda: directory.find_join_endpoints(1))
+            self.mirror.open(endpoint.joiner_client, directory.find_join_endpoints)
 
     async def wait_until_loaded(self, served: ServedRun) -> Ready | None:
         """Wait for the trainer's `Ready` and its speed, and serve its files; None on a witness."""

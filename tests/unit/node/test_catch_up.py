@@ -199,7 +199,7 @@ class Directory:
 
     contacts: Sequence[LogPeer]
 
-    async def find_join_endpoints(self, _count: int) -> Sequence[LogPeer]:
+    async def find_join_endpoints(self) -> Sequence[LogPeer]:
         return self.contacts
 
     def join_endpoints(self) -> dict[PeerId, LogPeer]:
