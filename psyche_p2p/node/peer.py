@@ -133,7 +133,7 @@ async def _start_network_tasks(
     gossip = await stack.enter_async_context(
         Gossip(
             network.open_mesh(run_id(run.config)),
-            local.identity,
+            local.peer_id,
             run_id(run.config),
             inbox.validate,
             is_member=inbox.is_member,

@@ -11,21 +11,20 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from typing_extensions import Self
 
 from psyche_p2p.consensus import DUPLICATE_MS
 from psyche_p2p.errors import Unavailable, WireCode, WireError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import Publisher
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
-from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope, seal
+from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope
 from psyche_p2p.wire.envelope import Outcome
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, WarmupDone
 
@@ -161,7 +160,7 @@ class Gossip:
     def __init__(
         self,
         mesh: Mesh,
-        identity: Identity,
+        me: PeerId,
         run_id: RunId,
         validate: Validator,
         *,
@@ -169,8 +168,7 @@ class Gossip:
         limits: GossipLimits | None = None,
     ) -> None:
         self._mesh = mesh
-        self._identity = identity
-        self._run_id = run_id
+        self._me = me
         self._filter = GossipFilter(run_id, validate, is_member, limits or GossipLimits())
         self._inbox: asyncio.Queue[Envelope | BaseException] = asyncio.Queue(INBOX_MESSAGES)
         self._has_offenders = asyncio.Event()
@@ -184,12 +182,6 @@ class Gossip:
     async def peers(self) -> frozenset[PeerId]:
         """Return the connected peers that subscribe to the run's topic."""
         return await self._mesh.peers()
-
-    async def publish(self, message: Any) -> Envelope:
-        """Sign and broadcast a message; raise ValueError if it is too large."""
-        envelope = open_envelope(seal(message, self._run_id, self._identity), self._run_id)
-        await self.pass_on(envelope.raw)
-        return envelope
 
     async def pass_on(self, data: bytes) -> None:
         """Broadcast a sealed envelope of any sender; raise Unavailable if the daemon is down."""
@@ -227,7 +219,7 @@ class Gossip:
         await self._mesh.listen(self._on_message)
 
     async def _on_message(self, author: PeerId, data: bytes) -> None:
-        if author == self._identity.peer_id:
+        if author == self._me:
             return  # the daemon sends us our own messages as well
         now = asyncio.get_running_loop().time()
         validation, envelope = self._filter.on_message(author, data, now)

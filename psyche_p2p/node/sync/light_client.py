@@ -207,7 +207,7 @@ async def give_order(
             apply_owner_command(later, command, trust)  # raises if it has come too late
         return later.owner_nonce == command.order.nonce
 
-    return await _submit(client, key, envelope, is_obeyed, wait_s)
+    return await _submit(client, envelope, is_obeyed, wait_s)
 
 
 async def revoke_invitation(
@@ -227,7 +227,7 @@ async def revoke_invitation(
         return later.roster.find_record(signed.invitation).is_revoked
 
     sealed = open_envelope(seal(revocation, state.run_id, key, state.genesis), state.run_id)
-    return await _submit(client, key, sealed, is_revoked, wait_s)
+    return await _submit(client, sealed, is_revoked, wait_s)
 
 
 async def require_begun(client: LightClient) -> State:
@@ -240,7 +240,6 @@ async def require_begun(client: LightClient) -> State:
 
 async def _submit(
     client: LightClient,
-    key: Identity,
     sealed: Envelope,
     is_done: Callable[[State], bool],
     wait_s: float,
@@ -255,7 +254,7 @@ async def _submit(
     clock = asyncio.get_running_loop().time
     give_up_at, sent_at = clock() + wait_s, float("-inf")
     mesh = client.network.open_mesh(client.run_id)
-    async with Gossip(mesh, key, client.run_id, _ignore_all) as gossip:
+    async with Gossip(mesh, sealed.sender, client.run_id, _ignore_all) as gossip:
         while True:
             if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
                 sent_at = clock()

@@ -17,11 +17,12 @@ import pytest
 from psyche_p2p import wire
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import BlockHash, Height, PeerId, RunId, View, peer_id_to_bytes
-from psyche_p2p.net.gossip.pubsub import ACCEPTED, DaemonMesh, Gossip
+from psyche_p2p.net.gossip.pubsub import ACCEPTED
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
 from psyche_p2p.wire.control import decode_response
 from psyche_p2p.wire.framing import read_frame
+from tests.support.net.gossip import SigningGossip
 from tests.support.net.real import daemons, kill, until
 
 pytestmark = [
@@ -61,7 +62,7 @@ class Observed:
     """A peer that is connected to an observer."""
 
     daemon: Daemon
-    gossip: Gossip
+    gossip: SigningGossip
     process: Process
     heights: Iterator[int]
 
@@ -75,7 +76,7 @@ class Observed:
 async def observed_alice() -> AsyncIterator[Observed]:
     async with (
         daemons("alice") as (alice,),
-        Gossip(DaemonMesh(alice, RUN), alice.config.identity, RUN, lambda _: ACCEPTED) as gossip,
+        SigningGossip(alice, RUN, lambda _: ACCEPTED) as gossip,
         observer([alice]) as process,
     ):
         observed = Observed(alice, gossip, process, count())
@@ -89,7 +90,9 @@ async def next_observation(process: Process) -> dict[str, object]:
     return observation
 
 
-async def publish_until_seen(process: Process, gossip: Gossip, heights: Sequence[int]) -> None:
+async def publish_until_seen(
+    process: Process, gossip: SigningGossip, heights: Sequence[int]
+) -> None:
     """Publish until the observer reports a message: the mesh takes a while to form."""
     seen = asyncio.create_task(next_observation(process))
     for height in heights:
@@ -102,8 +105,8 @@ async def publish_until_seen(process: Process, gossip: Gossip, heights: Sequence
 async def test_observer_verifies_daemon_gossip() -> None:
     async with (
         daemons("alice", "bob") as (alice, bob),
-        Gossip(DaemonMesh(alice, RUN), alice.config.identity, RUN, lambda _: ACCEPTED) as at_alice,
-        Gossip(DaemonMesh(bob, RUN), bob.config.identity, RUN, lambda _: ACCEPTED) as at_bob,
+        SigningGossip(alice, RUN, lambda _: ACCEPTED) as at_alice,
+        SigningGossip(bob, RUN, lambda _: ACCEPTED) as at_bob,
         observer([alice]) as process,
     ):
         await publish_until_seen(process, at_alice, range(1000, 1200))
@@ -164,5 +167,5 @@ async def test_observer_reconnects_to_restarted_peer() -> None:
         await alice.wait_until_observed()
 
 
-async def _has_peers(gossip: Gossip) -> bool:
+async def _has_peers(gossip: SigningGossip) -> bool:
     return len(await gossip.peers()) > 0

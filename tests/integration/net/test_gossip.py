@@ -15,13 +15,12 @@ from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, RunId
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
-    DaemonMesh,
-    Gossip,
     GossipLimits,
     Validation,
     reject,
 )
 from psyche_p2p.net.libp2p.daemon import Daemon
+from tests.support.net.gossip import SigningGossip
 from tests.support.net.real import daemons, identity_of, kill, until
 
 RUN = RunId(b"r" * 32)
@@ -43,31 +42,23 @@ def vote(height: int) -> wire.Vote:
 
 
 @asynccontextmanager
-async def gossips(*names: str) -> AsyncIterator[tuple[list[Daemon], list[Gossip]]]:
+async def gossips(*names: str) -> AsyncIterator[tuple[list[Daemon], list[SigningGossip]]]:
     """Start peers on one topic, with the mesh fully formed."""
     async with daemons(*names) as started, AsyncExitStack() as stack:
         limits = GossipLimits(max_strikes=3)
         peers = [
-            await stack.enter_async_context(
-                Gossip(
-                    DaemonMesh(daemon, RUN),
-                    daemon.config.identity,
-                    RUN,
-                    reject_withdrawals,
-                    limits=limits,
-                )
-            )
+            await stack.enter_async_context(SigningGossip(daemon, RUN, reject_withdrawals, limits))
             for daemon in started
         ]
         await form_mesh(peers)
         yield started, peers
 
 
-async def _has_peers(gossip: Gossip, count: int) -> bool:
+async def _has_peers(gossip: SigningGossip, count: int) -> bool:
     return len(await gossip.peers()) >= count
 
 
-async def form_mesh(peers: Sequence[Gossip]) -> None:
+async def form_mesh(peers: Sequence[SigningGossip]) -> None:
     """Publish probes until all peers reach each other: gossipsub grafts only at a heartbeat."""
     probes = count(FIRST_PROBE)
     unlinked = {(sender, listener) for sender in peers for listener in peers} - {
@@ -81,7 +72,7 @@ async def form_mesh(peers: Sequence[Gossip]) -> None:
                     unlinked.discard((sender, listener))
 
 
-async def receives(listener: Gossip, message_id: bytes) -> bool:
+async def receives(listener: SigningGossip, message_id: bytes) -> bool:
     """Return whether a message arrives within a short timeout."""
     try:
         while (await asyncio.wait_for(listener.receive(), 0.2)).id != message_id:
@@ -91,7 +82,7 @@ async def receives(listener: Gossip, message_id: bytes) -> bool:
     return True
 
 
-async def heights(gossip: Gossip, number: int) -> set[int]:
+async def heights(gossip: SigningGossip, number: int) -> set[int]:
     """Return the heights of the next messages that are not probes."""
     received: list[int] = []
     while len(received) < number:
@@ -174,19 +165,18 @@ async def test_validator_exception_reaches_the_receiver() -> None:
     def broken(_: wire.Envelope) -> Validation:
         raise RuntimeError("a bug")
 
-    async with daemons("alice", "bob") as (alice, bob):
-        identities = alice.config.identity, bob.config.identity
-        async with (
-            Gossip(DaemonMesh(alice, RUN), identities[0], RUN, broken) as at_alice,
-            Gossip(DaemonMesh(bob, RUN), identities[1], RUN, accept_all) as at_bob,
-        ):
-            await until(lambda: _has_peers(at_bob, 1))
-            await until(lambda: _publish_until_broken(at_bob, at_alice))
-            with pytest.raises(RuntimeError, match="a bug"):
-                await at_alice.receive()
+    async with (
+        daemons("alice", "bob") as (alice, bob),
+        SigningGossip(alice, RUN, broken) as at_alice,
+        SigningGossip(bob, RUN, accept_all) as at_bob,
+    ):
+        await until(lambda: _has_peers(at_bob, 1))
+        await until(lambda: _publish_until_broken(at_bob, at_alice))
+        with pytest.raises(RuntimeError, match="a bug"):
+            await at_alice.receive()
 
 
-async def _publish_until_broken(sender: Gossip, listener: Gossip) -> bool:
+async def _publish_until_broken(sender: SigningGossip, listener: SigningGossip) -> bool:
     await sender.publish(vote(time.monotonic_ns()))
     return not listener._inbox.empty()
 
