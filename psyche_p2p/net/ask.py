@@ -34,6 +34,7 @@ async def ask_peers(
     *,
     timeout_s: float | None = None,
     hedge_s: float = 0.0,
+    backoff: float = 2.0,
 ) -> Answers[PeerT, ResultT]:
     """Call peers concurrently until all have answered or patience ends, and cancel the rest.
 
@@ -43,7 +44,8 @@ async def ask_peers(
         patience_s: Given the answers so far, how long to wait for another: 0 if they suffice.
         timeout_s: The deadline of each call, at which it fails with Unavailable.
         hedge_s: If not 0, peers are called one after another: when no call is left, or after this
-            time without an answer. It doubles with each hedge, since the slow link may be ours.
+            time without an answer.
+        backoff: The factor by which each hedge raises that time, since the slow link may be ours.
     """
     waiting = deque(dict.fromkeys(peers))
     calls: dict[PeerT, asyncio.Task[ResultT | PsycheError]] = {}
@@ -61,7 +63,7 @@ async def ask_peers(
                 continue
             if not waiting:
                 break
-            hedge_s *= 2 if running else 1
+            hedge_s *= backoff if running else 1
             call_next()
         return answers
     finally:

@@ -120,6 +120,7 @@ class _Sources:
             lambda answers: 0 if answers.results else math.inf,
             timeout_s=REQUEST_S,
             hedge_s=HEDGE_S,
+            backoff=1,  # or each Sybil key that hangs would cost a whole deadline
         )
 
     async def _request(self, first: Height, count: int, contact: Contact) -> list[DecidedBlock]:

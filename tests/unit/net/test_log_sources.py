@@ -116,6 +116,10 @@ def test_source_that_stalls_midway_is_overtaken_once() -> None:
     assert download(Source(stalls_at(3)), Source()) == HEDGE_S
 
 
+def test_each_of_many_stalling_sources_costs_one_hedge() -> None:
+    assert download(*(Source(stalls_at(3)) for _ in range(16)), Source()) == 16 * HEDGE_S
+
+
 def test_trickling_source_is_dropped_at_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
     assert download(Source(peer="slow", later_s=1e6), Source()) == HEDGE_S + REQUEST_S
     assert list_dropped(caplog) == {"slow": "no answer in time"}
