@@ -218,7 +218,10 @@ class Driver:
         if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
             services.advertiser.publish_invite_code(block)
-        elif inviter is not None and inviter.take_spent_voucher(state.roster):
+        elif inviter is not None and (
+            inviter.take_spent_voucher(state.roster)
+            or _count_awaited(state) > _count_awaited(step.before)  # an invitee has left
+        ):
             services.advertiser.publish_invite_code(block, _count_awaited(state))
         services.served.follow(state, self._member.view)
         if not self._is_active(state):
