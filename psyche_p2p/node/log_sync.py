@@ -80,9 +80,13 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
     wal = open_wal(folder.wal, run_id(config))
     if folder.read_permit():
         await _use_permit(services, ready, wal)
+    unpruned = []
     if folder.log.exists():
         log = BlockLog.open(folder.log)
     else:
+        # The WAL was pruned up to a block of the lost log, and the others' logs may end before it.
+        unpruned = wal.load() if wal.is_whole else []
+        wal.note_gap()
         log = BlockLog.create(folder.log, await _wait_for_genesis(services, others))
     served.head, served.log = log.head, log
     state = replay_own(log, replay.on_state)
@@ -96,6 +100,8 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
         services.run.options.trusted_block,
     )
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
+    if any(record.height <= state.height + 1 for record in unpruned):
+        wal.note_whole()
     services.follow(state)
     _require_welcome(services, state)
     is_founder = config.run.founder == services.local.peer_id

@@ -10,12 +10,12 @@ from lab.virtual.machine import Machine
 from lab.virtual.world import World
 
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.events import RunFound
+from psyche_p2p.events import RoundClosed, RunFound
 from psyche_p2p.node.network.invite_code import parse_invite_code
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.messages import InviteCode
-from tests.scenarios.runs import start_run, tiny_run
+from tests.scenarios.runs import find_log, start_run, tiny_run
 
 
 def list_geneses(machine: Machine) -> list[Genesis]:
@@ -23,7 +23,7 @@ def list_geneses(machine: Machine) -> list[Genesis]:
 
 
 def find_printed_code(machine: Machine) -> InviteCode | None:
-    lines = (line for line in machine.log if "psyche-peer join psyche:" in line)
+    lines = (line for line in reversed(machine.log) if "psyche-peer join psyche:" in line)
     return next((parse_invite_code(line.split()[-1]) for line in lines), None)
 
 
@@ -46,6 +46,20 @@ def test_run_waits_for_three_trainers_and_then_survives_its_founder(world: World
     founder.kill()
     world.until_training(second, third)
     world.expect_one_root()
+
+
+def test_open_run_invites_anew_when_an_awaited_trainer_vanishes(world: World) -> None:
+    changes = ("members.init_min_members=3", "members.open=true", "rounds.warmup_s=10")
+    founder = start_on_template(world, "run.toml", *changes)
+    code = world.until(lambda: find_printed_code(founder))
+    gone = world.join(world.add(), code)
+    world.wait(15)
+    gone.kill()
+    second = world.join(world.add(), code)
+    world.wait(40)
+    third = world.join(world.add(), find_printed_code(founder))
+    world.until_round(0)
+    assert set(world.rounds[0].trainers) == {founder.id, second.id, third.id}
 
 
 def test_joiner_waits_for_a_founder_that_starts_later(world: World) -> None:
@@ -121,6 +135,23 @@ def test_founder_that_lost_its_log_waits_for_the_others_and_fetches_it(world: Wo
     world.until_training(founder, *others)
     assert list_geneses(founder) == signed
     world.expect_one_root()
+
+
+@pytest.mark.slow
+def test_sole_voter_that_lost_its_log_does_not_fork_from_a_stale_copy(world: World) -> None:
+    (founder,) = start_run(world, (0,), "rounds.epoch_s=3600")
+    world.until_round(0)
+    witness = world.join(world.add(None))
+    world.until_round(6)
+    witness.kill()
+    world.until_round(34)  # the WAL has been pruned
+    founder.kill()
+    find_log(founder).unlink()
+    witness.start()
+    founder.start(bootstrap=(witness.address,))
+    world.wait(30)
+    assert list_geneses(founder) == list_geneses(witness)
+    assert max(closed.round for closed in witness.seen(RoundClosed)) <= 6
 
 
 def test_sole_authority_founds_a_centralized_run_and_needs_no_other_voter(world: World) -> None:
