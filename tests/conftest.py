@@ -13,8 +13,10 @@ from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from lab.virtual.loop import run_virtually
 
 from tests.support.paths import ROOT
+from tests.support.timeouts import NEVER_S
 
 _TIERS = ("unit", "integration", "nightly")
 
@@ -86,7 +88,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     names = inspect.signature(pyfuncitem.obj).parameters
     test = pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names})
     limit_s = next(limit_s for place, limit_s in _HANGS_AFTER_S if _is_in(pyfuncitem, place))
-    asyncio.run(asyncio.wait_for(test, limit_s))
+    if pyfuncitem.get_closest_marker("virtual_time"):
+        run_virtually(asyncio.wait_for(test, NEVER_S))
+    else:
+        asyncio.run(asyncio.wait_for(test, limit_s))
     return True
 
 

@@ -12,17 +12,17 @@ import pytest
 
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
+from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync import swarm
-from psyche_p2p.net.sync.swarm_plan import PlanRules
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import encode
 from tests.support.net.builders import make_person
 from tests.support.net.fetcher import Fetcher
-from tests.support.timeouts import NEVER_S
 
 CONTACTS = [Contact(make_person(f"holder {number}").pinned) for number in range(32)]
+pytestmark = pytest.mark.virtual_time
 BLOBS = [b"blob %d" % number for number in range(20)]
 WINDOW = swarm.SwarmLimits(0).window
 
@@ -66,15 +66,10 @@ class Holders:
 
 
 def start(
-    folder: Path, holders: Holders, blobs: Sequence[bytes], stall_s: float = NEVER_S
+    folder: Path, holders: Holders, blobs: Sequence[bytes]
 ) -> tuple[Fetcher, asyncio.Future[list[None]]]:
-    fetcher = Fetcher(folder, cast("BulkClient", holders), rules=PlanRules(stall_s=stall_s))
+    fetcher = Fetcher(folder, cast("BulkClient", holders))
     return fetcher, asyncio.gather(*(fetcher.fetch(CONTACTS, hash_of(b), len(b)) for b in blobs))
-
-
-@pytest.fixture(autouse=True)
-def no_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(swarm, "_HEDGE_S", NEVER_S)
 
 
 async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Path) -> None:
@@ -90,30 +85,24 @@ async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Pa
 
 async def test_stalling_source_does_not_keep_the_window_shut(tmp_path: Path) -> None:
     holders = Holders(CONTACTS[0])
-    _, fetches = start(tmp_path, holders, BLOBS, stall_s=0.01)
-    await holders.until_called(len(BLOBS))
+    _, fetches = start(tmp_path, holders, BLOBS)
+    while holders.calls.count(("Fetch", CONTACTS[0])) < len(BLOBS):
+        await holders.until_called(len(holders.calls) + 1)
     holders.is_ready.set()
     await fetches
 
 
-async def test_slow_holder_causes_no_flood_of_calls_to_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(swarm, "_HEDGE_S", 0.025)  # hedges after about 0.1, 0.3 and 0.7 s
+async def test_slow_holder_causes_no_flood_of_calls_to_the_others(tmp_path: Path) -> None:
     holders, clock = Holders(CONTACTS[0]), asyncio.get_running_loop().time
     began_s = clock()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(4)
-    assert clock() - began_s >= 0.69  # 7 * 0.025 s, times the slowdown of 32 peers
+    assert clock() - began_s >= (1 + 2 + 4) * swarm._HEDGE_S * compute_slowdown(len(CONTACTS))
     holders.is_ready.set()
     await fetches
 
 
-async def test_each_poll_asks_a_few_peers_and_all_are_asked_in_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(swarm, "_LONGEST_RETRY_S", 0.0)
-    monkeypatch.setattr(swarm, "_RETRY_S", 0.0)
+async def test_each_poll_asks_a_few_peers_and_all_are_asked_in_time(tmp_path: Path) -> None:
     holders = Holders()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(8 * 200)
@@ -121,7 +110,7 @@ async def test_each_poll_asks_a_few_peers_and_all_are_asked_in_time(
     await asyncio.gather(fetches, return_exceptions=True)
     asked = [contact for _, contact in holders.calls]
     assert set(asked[::8]) == {CONTACTS[0]}, "every poll begins with the likely holder"
-    assert set(asked) == set(CONTACTS)  # fails once in 10^12 runs
+    assert set(asked) == set(CONTACTS)
 
 
 async def test_false_small_blob_bans_its_source(tmp_path: Path) -> None:
