@@ -71,7 +71,7 @@ def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:
 def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path / "run"), "--from", "x", "--no-checkpoint")
     assert result.exit_code == 2
-    assert "the first peers need the checkpoint of --from" in result.output
+    assert "the founder needs the checkpoint of --from" in result.output
 
 
 def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
