@@ -137,14 +137,12 @@ def toml_lines(config: RunConfig, *, is_brief: bool = False) -> Iterator[str]:
         yield from _section_lines(f"[{name}]", getattr(config, name), is_brief)
 
 
-@cache
-def read_field_docs(owner: type) -> Mapping[str, str]:
+def read_field_docs(owner: type) -> dict[str, str]:
     """Return the attribute docstrings of a class and its bases, which Python does not keep."""
     docs = {}
     for base in reversed(owner.__mro__):
         if base.__module__.startswith("psyche_p2p."):
-            (definition,) = ast.parse(inspect.getsource(base)).body
-            for pair in pairwise(ast.iter_child_nodes(definition)):
+            for pair in pairwise(ast.iter_child_nodes(_parse_class(base))):
                 match pair:
                     case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                         docs[name] = " ".join(text.split())
@@ -163,6 +161,11 @@ def known_keys(section: type[Section], prefix: str = "") -> Iterator[str]:
 def shipped_names() -> list[str]:
     """Return the names of the built-in configurations."""
     return sorted(path.stem for path in SHIPPED.glob("*.toml"))
+
+
+@cache  # finding a class's source parses its whole module
+def _parse_class(owner: type) -> ast.stmt:
+    return ast.parse(inspect.getsource(owner)).body[0]
 
 
 def _read(path: Path) -> bytes:
