@@ -18,8 +18,6 @@ from lab.virtual.loop import run_virtually
 from tests.support.paths import ROOT
 from tests.support.timeouts import NEVER_S
 
-_TIERS = ("unit", "integration", "nightly")
-
 # Machines are shared and noisy, so no test fails for being slow; a failing example is printed as a
 # line that reproduces it. Only PSYCHE_TEST_SAMPLES=long draws new examples in every run.
 for _name, _examples in (("fast", 20), ("default", 40), ("long", 3000)):
@@ -136,4 +134,4 @@ def _turn(item: pytest.Item) -> int:
 
 def _is_in(item: pytest.Item, place: str) -> bool:
     """Check whether the test's path, below its tier's directory, begins with `place`."""
-    return any(item.path.is_relative_to(ROOT / "tests" / tier / place) for tier in _TIERS)
+    return item.nodeid.split("/", 2)[-1].startswith(place)
