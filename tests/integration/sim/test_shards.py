@@ -11,7 +11,7 @@ from lab.sim.world import World
 
 from psyche_p2p.wire.records import MemberStatus
 
-CALM = Schedule(seed=5, peers=8, rounds=4, group_size=4, checks_determinism=False)
+CALM = Schedule(seed=5, peers=8, rounds=4, group_size=4)
 
 
 def play(schedule: Schedule, limit_ms: int = 120_000) -> World:

@@ -141,7 +141,14 @@ def _plain_schedule(
         for number in reversed(range(min(byzantine, peers)))
     )
     links = LinkModel(latency_ms=latency, jitter_ms=latency // 5, loss=loss)
-    return Schedule(seed=seed, peers=peers, rounds=rounds, links=links, byzantine=cheating)
+    return Schedule(
+        seed=seed,
+        peers=peers,
+        rounds=rounds,
+        links=links,
+        byzantine=cheating,
+        checks_determinism=True,
+    )
 
 
 def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:

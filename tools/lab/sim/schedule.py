@@ -117,7 +117,7 @@ class Schedule:
     """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
     vesting_epochs: int = 1
     rollback_rounds: int = 256
-    checks_determinism: bool = True
+    checks_determinism: bool = False
     """True to apply every block twice, which takes a fifth of the time."""
     uplinks: tuple[int, ...] = ()
     """Each peer's uplink in bytes a millisecond; without them only downlinks limit."""
@@ -208,6 +208,7 @@ def random_schedule(
         clock_skews_ms=tuple(rng.randint(-150, 150) for _ in range(count)),
         has_real_signatures=count <= 4 and rng.random() < 0.1,
         tiers=_random_tiers(apart, count, others),
+        checks_determinism=True,
     )
     distilling = _with_distillation(drawn, random.Random(f"teaching {seed}"))
     present = _with_presence(distilling, random.Random(f"presence {seed}"))

@@ -67,7 +67,6 @@ class Scenario:
             samples=self.peers * max(1, round(self.batch_s * TOKENS_PER_S / SEQUENCE_LENGTH)),
             max_round_s=_MAX_ROUND_S,
             audit_fraction=0.0,
-            checks_determinism=False,
         )
 
 
