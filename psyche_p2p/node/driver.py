@@ -69,6 +69,11 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
     state, wal, config, clock = synced.state, synced.wal, services.run.config, services.local.clock
     if not synced.is_returning:
         wal.note_whole()
+    if not wal.is_whole:
+        _log.warning(
+            "this peer has lost the record of its votes: it votes again once others decide a block",
+            cure="if the run needs its vote, go on from a checkpoint: psyche-peer run continue",
+        )
     may_be_lost = synced.is_returning and bool(state.open_rounds)
     commitments = synced.commitments.load(may_be_lost=may_be_lost)
     member_config = MemberConfig(

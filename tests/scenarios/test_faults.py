@@ -99,6 +99,17 @@ def test_peer_that_is_killed_after_its_commitment_signs_no_other(world: World) -
     assert len(victim.seen(events.Trained, round=2)) == 1
 
 
+def test_voter_that_lost_its_wal_signs_nothing_that_it_may_have_signed(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(1)
+    founder.kill()
+    founder.open_home().locate_run(world.code.run_id).wal.unlink()
+    founder.start()
+    world.wait(30)
+    assert world.last_round == 1
+    assert founder.has_logged("has lost the record of its votes")
+
+
 def test_full_disk_ends_a_peer_which_returns_once_there_is_room(world: World) -> None:
     _, victim = start_run(world, (0, 0))
     world.until_round(1)

@@ -57,6 +57,20 @@ def test_a_banned_member_loses_its_place_and_its_pending_points() -> None:
     world.run_until(Phase.TRAIN, rounds=5)
 
 
+def test_banned_peer_is_no_full_member_though_the_configuration_names_it() -> None:
+    world = start(allowlist=[identity(number).peer_id for number in range(1, 5)])
+    assert world.state.roster.is_full_member(MEMBER.peer_id)
+    assert not order(world, OwnerAction.BAN, MEMBER.peer_id).roster.is_full_member(MEMBER.peer_id)
+
+
+def test_nonce_of_the_last_order_is_spent() -> None:
+    world = start()
+    nonce = order(world, OwnerAction.BAN, GUEST.peer_id).owner_nonce
+    signed = world.sign(OWNER.peer_id, OwnerOrder(OwnerAction.INVITE, nonce, GUEST.peer_id))
+    with pytest.raises(Rejected, match="not newer than the owner's last"):
+        world.decide(OwnerCommand(signed.message, signed.signature))
+
+
 def test_unknown_peer_can_be_banned_and_invited_again() -> None:
     world = start()
     order(world, OwnerAction.BAN, GUEST.peer_id)

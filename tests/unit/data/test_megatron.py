@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from psyche_p2p.data.prepare.megatron import write_megatron, write_megatron_scores
 from tests.support.data.megatron_files import digests_of, make_conversations, make_scores
 
@@ -18,6 +20,7 @@ MEGATRON_CORE = {
 """The digests from megatron-core 0.16.1: `python -m tests.support.data.megatron_files`."""
 
 
+@pytest.mark.slow
 def test_every_byte_is_that_of_megatrons_own_builder(tmp_path: Path) -> None:
     conversations = make_conversations(tmp_path)
     write_megatron(conversations, tmp_path / "megatron", lambda _: None)

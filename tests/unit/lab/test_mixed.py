@@ -43,11 +43,13 @@ def test_check_fails_unless_the_fastest_machine_is_beaten() -> None:
     assert list(find_misses([ALONE_RESULT, LATE_RESULT.cut_off(60.0)]))
 
 
+@pytest.mark.slow
 def test_machine_alone_waits_for_no_link(setting: Setting, batches: list[range]) -> None:
     *_, last = train_data_parallel(setting, Recipe(0.01, batch=7, machines=1))
     assert (last.seconds, last.sent_bytes, len(batches)) == (20.0, 0, 40)
 
 
+@pytest.mark.slow
 def test_data_parallelism_takes_batches_by_speed(setting: Setting, batches: list[range]) -> None:
     first, *_ = train_data_parallel(setting, Recipe(0.01, batch=47))
     exchange_s, sent_bytes = measure_all_reduce(setting, 3)
@@ -56,6 +58,7 @@ def test_data_parallelism_takes_batches_by_speed(setting: Setting, batches: list
     assert first.seconds == pytest.approx(1 + exchange_s)
 
 
+@pytest.mark.slow
 def test_diloco_fills_the_time_with_distinct_samples(
     setting: Setting, batches: list[range]
 ) -> None:

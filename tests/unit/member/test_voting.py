@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from psyche_p2p import events
+from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import decode_command, proposer_at
 from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
 from psyche_p2p.ids import BlockHash, Height, PeerId, View
@@ -55,6 +56,15 @@ def commands_of(effects: list[Effect]) -> list[type]:
 def test_proposer_proposes_as_soon_as_a_round_is_attested(world: World) -> None:
     member = ready_to_close(world, proposer_of(world))
     assert commands_of(member.wait(PROPOSER_POLL_MS)) == [CloseRound]
+
+
+def test_restarted_proposer_repeats_its_proposal_and_signs_no_other(world: World) -> None:
+    before = ready_to_close(world, proposer_of(world)).wait(PROPOSER_POLL_MS)
+    records = [effect.record for effect in of_kind(Persist, before)]
+    world.wait(1)  # a new block would have another time
+    after = ready_to_close(world, proposer_of(world), PersistedState(records)).wait(5000)
+    sent = [send.envelope.message for send in of_kind(Send, after)]
+    assert {m for m in sent if isinstance(m, Proposal)} == {*published(Proposal, before)}
 
 
 def test_proposer_closes_the_epoch_as_soon_as_the_cooldown_is_over(world: World) -> None:

@@ -73,8 +73,8 @@ def test_founder_without_a_hub_is_told_which_port_to_forward(
     is_warned: bool,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    paths = SimpleNamespace(own=SimpleNamespace(is_hub=is_hub, port=4711))
+    network = SimpleNamespace(locate=lambda: SimpleNamespace(is_hub=is_hub, port=4711))
     options = SimpleNamespace(bootstrap=bootstrap, listen=Listen(host, 0))
-    advertiser = SimpleNamespace(_network=SimpleNamespace(paths=paths), _options=options)
+    advertiser = SimpleNamespace(_network=network, _options=options)
     Advertiser.warn_if_unreachable(cast("Advertiser", advertiser))
     assert ("Forward port 4711 (TCP and UDP)" in caplog.text) == is_warned

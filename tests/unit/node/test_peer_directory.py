@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from psyche_p2p.clock import SystemClock
+from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.net.dht.discovery import Discovery
@@ -46,6 +47,16 @@ def test_uninvited_peer_is_a_guest_until_it_has_passed_probation() -> None:
     world.run_until(Phase.TRAIN, rounds=make_config().optimizer.reset_interval_rounds + 3)
     directory.follow(world.state)
     assert directory._trust.guests == frozenset()
+
+
+def test_ejected_member_is_no_longer_served() -> None:
+    world, ejected = World.start(make_config(), 4), identity(2).peer_id
+    world.run_until(Phase.TRAIN)
+    directory, _ = directory_of(world, identity(1).peer_id)
+    directory.follow(world.state)
+    assert ejected in directory.established()
+    directory.follow(eject(world.state, ejected))
+    assert ejected not in directory.established()
 
 
 class Crowd:
