@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER, Attack, set_attack
-from lab.bench.report import report
+from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import config_option, stop_on_signals
 from lab.localnet.peer import Peer
@@ -25,6 +25,7 @@ from psyche_p2p.events import Evaluated, UpdateExcluded
 
 _HONEST, _SAMPLES = 2, 4
 """With more honest peers, audits would soon eject the attacker (`tools/bench byzantine`)."""
+_MOST_NATS = 0.1
 _ATTACKS = (Attack.COVERED_SQUARES, Attack.LATE_POISONING)
 
 
@@ -52,8 +53,10 @@ class _Ending:
 )
 @click.option("--rounds", type=click.IntRange(1), default=200, show_default=True)
 @config_option("nano")
-def bench(seeds: int, rounds: int, path: Path) -> ExitCode:
+@check_option
+def bench(seeds: int, rounds: int, path: Path, check: bool) -> ExitCode:
     stop_on_signals()
+    is_met: dict[str, bool] = {}
     for seed in range(seeds):
         without = _train(path, seed, rounds, Attack.NONE)
         for attack in _ATTACKS:
@@ -61,7 +64,12 @@ def bench(seeds: int, rounds: int, path: Path) -> ExitCode:
             about = {"attack": attack.value, "seed": seed, "excluded_rounds": beside.excluded}
             cost = round(beside.loss - without.loss, 4)
             report("harm.cost", cost, "nats", without=round(without.loss, 4), **about)
-    return ExitCode.OK
+            run, (*honest, attacker) = f"{attack.value}, seed {seed}", beside.excluded
+            is_met[f"cost of {run}"] = cost < _MOST_NATS
+            is_met[f"honest updates excluded beside {run}"] = not any(honest)
+            if attack is Attack.COVERED_SQUARES:
+                is_met[f"exclusions of {run}"] = attacker > rounds / 2
+    return check_bounds(is_met, check)
 
 
 def _train(path: Path, seed: int, rounds: int, attack: Attack) -> _Ending:
