@@ -30,7 +30,7 @@ _INVALID = {
     Attack.ANOTHERS_BLOB: "unexpected: ",  # its header names its trainer
     Attack.EMPTY_UPDATE: "the update is empty",
 }
-_AUDITED = ("optimizer.reset_interval_rounds=4", "committee.audit_fraction=0.5")
+_AUDITED = ("optimizer.reset_interval_rounds=4", "committee.audit_fraction=1")
 
 
 def start_with_attacker(world: World, tiers: tuple[int, ...], *changes: str) -> list[Machine]:

@@ -12,7 +12,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference
-from psyche_p2p.errors import ConfigError, DataError, ModelError, Unavailable
+from psyche_p2p.errors import DataError, ModelError, Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import ParamRoot, PeerId, SchemaHash, short_id
 from psyche_p2p.model.spec.init import initial_roots
@@ -85,24 +85,6 @@ async def require_matching_genesis(
         raise ModelError(
             "this software's initial weights differ from the run's",
             "use the version of psyche-p2p that the run was begun with",
-        )
-
-
-def require_checkpoint(config: RunConfig, ready: Ready) -> None:
-    """Raise an error if this peer's --checkpoint does not match the run."""
-    wanted, roots = config.resume.param_root, ready.first_roots
-    if not roots:
-        return
-    if not wanted:
-        raise ConfigError(
-            f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
-            "create a run that resumes from it: psyche-peer run continue CHECKPOINT --out DIR",
-        )
-    if len(roots) > config.model.max_tier and roots[-1].hex() != wanted:
-        raise ModelError(
-            f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
-            f"{wanted}",
-            "give the checkpoint that the run was made of",
         )
 
 

@@ -19,7 +19,7 @@ from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters
@@ -37,7 +37,6 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import log_configuration, write_model_card
 from psyche_p2p.node.storage.capacity import require_room
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.sync.genesis import require_checkpoint
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.training.contributions import Contributions
@@ -361,6 +360,24 @@ def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
 def _is_sliced(checkpoint: Path, model: ModelConfig) -> bool:
     values = read_json_object(checkpoint / "config.json", 1 << 20)
     return values.get("intermediate_size") not in (None, model.intermediate_size)
+
+
+def require_checkpoint(config: RunConfig, ready: Ready) -> None:
+    """Raise an error if this peer's --checkpoint does not match the run."""
+    wanted, roots = config.resume.param_root, ready.first_roots
+    if not roots:
+        return
+    if not wanted:
+        raise ConfigError(
+            f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
+            "create a run that resumes from it: psyche-peer run continue CHECKPOINT --out DIR",
+        )
+    if len(roots) > config.model.max_tier and roots[-1].hex() != wanted:
+        raise ModelError(
+            f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
+            f"{wanted}",
+            "give the checkpoint that the run was made of",
+        )
 
 
 def require_teacher(config: RunConfig, options: PeerOptions, peer: PeerId) -> None:

@@ -21,9 +21,9 @@ from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.sync.genesis import (
     OtherPeers,
     make_genesis,
-    require_checkpoint,
     require_matching_genesis,
 )
+from psyche_p2p.node.training.local_model import require_checkpoint
 from psyche_p2p.train.ipc.messages import Ready
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import identity, make_config, make_join, param_roots

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import Mock
 
@@ -243,19 +244,13 @@ def test_applying_many_updates_does_not_hold_them_all_in_memory(
 
 
 @pytest.mark.slow
-def test_peer_reported_by_a_majority_is_excluded_by_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_peer_reported_by_a_majority_is_excluded_by_all(tmp_path: Path) -> None:
     # the drift test starts from secret directions, with a fifth of which it needs more rounds
-    seeds, make_rng = np.random.default_rng(0), np.random.default_rng
-    monkeypatch.setattr(
-        np.random,
-        "default_rng",
-        lambda s=None: make_rng(seeds.integers(1 << 60) if s is None else s),
-    )
+    entropy = Random(0)
     config = config_with(distillation={"enabled": False})
     peers = [Identity.from_seed(bytes([seed]) * 32).peer_id for seed in range(3)]
-    states = [open_training_state(make_setup(tmp_path, config, 0, peer=peer)) for peer in peers]
+    setups = [make_setup(tmp_path, config, 0, peer=peer) for peer in peers]
+    states = [open_training_state(setup, entropy=entropy) for setup in setups]
     trainers, store = [Trainer(state, lambda _: None) for state in states], states[0].store
     for index in range(8):
         starts = range(12 * index, 12 * index + 12, 4)
