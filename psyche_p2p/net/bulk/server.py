@@ -49,7 +49,7 @@ class ServerLimits:
     idle_s: float = 300.0
     handshake_s: float = 10.0
     linger_s: float = 10.0
-    """Time for the caller to receive the last bytes of a connection that the server closed."""
+    """The most time for the caller to receive the last bytes of a connection that we closed."""
     drain_s: float = 60.0
     """Grace period for calls that began before a membership change."""
 
@@ -86,8 +86,12 @@ class BulkServer:
     async def _serve(self, stream: Stream) -> None:
         """Serve one connection. gRPC sees a hash of the stream's source as the caller's address."""
         name = self._transport.folder / hash_bytes(stream.source.encode())[:_NAME_BYTES].hex()
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
         await splice(stream, Stream(connect_unix(self._path, name)))
-        await stream.linger(self._limits.linger_s)
+        # No longer than the connection has lasted: only its end tells a joiner that it was refused,
+        # and until then its calls wait, even if it has become a member.
+        await stream.linger(min(self._limits.linger_s, clock() - began_s))
 
     async def renew(self) -> None:
         """Reload the TLS credentials for all future handshakes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -12,6 +13,7 @@ import pytest
 
 from psyche_p2p.certificate import TLS_SERVER_NAME, make_certificate
 from psyche_p2p.errors import RemoteError
+from psyche_p2p.net.bulk.server import ServerLimits
 from psyche_p2p.net.transport.auth import MemberTrust, pin_certificate
 from psyche_p2p.net.transport.protocol import (
     JOINER_SERVICE,
@@ -33,6 +35,7 @@ from tests.support.net.builders import (
     serve_members,
 )
 from tests.support.net.tcp import TcpContact
+from tests.support.timeouts import NEVER_S
 
 SERVER, ALICE, BOB = (make_person(name) for name in ("server", "alice", "bob"))
 
@@ -105,6 +108,17 @@ async def test_member_certificate_outside_its_validity_is_refused(
     async with serve_members(SERVER, tmp_path, [ALICE, late]) as host:
         with pytest.raises((Unreachable, NotAdmitted)):
             await ask(host, late)
+
+
+async def test_refused_connection_is_closed_without_the_whole_linger(tmp_path: Path) -> None:
+    """Or a joiner that called before its admission would miss its first rounds."""
+    limits = ServerLimits(linger_s=NEVER_S)
+    async with serve_members(ALICE, tmp_path, [], server_limits=limits) as host:
+        reader, writer = await asyncio.open_connection("127.0.0.1", host.port)
+        with closing(writer):
+            writer.write(b"this is no handshake")
+            await reader.read()
+        assert reader.at_eof()
 
 
 def test_certificate_expires_on_open_channel() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import grpc
@@ -178,7 +178,7 @@ async def serve_members(
         service = member_service(
             wrapper, reader, log or NoLog(), statements or NoStatements(), described
         )
-    transport, bounds = TcpTransport(), replace(server_limits or ServerLimits(), linger_s=0.0)
+    transport, bounds = TcpTransport(), server_limits or ServerLimits()
     server = StreamRpc(transport).make_server(service, person.tls, trust, bounds)
     async with server, transport:
         yield Host(person, store, reader, trust, server, transport.ports[Service.MEMBERS])
