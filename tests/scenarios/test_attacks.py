@@ -7,6 +7,13 @@ import json
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    SHORT_EPOCHS,
+    list_dropped,
+    read_commands,
+    tiny_run,
+    until_accused,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -15,13 +22,6 @@ from psyche_p2p.errors import (
     Rejected,
 )
 from psyche_p2p.wire.commands import Admit
-from tests.scenarios.runs import (
-    SHORT_EPOCHS,
-    list_dropped,
-    read_commands,
-    tiny_run,
-    until_accused,
-)
 from tests.support.cli.shell import run
 
 _INVALID = {

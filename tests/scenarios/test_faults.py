@@ -8,6 +8,13 @@ from itertools import pairwise
 
 import pytest
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    SHORT_EPOCHS,
+    find_log,
+    list_dropped,
+    read_commands,
+    start_run,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -20,13 +27,6 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.wire import Proposal, open_envelope
 from psyche_p2p.wire.commands import CloseRound
-from tests.scenarios.runs import (
-    SHORT_EPOCHS,
-    find_log,
-    list_dropped,
-    read_commands,
-    start_run,
-)
 from tests.support.cli.shell import run
 
 PHASES = ("TRAIN", "COOLDOWN", "WAITING_FOR_MEMBERS", "WARMUP")

@@ -7,6 +7,7 @@ import shutil
 import pytest
 from lab.localnet.plan import write_run_file
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import find_log, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.errors import ConfigError
@@ -15,7 +16,6 @@ from psyche_p2p.node.network.invite_code import parse_invite_code
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.messages import InviteCode
-from tests.scenarios.runs import find_log, start_run, tiny_run
 
 
 def list_geneses(machine: Machine) -> list[Genesis]:

@@ -7,13 +7,13 @@ import subprocess
 import sys
 
 import pytest
+from lab.virtual.scenes import (
+    start_run,
+)
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.errors import (
     StorageError,
-)
-from tests.scenarios.runs import (
-    start_run,
 )
 
 

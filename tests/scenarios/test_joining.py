@@ -4,6 +4,12 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    SHORT_EPOCHS,
+    find_log,
+    start_run,
+    tiny_run,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -13,12 +19,6 @@ from psyche_p2p.errors import (
 from psyche_p2p.ids import Height
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.training.scheduler import MAX_REPLAYED_ROUNDS
-from tests.scenarios.runs import (
-    SHORT_EPOCHS,
-    find_log,
-    start_run,
-    tiny_run,
-)
 from tests.support.cli.shell import run
 
 _PRUNING = (

@@ -7,6 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lab.virtual.scenes import (
+    ROUND_TOKENS,
+    start_run,
+    tiny_run,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -25,11 +30,6 @@ from psyche_p2p.node.sync.light_client import (
 )
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
-from tests.scenarios.runs import (
-    ROUND_TOKENS,
-    start_run,
-    tiny_run,
-)
 
 
 def order(world: World, action: OwnerAction, key: Identity | None = None, **values: Any) -> State:

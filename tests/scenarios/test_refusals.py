@@ -9,6 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    start_run,
+    tiny_run,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -29,10 +33,6 @@ from psyche_p2p.node.network.invite_code import (
 )
 from psyche_p2p.node.sync.light_client import (
     revoke_invitation,
-)
-from tests.scenarios.runs import (
-    start_run,
-    tiny_run,
 )
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 
 import pytest
+from lab.virtual.scenes import (
+    list_dropped,
+    start_run,
+    tiny_run,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.wire import BlobKind
-from tests.scenarios.runs import (
-    list_dropped,
-    start_run,
-    tiny_run,
-)
 
 pytestmark = pytest.mark.slow
 _WINDOW = 4

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.world import World
-
-from psyche_p2p import events
-from tests.scenarios.runs import (
+from lab.virtual.scenes import (
     ROUND_TOKENS,
     list_dropped,
     start_run,
 )
+from lab.virtual.world import World
+
+from psyche_p2p import events
 
 
 def count_samples(machine: Machine, index: int) -> int:

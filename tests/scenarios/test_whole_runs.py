@@ -8,6 +8,11 @@ from typing import Any
 import pytest
 import torch
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    lasting,
+    start_run,
+    tiny_run,
+)
 from lab.virtual.world import World, open_world
 
 from psyche_p2p import events
@@ -17,11 +22,6 @@ from psyche_p2p.errors import (
     ExitCode,
 )
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-from tests.scenarios.runs import (
-    lasting,
-    start_run,
-    tiny_run,
-)
 from tests.support.cli.shell import run
 from tests.support.model.pretrained_models import make_pretrained_run
 

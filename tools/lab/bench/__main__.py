@@ -36,6 +36,7 @@ BENCHMARKS = {
     "scale": "Simulated traffic and round time against the number of peers.",
     "reduce": "CPU time to reduce, validate and apply one stripe of a sharded round.",
     "restart": "Time to restart and to join with 100,000 blocks behind the run.",
+    "virtual": "CPU time of a scenario on virtual peers.",
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
@@ -44,6 +45,7 @@ _MODULES = {
     "fairness": "attacks.fairness",
     "snapshot": "transfer.snapshot",
     "gains": "training.gains",
+    "virtual": "scaling.virtual",
     "gate": "scaling.gate",
     "reduce": "scaling.reduce",
     "fleet": "scaling.fleet",

@@ -19,6 +19,7 @@ from lab.virtual.network import Internet
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.files import allow_open_files
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
@@ -252,6 +253,7 @@ class World:
 @contextmanager
 def open_world(seed: int) -> Iterator[World]:
     """Yield an empty world in a temporary directory, in memory if possible: peers fsync a lot."""
+    allow_open_files()  # a peer leaves it to the end of its process to close its block log
     has_room = _RAM_DISK.is_dir() and shutil.disk_usage(_RAM_DISK).free > 2 * _STORE_BYTES
     with tempfile.TemporaryDirectory(dir=_RAM_DISK if has_room else None) as folder:
         world = World(Path(folder), seed)

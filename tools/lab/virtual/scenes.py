@@ -1,4 +1,4 @@
-"""The scenarios' run: nano, shrunk to a model and a batch that cost next to nothing."""
+"""Parts that scenarios and benchmarks share: nano shrunk to cost next to nothing, and queries."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ from pathlib import Path
 
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
-
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.events import MemberChanged, PeerFaulted
 from psyche_p2p.ids import Height
 from psyche_p2p.node.storage.block_log import copied_log
-from tests.support.paths import ROOT
 
 ROUND_TOKENS = 12 * 32
 _TINY = (
@@ -30,7 +28,7 @@ SHORT_EPOCHS = ("rounds.epoch_s=12", "rounds.warmup_s=10", "rounds.max_round_tra
 
 def tiny_run(*changes: str) -> RunConfig:
     """Return the template of an endless run, with changes such as "rounds.epoch_s=12"."""
-    nano = load_run_config(ROOT / "configs" / "nano.toml")
+    nano = load_run_config(Path("nano"))
     return with_changes(nano, parse_changes((*_TINY, *changes)))
 
 
@@ -44,6 +42,17 @@ def start_run(world: World, tiers: Iterable[int | None], *changes: str) -> list[
     machines = [world.add(tier) for tier in tiers]
     world.start_run(tiny_run(*changes))
     return machines
+
+
+def play_smoke(world: World) -> None:
+    """Play the shortest whole story, whose cost `tools/bench virtual` bounds."""
+    founder, victim, small = start_run(world, (0, 0, 1))
+    world.until_training(founder, victim, small)
+    victim.kill()
+    world.pass_rounds(3)
+    victim.start()
+    world.until_training(founder, victim, small)
+    world.expect_one_root()
 
 
 def list_dropped(world: World) -> list[Machine]:
