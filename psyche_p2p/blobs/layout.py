@@ -44,13 +44,11 @@ from psyche_p2p.wire import (
     max_encoded_bytes,
 )
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
-from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10  # without the tensors of a model; targets have a few of their own
 _ENTRY_BYTES = 64  # of a tensor and its section in a header, beside their names
 _VALUE_BITS = 32  # maximum per tensor element
-_SIGN_BITS = 3  # maximum per parameter of a sign update, positions included
 _UNSEALED = BlobHash(bytes(32))
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
 STRIPED = (BlobKind.PIECE, BlobKind.SUM)
@@ -112,8 +110,7 @@ class Expectation:
         if self.tensors is None:
             return self.max_bytes
         elements = sum(math.prod(entry.shape) for entry in self.tensors)
-        bits_each = _SIGN_BITS if self.kind is BlobKind.UPDATE else _VALUE_BITS
-        return self.most_header_bytes + bits_each * elements // 8
+        return self.most_header_bytes + _VALUE_BITS * elements // 8
 
     @staticmethod
     def of_anything(max_bytes: int) -> Expectation:
@@ -175,8 +172,7 @@ def draft_header(
     targets_commitment: SignedCommitment | None = None,
     base_precision: str = "",
     param_round: int = 0,
-    is_fresh: bool = False,
-    distrusted: tuple[PeerId, ...] = (),
+    previous: BlobHash | None = None,
 ) -> BlobHeader:
     """Build a header without sections, for `seal_blob` to complete."""
     return BlobHeader(
@@ -198,8 +194,7 @@ def draft_header(
         targets_commitment=targets_commitment,
         base_precision=base_precision,
         param_round=param_round,
-        is_fresh=is_fresh,
-        distrusted=distrusted,
+        previous=previous,
         helper=origin.helper,
     )
 
@@ -265,7 +260,8 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
     """Yield the header fields that are missing, forbidden or out of range for its kind."""
     comes_from_batch = header.kind in _FROM_A_BATCH
     has_codec, has_targets = header.codec is not None, header.targets_commitment is not None
-    has_base, has_begun = bool(header.base_precision), header.param_round > 0 or header.is_fresh
+    has_base = bool(header.base_precision)
+    has_begun = header.param_round > 0 or header.previous is not None
     is_striped, is_sharded = header.kind in STRIPED, header.shard_count > 0
     # targets have one in their compact form only
     may_have_codec = has_codec and header.kind is BlobKind.TEACHER_TARGETS
@@ -275,15 +271,12 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         ("codec", has_codec, may_have_codec),
         ("targets_commitment", has_targets, has_targets and header.kind is BlobKind.UPDATE),
         ("base_precision", has_base, has_base and header.kind is BlobKind.UPDATE),
-        ("param_round or is_fresh", has_begun, has_begun and header.kind is BlobKind.UPDATE),
+        ("param_round or previous", has_begun, has_begun and header.kind is BlobKind.UPDATE),
         ("shard_count", is_sharded, is_striped or (is_sharded and header.kind is BlobKind.UPDATE)),
     ):
         if is_there != should_be:
             verb = "needs a" if should_be else "may not have a"
             yield f"a blob of kind {header.kind.name.lower()} {verb} {name}"
-    most = MAX_DISTRUSTED if header.kind is BlobKind.UPDATE else 0
-    if len(header.distrusted) > most:
-        yield f"{len(header.distrusted)} distrusted peers, at most {most} are allowed"
     if header.param_round > header.round:
         yield f"param_round {header.param_round} is after round {header.round}"
     if header.base_precision not in _BASE_PRECISIONS:

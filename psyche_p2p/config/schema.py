@@ -21,6 +21,7 @@ from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
 MAX_FLOAT = 1e18
+MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
@@ -194,10 +195,6 @@ class MembersConfig(Section):
 class RoundsConfig(Section):
     """Timing of membership epochs and training rounds, and the global batch size."""
 
-    pipeline_depth: Annotated[int, Field(ge=0, le=1)] = 1
-    """Update staleness in rounds. 0: a round's update is applied before the next round trains. 1:
-    it is exchanged and applied while the next round trains, overlapping communication with compute.
-    """
     epoch_s: Seconds = 3600.0
     """The length of a membership epoch in seconds. Waiting peers are admitted when it ends."""
     warmup_s: Seconds = 60.0
@@ -216,9 +213,9 @@ class RoundsConfig(Section):
     """Give every trainer the same number of samples. If false, the global batch is split in
     proportion to measured throughput.
     """
-    max_stretch: Annotated[int, Field(ge=1, le=16)] = 16
-    """The largest factor by which slow links raise a round's samples and local steps (adaptive
-    local steps); it is a power of two. With 1, a round's size does not depend on transfer times.
+    max_batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
+    """For `adamw`: the largest factor by which the run raises its batch size if trainers would
+    otherwise wait. `run create` allows that only for a batch size that it has chosen itself.
     """
 
 
@@ -229,12 +226,12 @@ class CommitteeConfig(Section):
     """The committee size. 0 selects every member, up to 32."""
     authorities: PeerIds = ()
     """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
-    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.1
-    """The fraction of optimizer windows that another trainer re-executes to detect forged updates.
-    That takes as long as training them, and twice as long for work in bf16.
+    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.05
+    """The fraction of a trainer's rounds that another trainer re-executes to detect forged updates.
+    That takes about as long as training them.
     """
-    rollback_rounds: Annotated[int, Field(ge=0, le=4096)] = 256
-    """How many rounds a rollback can reach back. Peers keep the updates, or their shard of them."""
+    audit_interval_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
+    """Draw the rounds to audit every N rounds, from the last N. A trial lasts that long too."""
     group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
     With fewer voters than two groups need, so always with 256, every peer sums all updates.
@@ -389,30 +386,50 @@ class DataConfig(DataPlace):
 
 
 class OptimizerConfig(Section):
-    """The optimizer: local Muon steps, exchanged as sparse sign updates with error feedback."""
+    """The optimizer, whose state all peers replicate, and the size of the updates that it takes."""
 
-    sign_step_scale: PositiveFloat = 2.0
-    """The step size of a sign update after one local step, in multiples of the learning rate. It
-    grows with the square root of the local steps. Larger values give sparser, smaller updates.
+    name: Literal["adamw", "muloco"] = "muloco"
+    """`adamw`, for fine-tuning: trainers send gradients, and every peer takes the same AdamW step.
+    `muloco`, for pre-training: trainers take local Muon steps, and every peer a Nesterov step.
     """
-    reset_interval_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
-    """Reset momentum and the error-feedback residual every N rounds. An audit replays from the last
-    reset, so a larger N makes audits longer and training slightly better.
+    bits: Annotated[int, Field(ge=0, le=8)] = 0
+    """The approximate size of an update, in bits per parameter; 1 sends plain signs. With 0 the run
+    chooses, from the duration of its rounds.
     """
-    local_steps: Annotated[int, Field(ge=1, le=10000)] = 1
-    """The number of local Muon steps per trainer and round. On slow links the run raises the steps
-    and samples of a round by up to `rounds.max_stretch` times.
+    max_grad_norm: Annotated[float, Field(ge=0, le=MAX_GRAD_NORM, allow_inf_nan=False)] = 1.0
+    """Each trainer clips its gradient to this norm. With `adamw` a longer update is invalid, which
+    limits what one trainer can do between audits. 0 disables both.
     """
-    momentum: Decay = 0.85
-    """The momentum coefficient of the local Muon steps. It does not decay the error-feedback
-    residual.
-    """
-    clip_grad_norm: NonNegativeFloat = 1.0
-    """The maximum global gradient norm. 0 disables gradient clipping."""
     weight_decay: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = 0.0
-    """Decoupled weight decay: every round, all peers shrink the weights by the fraction learning
-    rate * `weight_decay`.
+    """Decoupled weight decay: each step shrinks the weights, but not norms and biases, by the
+    fraction learning rate * `weight_decay`.
     """
+    adam_beta1: Decay = 0.9
+    """For `adamw`: the decay of the gradients' moving average."""
+    adam_beta2: Decay = 0.999
+    """For `adamw`: the decay of the squared gradients' moving average."""
+    adam_epsilon: Annotated[float, Field(ge=1e-12, le=1, allow_inf_nan=False)] = 1e-8
+    """For `adamw`: the term added to the denominator of a step."""
+    overlap: bool = True
+    """For `adamw`: exchange a round's gradients while the next round trains, at weights that each
+    trainer predicts from its own gradient. If false, trainers wait, as in DDP.
+    """
+    local_steps: Annotated[int, Field(ge=1, le=10000)] = 8
+    """For `muloco`: the Muon steps into which each trainer divides its samples of a round."""
+    max_local_steps: Annotated[int, Field(ge=1, le=10000)] = 128
+    """For `muloco`: if trainers would otherwise wait, the run doubles a round's local steps and
+    samples, up to so many steps.
+    """
+
+    @property
+    def steps_per_round(self) -> int:
+        """The steps of a trainer in a round of the configured size; a gradient counts as one."""
+        return self.local_steps if self.name == "muloco" else 1
+
+    @property
+    def pipeline_depth(self) -> int:
+        """The rounds that may be open beside the oldest. Local steps lose too much if stale."""
+        return int(self.name == "adamw" and self.overlap)
 
 
 class ScheduleConfig(Section):
@@ -421,7 +438,9 @@ class ScheduleConfig(Section):
     kind: Literal["constant", "linear", "cosine", "warmup_stable_decay"] = "cosine"
     """The shape of the learning rate curve after warm-up."""
     learning_rate: PositiveFloat = 1.2e-2
-    """The peak learning rate of the local steps. It need not change with the number of trainers."""
+    """The peak learning rate, as on one machine: of AdamW, or of the local Muon steps. The default
+    suits pre-training with `muloco`.
+    """
     warmup_tokens: Count = 0
     """The number of tokens of linear warm-up to the peak learning rate."""
     decay_tokens: Count = 0
@@ -429,7 +448,7 @@ class ScheduleConfig(Section):
     final_ratio: Fraction = 0.1
     """The final learning rate as a fraction of the peak."""
     cold_start_warmup_rounds: Count = 0
-    """The number of rounds of linear re-warm-up after a pause that lost the optimizer state."""
+    """The rounds of linear re-warm-up in a continued run, which has no optimizer state yet."""
 
 
 class SuffixGateConfig(Section):

@@ -550,7 +550,6 @@ class CodecParameters:
     top_k: int
 
 
-MAX_DISTRUSTED = 85  # f of the 256 members that a run can have
 
 
 @dataclass(frozen=True, slots=True)
@@ -578,10 +577,8 @@ class BlobHeader:
     """The precision of the frozen base model, for an update of LoRA adapters."""
     param_round: int = 0
     """The number of rounds applied to the weights that an update was trained from."""
-    is_fresh: bool = False
-    """True if the update's trainer began with an empty error-feedback residual."""
-    distrusted: tuple[PeerId, ...] = ()
-    """Peers whose updates the trainer finds anti-correlated with its own gradient."""
+    previous: BlobHash | None = None
+    """The trainer's update of the round before, if it looked ahead from those weights with it."""
     shard_count: int = 0
     """The round's shards, for a piece, a sum, or an update that only lists its pieces."""
     shard: int = 0
