@@ -33,77 +33,26 @@ from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
 
-_MAX_BATCH_GROWTH = 8
-_MAX_OVERHEAD_PART = 3
-"""A step gets more samples while optimizer steps take more than one part in this many."""
-_MIN_STEPS = 256
-"""Batches do not grow if the run would have fewer steps: it would lose more than the time saved."""
-_FIRST_MEASURED_ROUND = 4
-"""The round of an epoch in which the witnesses' first measurements can change the stretch."""
 
-
-def choose_stretch(state: State, transfer_percent: int | None) -> int:
-    """Choose the next round's multiplier on local steps and samples, as the oldest one closes.
-
-    It grows until transferring updates takes at most 1.5 times as long as training a round: below
-    that, larger rounds save little waiting and cost more in convergence. It halves if updates would
-    still arrive in time. It changes early in an epoch and then once per optimizer window, so that
-    the witnesses' measurements reflect the current size, but halves at once after a round that hit
-    its deadline.
-    """
-    stretch, less = state.stretch, max(1, state.stretch // 2)
-    if state.time_ms - state.head_since_ms >= state.rules.max_round_ms:
-        return less
-    is_early = state.next_round == state.epoch_since_round + _FIRST_MEASURED_ROUND
-    is_due = is_early or state.next_round % state.rules.reset_interval_rounds == 0
-    if transfer_percent is None or not is_due:
-        return stretch
-    if transfer_percent < 50 * stretch:
-        return less
-    while transfer_percent > 150 * stretch and _may_stretch(state, 2 * stretch):
-        stretch *= 2
-    return stretch
-
-
-def _may_stretch(state: State, stretch: int) -> bool:
-    """Return True if a larger round helps and still leaves stragglers time before the deadline.
-
-    With distillation it does not help, because teacher targets grow with the samples.
-    """
-    planned_ms = state.open_rounds[-1].planned_ms * stretch // state.stretch
-    is_in_time = 2 * max(planned_ms, _lengthen(state.usual_round_ms)) <= state.rules.max_round_ms
-    return stretch <= state.rules.max_stretch and is_in_time and not state.rules.has_teachers
-
-
-def _lengthen(usual_round_ms: int) -> int:
-    """Estimate the duration of a stretched round; the dominant transfers grow far less."""
-    return 3 * usual_round_ms // 2
-
-
-def open_rounds(state: State, stretch: int) -> State:
-    """Open rounds of this stretch until the pipeline is full or the whole budget is in flight.
-
-    A rollback advances with the rounds, so it gets more of them, on spare samples.
-    """
-    depth = state.rules.pipeline_depth
-    while len(state.open_rounds) <= depth and (count_unassigned(state) or state.rollbacks):
-        if stretch > state.stretch:  # otherwise slow trainers would miss the first larger rounds
-            state = replace(state, usual_round_ms=_lengthen(state.usual_round_ms))
-        state = _open_round(state, stretch)
+def open_rounds(state: State) -> State:
+    """Open rounds until the pipeline is full or the whole budget is in flight."""
+    while len(state.open_rounds) <= state.rules.pipeline_depth and count_unassigned(state):
+        state = _open_round(state)
     return state
 
 
-def _open_round(state: State, stretch: int) -> State:
+def _open_round(state: State) -> State:
     round_index = state.next_round
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
-    plan = _plan_round(state, seed, stretch)
+    plan = _plan_round(state, seed)
     guests = _take_turns(state, plan, seed)
     state, slots = deal_samples(state, tuple(_make_slots(state, plan.list_shares(guests), seed)))
     opened = OpenRound(
         round=round_index,
         seed=seed,
         learning_rate_bits=_schedule_round(state, slots),
-        stretch=stretch,
+        local_steps=state.rules.local_steps,
+        bits=state.rules.bits or 4,
         slots=slots,
         committee=select_committee(state.rules, state.voters, seed),
         fault_bound=compute_fault_bound(state, slots),
@@ -129,24 +78,14 @@ def _schedule_round(state: State, slots: Sequence[Slot]) -> int:
     )
 
 
-def _plan_round(state: State, seed: bytes, stretch: int) -> Plan:
+def _plan_round(state: State, seed: bytes) -> Plan:
     """Divide a round among the trusted trainers, with batches that amortize the optimizer step."""
     rules = state.rules
     able = [member for member in trainers_of(state.active_members) if state.is_trusted(member.peer)]
     students = [member for member in able if member.peer not in rules.teachers]
     by_peer = {member.peer: member for member in students or able}
     trainers = [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
-    batch_size = compute_batch_size(rules, state.data_index)
-    samples, steps = stretch * batch_size, rules.total_samples // batch_size
-    most = 1 if rules.has_teachers else min(_MAX_BATCH_GROWTH, steps // _MIN_STEPS)
-    plan = Plan(state, trainers, samples, stretch * rules.local_steps)
-    while (
-        2 * plan.samples <= most * samples
-        and 4 * plan.planned_ms <= rules.max_round_ms
-        and plan.has_overhead_above(_MAX_OVERHEAD_PART)
-    ):
-        plan = Plan(state, trainers, 2 * plan.samples, stretch * rules.local_steps)
-    return plan
+    return Plan(state, trainers, compute_batch_size(rules, state.data_index), rules.local_steps)
 
 
 def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:

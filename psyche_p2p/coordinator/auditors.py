@@ -109,7 +109,7 @@ def _estimate_slowdown(state: State, auditor: Member, samples: int) -> Fraction:
     has_speed = auditor.tokens_per_s or auditor.join.capabilities.tokens_per_s
     if state.rules.has_equal_batches or not round_ms or not has_speed:
         return Fraction(0)
-    cost = estimate_cost(state.rules, auditor, state.stretch * state.rules.local_steps)
+    cost = estimate_cost(state.rules, auditor, state.local_steps)
     return Fraction(cost.compute_time_us(samples), 1000 * round_ms)
 
 

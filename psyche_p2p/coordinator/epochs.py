@@ -98,7 +98,7 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
         members=members,
         entrants=(),
     )
-    return open_rounds(begun, begun.stretch)
+    return open_rounds(begun)
 
 
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:

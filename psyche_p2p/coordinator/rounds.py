@@ -19,11 +19,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
 
-from psyche_p2p.coordinator.assignment import (
-    choose_stretch,
-    open_rounds,
-    trainers_of,
-)
+from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import draw_audits, draw_trials
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
@@ -87,7 +83,7 @@ def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerI
     """Close the head round, whose step is now fixed, and open the next."""
     closed = settle_rollbacks(_settle(state, sealed))
     settled = draw_audits(_eject_equivocators(closed, equivocators))
-    continued = _continue(settled, choose_stretch(state, sealed.transfer_percent or None))
+    continued = _continue(settled)
     return draw_trials(continued)
 
 
@@ -505,7 +501,7 @@ def _is_slower_than_claimed(state: State, index: int, result: RoundResult, had_t
     member = state.find_member(slot.trainer)
     if member is None or index in result.excused or state.is_granted(slot.trainer):
         return False
-    cost = estimate_cost(state.rules, member, opened.stretch * state.rules.local_steps)
+    cost = estimate_cost(state.rules, member, opened.local_steps)
     claims_half = 2 * cost.compute_time_us(slot.batch.size) <= 1000 * opened.planned_ms
     was_awaited = index == result.overdue_slot if index in result.delivered else had_time
     return claims_half and was_awaited
@@ -625,7 +621,8 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
     return ClosedRound(
         opened.round,
         opened.learning_rate_bits,
-        opened.stretch,
+        opened.local_steps,
+        opened.bits,
         accepted,
         copies,
         opened.fault_bound,
@@ -669,10 +666,10 @@ def _update_estimate(usual: int, took_ms: int, pace_ms: int) -> int:
     return 5 * took_ms // 8 if usual and took_ms >= _GRACE * usual else usual
 
 
-def _continue(state: State, stretch: int) -> State:
+def _continue(state: State) -> State:
     """Open further rounds, or drain the open ones and cool down. No round is abandoned."""
     is_ending = state.is_ending or _must_end(state)
-    state = replace(state, is_ending=True) if is_ending else open_rounds(state, stretch)
+    state = replace(state, is_ending=True) if is_ending else open_rounds(state)
     return state if state.open_rounds else enter_cooldown(state)
 
 

@@ -172,7 +172,7 @@ class _TransferTimeEstimator:
             sorted(times)[awaited - 1] for times in zip(*tracked.transfer_and_train_s, strict=True)
         )
         trained_s = max(trained_s, tracked.opened.planned_ms / 1000)  # with the optimizer steps
-        batches = tracked.opened.stretch * max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
+        batches = max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
         batches *= _SHARDED_TRANSFER if tracked.opened.groups else 1
         self._percents.append(min(max(1, round(100 * batches)), MAX_TRANSFER_PERCENT))
 

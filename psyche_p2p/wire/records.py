@@ -186,8 +186,10 @@ class OpenRound:
     round: RoundIndex
     seed: BlobHash
     learning_rate_bits: int
-    stretch: int
-    """The multiplier on the round's samples and local steps."""
+    local_steps: int
+    """The steps into which each trainer divides its samples; a gradient counts as one."""
+    bits: int
+    """The approximate size of its updates, in bits per parameter."""
     slots: tuple[Slot, ...]
     committee: tuple[PeerId, ...]
     fault_bound: int
@@ -218,7 +220,8 @@ class ClosedRound:
 
     round: RoundIndex
     learning_rate_bits: int
-    stretch: int
+    local_steps: int
+    bits: int
     accepted: tuple[AttestedBlob, ...]
     copies: tuple[AttestedBlob, ...] = ()
     """Updates excluded only as duplicates of accepted ones; either may be the original."""

@@ -57,7 +57,7 @@ def _report_state(state: State) -> dict[str, Any]:
         "total_tokens": state.rules.total_tokens,
         "learning_rate": state.rules.schedule.learning_rate,
         "amendments": [asdict(amendment) for amendment in state.amendments],
-        "stretch": state.stretch,
+        "stretch": state.local_steps // state.rules.local_steps,
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
         "paid_until_epoch": get_paid_epoch(state),

@@ -135,10 +135,10 @@ class State(StateRecord):
         return self.trained_samples * self.rules.sequence_length
 
     @property
-    def stretch(self) -> int:
-        """The newest round's multiplier on samples and local steps (adaptive local steps)."""
+    def local_steps(self) -> int:
+        """The newest round's local steps."""
         rounds = self.open_rounds or self.closed_rounds
-        return rounds[-1].stretch if rounds else 1
+        return rounds[-1].local_steps if rounds else self.rules.local_steps
 
     @property
     def param_root(self) -> ParamRoot:

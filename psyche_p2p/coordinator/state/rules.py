@@ -71,7 +71,7 @@ class Rules:
     batch_size_end: int
     batch_size_warmup_tokens: int
     has_equal_batches: bool
-    max_stretch: int
+    bits: int
     reset_interval_rounds: int
     local_steps: int
     sequence_length: int
@@ -137,7 +137,7 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size_end=rounds.global_batch_size_end,
         batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
         has_equal_batches=rounds.equal_batches,
-        max_stretch=rounds.max_batch_growth,
+        bits=config.optimizer.bits,
         reset_interval_rounds=config.committee.audit_interval_rounds,
         local_steps=config.optimizer.steps_per_round,
         sequence_length=config.data.sequence_length,

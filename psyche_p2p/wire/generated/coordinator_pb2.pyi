@@ -467,11 +467,12 @@ class Group(_message.Message):
     def __init__(self, seats: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("round", "seed", "learning_rate_bits", "stretch", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups")
+    __slots__ = ("round", "seed", "learning_rate_bits", "local_steps", "bits", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
-    STRETCH_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    BITS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_FIELD_NUMBER: _ClassVar[int]
     FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
@@ -481,20 +482,22 @@ class OpenRound(_message.Message):
     round: int
     seed: bytes
     learning_rate_bits: int
-    stretch: int
+    local_steps: int
+    bits: int
     slots: _containers.RepeatedCompositeFieldContainer[Slot]
     committee: _containers.RepeatedScalarFieldContainer[bytes]
     fault_bound: int
     planned_ms: int
     samples: int
     groups: _containers.RepeatedCompositeFieldContainer[Group]
-    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "stretch", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations", "missing_samples", "rollback_steps", "points", "groups", "sums")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations", "missing_samples", "rollback_steps", "points", "groups", "sums")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
-    STRETCH_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    BITS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
@@ -508,7 +511,8 @@ class ClosedRound(_message.Message):
     SUMS_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
-    stretch: int
+    local_steps: int
+    bits: int
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     fault_bound: int
@@ -520,7 +524,7 @@ class ClosedRound(_message.Message):
     points: _containers.RepeatedScalarFieldContainer[int]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., stretch: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class SealedRound(_message.Message):
     __slots__ = ("closed", "pace_ms", "transfer_percent", "patience_ms", "deadline_ms")

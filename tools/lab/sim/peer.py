@@ -412,7 +412,7 @@ class SimPeer:
         if speeds := self.world.schedule.speeds:
             tokens = train.slot.batch.size * self.state.rules.sequence_length
             return 1000 * tokens // speeds[self.index]
-        return self.world.train_ms(self.index) * train.opened.stretch
+        return self.world.train_ms(self.index)
 
     @property
     def _claimed_speed(self) -> int:
