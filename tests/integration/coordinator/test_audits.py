@@ -23,7 +23,7 @@ TRIALS = 1000
 def test_cheating_in_the_second_half_of_each_window_is_convicted_within_150_rounds() -> None:
     """The coordinator is real. Replays are modelled: each takes as long as the training did."""
     defaults = make_config()
-    window = defaults.optimizer.reset_interval_rounds
+    window = defaults.committee.audit_interval_rounds
     world = audited(share=defaults.committee.audit_fraction, window=window)
     start, cheater = replace(world.state, audits=()), world.state.members[0].peer
     states: Iterator[State] = (

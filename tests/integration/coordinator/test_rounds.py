@@ -97,7 +97,7 @@ def test_a_block_closes_one_round_at_most() -> None:
 @pytest.mark.parametrize("depth", [0, 1])
 def test_one_dead_trainer_costs_one_grace_and_is_dropped(depth: int) -> None:
     """It costs neither the full deadline, nor a wait in every round."""
-    config = make_config(rounds={"pipeline_depth": depth, "max_round_train_s": 600.0})
+    config = make_config(optimizer={"overlap": bool(depth)}, rounds={"max_round_train_s": 600.0})
     world = World.start(config, 5)
     world.run_until(Phase.TRAIN)
     for _ in range(4):

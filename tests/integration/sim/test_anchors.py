@@ -34,7 +34,7 @@ def test_history_from_an_anchor_equals_that_from_genesis() -> None:
             break
         orders = (*ENDS, (ban_ms, OrderKind.BAN))
         plain = Schedule(0, 4, 20, byzantine=((3, ()),), audit_fraction=0.0, orders=orders)
-        world = World(replace(plain, rollback_rounds=4, checks_determinism=False))
+        world = World(replace(plain, checks_determinism=False))
         assert not world.run(120_000).violations
         disk = max((p.disk for p in world.peers if p.is_honest), key=lambda disk: len(disk.states))
         checker = SignatureChecker(world.genesis.genesis, world.notary.verify)

@@ -24,7 +24,7 @@ def play(
             peers=7,
             rounds=20,
             byzantine=byzantine,
-            reset_interval_rounds=window,
+            audit_interval_rounds=window,
             abstainers=abstainers,
         )
     )
@@ -81,7 +81,7 @@ def test_four_peers_are_too_few_to_convict() -> None:
             peers=4,
             rounds=8,
             byzantine=((1, (Attack.FALSE_WORK,)),),
-            reset_interval_rounds=1,
+            audit_interval_rounds=1,
         )
     )
     assert world.run(100_000).is_finished

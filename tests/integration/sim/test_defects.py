@@ -226,7 +226,7 @@ DEFECTS = (
             seeds=2,
             peers=5,
             rounds=6,
-            reset_interval_rounds=1,
+            audit_interval_rounds=1,
             byzantine=((1, (Attack.FALSE_ACCUSER,)),),
         ),
     ),
@@ -246,7 +246,7 @@ DEFECTS = (
         lambda: _simulate(
             seeds=2,
             peers=5,
-            reset_interval_rounds=1,
+            audit_interval_rounds=1,
             byzantine=((1, (Attack.FALSE_WORK,)),),
             faults=tuple(Fault(FaultKind.EVICT, at_ms, 1, ()) for at_ms in range(0, 9000, 20)),
         ),

@@ -24,7 +24,7 @@ def make_short_epochs(seats: int = 0) -> RunConfig:
         run={"total_rounds": 1000},
         members={"vesting_epochs": 0, "min_members": seats or 1, "init_min_members": seats or 1},
         rounds={"epoch_s": 3.0, "warmup_s": 2.0, "cooldown_s": 1.0, "max_round_train_s": 2.5},
-        committee={"rollback_rounds": 3, "audit_fraction": 0.0, "witness_nodes": seats},
+        committee={"audit_fraction": 0.0, "witness_nodes": seats},
     )
 
 

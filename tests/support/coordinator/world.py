@@ -110,6 +110,7 @@ def make_config(**sections: dict[str, Any]) -> RunConfig:
             "max_tier": 2,
         },
         "committee": {"group_size": 256},  # `World` signs no sums
+        "optimizer": {"name": "adamw"},
         "data": {"sequence_length": 128},
     }
     for name, section in sections.items():

@@ -54,8 +54,7 @@ CONFIG = make_config(
     members={"min_members": 2, "init_min_members": 2, "max_members": 7},
     rounds={"epoch_s": 300.0, "equal_batches": False},
     distillation={"enabled": True, "targets_wait_s": 30.0},
-    optimizer={"reset_interval_rounds": 2},
-    committee={"audit_fraction": 1.0},
+    committee={"audit_fraction": 1.0, "audit_interval_rounds": 2},
 )
 ages = st.integers(-2, 2) | st.sampled_from([JOIN_LIFE_MS, JOIN_LIFE_MS + 1, -JOIN_AHEAD_MS - 1])
 people = st.integers(1, 9).map(lambda index: identity(index).peer_id)

@@ -36,8 +36,7 @@ def start(speeds: Sequence[int], samples: int = 0, share: float = 1.0) -> World:
     config = make_config(
         run={"total_rounds": 1000},
         members={"init_min_members": len(speeds), "min_members": 1},
-        committee={"audit_fraction": share},
-        optimizer={"reset_interval_rounds": WINDOW},
+        committee={"audit_fraction": share, "audit_interval_rounds": WINDOW},
         rounds={"equal_batches": False, "epoch_s": 100_000.0, **sizes},
     )
     joins = {

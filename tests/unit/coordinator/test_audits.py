@@ -48,8 +48,7 @@ def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW, rounds: in
     """Start a run in which, by default, every trainer is audited in every window."""
     config = make_config(
         run={"total_rounds": rounds},
-        committee={"audit_fraction": share},
-        optimizer={"reset_interval_rounds": window},
+        committee={"audit_fraction": share, "audit_interval_rounds": window},
         rounds={"epoch_s": 100_000.0},
     )
     world = World.start(config, peers)
@@ -370,8 +369,7 @@ def test_trainer_cannot_change_its_tier_within_a_window_and_is_convicted_for_it(
     window, cheater = 8, identity(1)
     config = make_config(
         run={"total_rounds": 100},
-        committee={"audit_fraction": 1.0},
-        optimizer={"reset_interval_rounds": window},
+        committee={"audit_fraction": 1.0, "audit_interval_rounds": window},
     )
     world = World.start(config, {n: make_join(tier=int(n == 1)) for n in range(1, 8)})
     world.run_until(Phase.TRAIN, rounds=1)
@@ -485,8 +483,7 @@ def test_a_trainer_is_judged_by_those_who_hold_its_tier() -> None:
     tiers = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1, 6: 2, 7: 2}
     config = make_config(
         run={"total_rounds": 100},
-        committee={"audit_fraction": 1.0},
-        optimizer={"reset_interval_rounds": 1},
+        committee={"audit_fraction": 1.0, "audit_interval_rounds": 1},
     )
     world = World.start(config, {index: make_join(tier=tier) for index, tier in tiers.items()})
     world.run_until(Phase.TRAIN, rounds=2)

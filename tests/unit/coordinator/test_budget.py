@@ -172,7 +172,7 @@ def test_last_round_is_scaled_down_and_keeps_every_trainer() -> None:
 
 @pytest.mark.parametrize("depth", [0, 1])
 def test_run_without_faults_opens_only_the_rounds_it_needs(depth: int) -> None:
-    world = start(3, rounds={"pipeline_depth": depth})
+    world = start(3, optimizer={"overlap": bool(depth)})
     world.run_until(Phase.FINISHED)
     assert (world.state.next_round, world.state.trained_tokens) == (3, 3 * BATCH * 128)
 
@@ -189,7 +189,7 @@ def test_last_rounds_missing_updates_open_another_round() -> None:
 
 
 def test_round_closes_when_its_batches_are_not_in_slot_order() -> None:
-    world = start(10, rounds={"pipeline_depth": 0})
+    world = start(10, optimizer={"overlap": False})
     head = world.state.open_rounds[0]
     swapped = zip(head.slots, reversed(head.slots), strict=True)
     slots = tuple(replace(slot, batch=other.batch) for slot, other in swapped)
@@ -199,7 +199,7 @@ def test_round_closes_when_its_batches_are_not_in_slot_order() -> None:
 
 def test_round_without_updates_advances_neither_budget_nor_schedule() -> None:
     schedule = {"kind": "linear", "warmup_rounds": 2}
-    calm, hurt = (start(6, schedule=schedule, rounds={"pipeline_depth": 0}) for _ in range(2))
+    calm, hurt = (start(6, schedule=schedule, optimizer={"overlap": False}) for _ in range(2))
     expected = [close_round(calm) for _ in range(6)]
     closed = [close_round(hurt, missing=range(1, 5) if n in (1, 4) else ()) for n in range(8)]
     rates = [each.learning_rate_bits for each in closed if each.accepted]

@@ -202,7 +202,7 @@ def convict(world: World, suspect: Identity) -> None:
 
 
 def test_failed_audits_of_two_delegates_add_up() -> None:
-    world = start_invited(committee={"audit_fraction": 1.0}, optimizer={"reset_interval_rounds": 2})
+    world = start_invited(committee={"audit_fraction": 1.0, "audit_interval_rounds": 2})
     join_with(world, GUEST, make_code(world.run_id, salt=1))
     begin_next_epoch(with_delegates(world, [LAPTOP, SERVER]))
     convict(world, LAPTOP)

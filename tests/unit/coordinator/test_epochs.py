@@ -51,7 +51,7 @@ OWNER = identity(60)
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 7])
 def test_a_run_finishes_with_every_round_settled(depth: int, peers: int) -> None:
-    world = World.start(make_config(rounds={"pipeline_depth": depth}), peers)
+    world = World.start(make_config(optimizer={"overlap": bool(depth)}), peers)
     world.run_until(Phase.FINISHED)
     assert world.settled_rounds() == list(range(20))
     assert world.state.closed_count == world.state.param_round == 20
@@ -61,7 +61,7 @@ def test_a_run_finishes_with_every_round_settled(depth: int, peers: int) -> None
 
 @pytest.mark.parametrize("depth", [0, 1])
 def test_the_pipeline_keeps_its_depth(depth: int) -> None:
-    world = World.start(make_config(rounds={"pipeline_depth": depth}))
+    world = World.start(make_config(optimizer={"overlap": bool(depth)}))
     world.run_until(Phase.TRAIN)
     for closed in range(18):
         world.run_until(Phase.TRAIN, rounds=closed)
@@ -174,7 +174,7 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
 
 
 def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
-    world = World.start(make_config(optimizer={"reset_interval_rounds": 2}), 4)
+    world = World.start(make_config(committee={"audit_interval_rounds": 2}), 4)
     world.run_until(Phase.TRAIN, rounds=2)
     late = identity(5)
     world.decide(admit(late, make_join(), world.run_id))
@@ -362,7 +362,7 @@ def test_every_end_of_an_epoch_drains(depth: int, end: Callable[[World], None]) 
     config = make_config(
         run={"owner": OWNER.peer_id},
         members={"min_members": 4, "init_min_members": 4},
-        rounds={"pipeline_depth": depth},
+        optimizer={"overlap": bool(depth)},
     )
     world = World.start(config, 4)
     world.run_until(Phase.TRAIN, rounds=3)

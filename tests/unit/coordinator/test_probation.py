@@ -36,7 +36,7 @@ def start(founders: int = 4, keys: int = 1, speed: int = 1000, **sections: Any) 
     """Begin training with founders and with uninvited keys, the first of which is NEWCOMER."""
     sections = {
         "run": {"total_rounds": 4000},
-        "optimizer": {"reset_interval_rounds": WINDOW},
+        "committee": {"audit_interval_rounds": WINDOW},
     } | sections
     world = World.start(make_config(**sections), founders)
     join(world, range(100, 100 + keys), tokens_per_s=speed)
@@ -126,7 +126,7 @@ def test_less_than_half_a_window_of_work_is_not_audited() -> None:
 
 
 def test_a_probation_audit_outlives_the_epoch_that_cut_its_window_short() -> None:
-    world = start(optimizer={"reset_interval_rounds": 6})
+    world = start(committee={"audit_interval_rounds": 6})
     world.cheats = {NEWCOMER}
     train(world, 1)
     world.wait(1000)
@@ -204,8 +204,8 @@ def test_start_and_end_of_probation_are_reported(
 ) -> None:
     """Without audits it cannot end, and the event gives the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
-    optimizer, committee = {"reset_interval_rounds": WINDOW}, {"audit_fraction": audit_fraction}
-    world = World.start(make_config(run=run, optimizer=optimizer, committee=committee), 4)
+    committee = {"audit_interval_rounds": WINDOW, "audit_fraction": audit_fraction}
+    world = World.start(make_config(run=run, committee=committee), 4)
     world.run_until(Phase.TRAIN)
     join(world, [100])
     changes: list[MemberChanged] = []

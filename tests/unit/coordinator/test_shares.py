@@ -179,8 +179,8 @@ def test_auditor_pauses_only_if_others_can_train(paused: list[int], expected: li
 
 def with_fast_delegates(*keys: Identity, **sections: Any) -> World:
     """Four founders share 24 samples; one has delegates that claim 100 times their speed."""
-    optimizer = {"reset_interval_rounds": WINDOW}
-    world = start_invited(rounds=by_speed(24), optimizer=optimizer, **sections)
+    committee = {"audit_interval_rounds": WINDOW} | sections.pop("committee", {})
+    world = start_invited(rounds=by_speed(24), committee=committee, **sections)
     for salt, key in enumerate(keys):
         join_with(world, key, make_code(world.run_id, MEMBER, salt=salt), tokens_per_s=FAST)
         world.speeds[key.peer_id] = FAST

@@ -24,8 +24,8 @@ from tests.support.coordinator.world import (
     param_roots,
 )
 
-SHORT_WINDOWS = {"reset_interval_rounds": 2}
-LONG = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS)
+SHORT_WINDOWS = {"audit_interval_rounds": 2}
+LONG = make_config(run={"total_rounds": 4000}, committee=SHORT_WINDOWS)
 WITNESS = (Role.WITNESS,)
 
 
@@ -203,7 +203,7 @@ def test_non_voter_may_withdraw() -> None:
 
 def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
     config = make_config(
-        run={"total_rounds": 4000}, members={"max_members": 6}, optimizer=SHORT_WINDOWS
+        run={"total_rounds": 4000}, members={"max_members": 6}, committee=SHORT_WINDOWS
     )
     world = World.start(config, 4)
     join(world, [5, 6])
@@ -233,7 +233,7 @@ def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
 
 def founded_without_the_full_model(*allowed: int) -> World:
     members = {"open": True, "allowlist": sorted(peers((1, 2, 3, 4, *allowed)))}
-    config = make_config(run={"total_rounds": 4000}, optimizer=SHORT_WINDOWS, members=members)
+    config = make_config(run={"total_rounds": 4000}, committee=SHORT_WINDOWS, members=members)
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 
 

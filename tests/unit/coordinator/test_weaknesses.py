@@ -114,7 +114,7 @@ def test_weakness_3_the_order_of_arrival_decides_nothing(seed: int) -> None:
 @pytest.mark.parametrize("depth", [0, 1])
 def test_weakness_5_the_last_rounds_are_settled_and_no_sample_is_wasted(depth: int) -> None:
     """Every way an epoch ends is in test_epochs; here the end of the run itself."""
-    world = training(run={"total_rounds": 5}, rounds={"pipeline_depth": depth})
+    world = training(run={"total_rounds": 5}, optimizer={"overlap": bool(depth)})
     taken: set[int] = set()
     while world.state.phase is not Phase.FINISHED:
         for opened in world.state.open_rounds:

@@ -28,7 +28,7 @@ class TrainerTimeline:
             run={"total_rounds": 100},
             members={"max_missed_rounds": 100},
             rounds={"epoch_s": 1e6},
-            optimizer={"reset_interval_rounds": WINDOW},
+            committee={"audit_interval_rounds": WINDOW},
         )
         self.world = World.start(config, 4)
         self.world.run_until(Phase.TRAIN)

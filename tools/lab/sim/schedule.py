@@ -101,7 +101,7 @@ class Schedule:
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """True if students wait for teacher targets."""
-    reset_interval_rounds: int = 16
+    audit_interval_rounds: int = 16
     """Maximum rounds per audit, and the interval at which audits are sampled."""
     audit_fraction: float = 1.0
     abstainers: tuple[int, ...] = ()
@@ -116,7 +116,8 @@ class Schedule:
     orders: tuple[tuple[int, OrderKind], ...] = ()
     """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
     vesting_epochs: int = 1
-    rollback_rounds: int = 256
+    optimizer: str = "adamw"
+    """Rounds overlap with `adamw`, and follow each other with `muloco`."""
     checks_determinism: bool = False
     """True to apply every block twice, which takes a fifth of the time."""
     uplinks: tuple[int, ...] = ()
@@ -180,6 +181,7 @@ _AUDITED_SHARE = 0.5
 _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
 _OWNED_SHARE = 0.25
+_MULOCO_SHARE = 0.3
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _CHEATS = (Attack.FALSE_WORK, Attack.LATE_FALSE_WORK, Attack.RUNAWAY)
@@ -215,7 +217,9 @@ def random_schedule(
     stating = _with_statements(present, random.Random(f"statements {seed}"))
     audited = _with_audits(stating, random.Random(f"audits {seed}"))
     owned = _with_orders(audited, random.Random(f"orders {seed}"))
-    return _with_speeds(owned, random.Random(f"speeds {seed}"))
+    unequal = _with_speeds(owned, random.Random(f"speeds {seed}"))
+    is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
+    return replace(unequal, optimizer="muloco" if is_local else "adamw")
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -253,8 +257,7 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
         has_real_signatures=False,
         speeds=(),
         abstainers=(),
-        reset_interval_rounds=rng.choice((1, 1, 2)),
-        rollback_rounds=rng.choice((256, 256, 256, 2)),
+        audit_interval_rounds=rng.choice((1, 1, 2)),
     )
 
 
@@ -358,7 +361,7 @@ def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
     abstainers = tuple(index for index in range(schedule.peers) if rng.random() < _ABSTAINING_SHARE)
     window = rng.choice((1, 1, 2))
     return replace(
-        schedule, byzantine=byzantine, reset_interval_rounds=window, abstainers=abstainers
+        schedule, byzantine=byzantine, audit_interval_rounds=window, abstainers=abstainers
     )
 
 

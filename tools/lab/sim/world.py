@@ -367,10 +367,10 @@ def make_config(schedule: Schedule) -> RunConfig:
             "max_tier": duties.MAX_TIER,
         },
         "data": {"sequence_length": SEQUENCE_LENGTH},
-        "optimizer": {"reset_interval_rounds": schedule.reset_interval_rounds},
+        "optimizer": {"audit_interval_rounds": schedule.reset_interval_rounds},
         "committee": {
             "audit_fraction": schedule.audit_fraction,
-            "rollback_rounds": schedule.rollback_rounds,
+            "audit_interval_rounds": schedule.audit_interval_rounds,
             "group_size": schedule.group_size,
         },
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
