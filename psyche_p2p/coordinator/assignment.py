@@ -106,7 +106,7 @@ def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
         key=lambda member: (member.turn_end_round <= round_index, member.turn_end_round),
     )
     earliest_end = round_index + state.rules.min_trial_rounds
-    turn_end = earliest_end + -earliest_end % state.rules.reset_interval_rounds
+    turn_end = earliest_end + -earliest_end % state.rules.audit_interval_rounds
     return [
         member if member.turn_end_round > round_index else replace(member, turn_end_round=turn_end)
         for member in queue[: max(1, (plan.member_count - 1) // 2)]

@@ -84,7 +84,7 @@ def _list_appointments(
 ) -> Iterator[Appointment]:
     """Yield the possible appointments; none takes longer than a window does at half speed."""
     heaviest = max(member.largest_batch for member in state.members)
-    window = state.rules.reset_interval_rounds
+    window = state.rules.audit_interval_rounds
     passes = 2 if state.rules.active_parameters[0] >= TWO_PASS_PARAMETERS else 1
     for auditor in candidates:
         if _is_paused(state, auditor):

@@ -89,7 +89,7 @@ def draw_trials(state: State) -> State:
     A window also ends with its epoch. One with too few updates proves too little and is dropped.
     """
     worked, end = [member for member in state.members if member.trial_rounds], state.closed_count
-    if not worked or (end % state.rules.reset_interval_rounds and state.open_rounds):
+    if not worked or (end % state.rules.audit_interval_rounds and state.open_rounds):
         return state
     first, trials = _find_window(state, end - 1), []
     for member in worked:
@@ -108,7 +108,7 @@ def draw_trials(state: State) -> State:
 
 def _find_window(state: State, index: int) -> RoundIndex:
     """Return the first round of the window that holds this round of the current epoch."""
-    start = index - index % state.rules.reset_interval_rounds
+    start = index - index % state.rules.audit_interval_rounds
     return RoundIndex(max(start, state.epoch_since_round))
 
 
@@ -180,7 +180,7 @@ def _list_able(state: State, peer: PeerId, tier: Tier) -> list[PeerId]:
 
 def count_open_rounds(rules: Rules) -> int:
     """Return the age of a window's first round up to which its audits survive a draw."""
-    return AUDIT_WINDOWS * rules.reset_interval_rounds
+    return AUDIT_WINDOWS * rules.audit_interval_rounds
 
 
 def is_awaiting_audits(state: State) -> bool:
@@ -197,7 +197,7 @@ def compute_cooldown_ms(state: State) -> int:
 
 def count_past_rounds(rules: Rules) -> int:
     """Return how many rounds of history a trainer needs for audits."""
-    return count_open_rounds(rules) + rules.reset_interval_rounds if rules.audit_permille else 0
+    return count_open_rounds(rules) + rules.audit_interval_rounds if rules.audit_permille else 0
 
 
 # Verdicts

@@ -61,7 +61,7 @@ def order_rollback(state: State, peers: Iterable[PeerId]) -> State:
     work that is taken back, and that window is not audited again.
     """
     window_end = RoundIndex(
-        state.next_round + -state.next_round % state.rules.reset_interval_rounds
+        state.next_round + -state.next_round % state.rules.audit_interval_rounds
     )
     busy = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
     if state.open_rounds:

@@ -71,7 +71,7 @@ class AuditDuties:
 
     def _make_request(self, state: State, audit: Audit) -> RepeatWork:
         """Describe an audit for the driver. It is due before it expires, an auditor's earlier."""
-        is_judge, window = audit.auditor != self._me, state.rules.reset_interval_rounds
+        is_judge, window = audit.auditor != self._me, state.rules.audit_interval_rounds
         blobs = (blob for closed in state.closed_rounds for blob in closed.work)
         samples = max((blob.batch.size for blob in blobs if blob.trainer == self._me), default=0)
         age = count_open_rounds(state.rules) + (window // 2 if is_judge else -window)

@@ -92,7 +92,7 @@ class RoundHistory:
         """Record a state; call with the genesis or an anchor, and then after every block."""
         self.closed_count, self._reset_interval_rounds = (
             state.closed_count,
-            state.rules.reset_interval_rounds,
+            state.rules.audit_interval_rounds,
         )
         if self._previous is None:
             self.start_round = state.rules.first_round

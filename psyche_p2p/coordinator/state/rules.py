@@ -72,7 +72,7 @@ class Rules:
     batch_size_warmup_tokens: int
     has_equal_batches: bool
     bits: int
-    reset_interval_rounds: int
+    audit_interval_rounds: int
     local_steps: int
     sequence_length: int
     witness_nodes: int
@@ -98,8 +98,8 @@ class Rules:
 
     @property
     def min_trial_rounds(self) -> int:
-        """The fewest updates in one optimizer window that make up a trial."""
-        return (self.reset_interval_rounds + 1) // 2
+        """The fewest updates in one audit interval that make up a trial."""
+        return (self.audit_interval_rounds + 1) // 2
 
     def names(self, peer: PeerId) -> bool:
         """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
@@ -138,7 +138,7 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
         has_equal_batches=rounds.equal_batches,
         bits=config.optimizer.bits,
-        reset_interval_rounds=config.committee.audit_interval_rounds,
+        audit_interval_rounds=config.committee.audit_interval_rounds,
         local_steps=config.optimizer.steps_per_round,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,

@@ -136,7 +136,7 @@ class ByzantineDriver(Driver):
             case Attack.LAST_BATCH if last is not None:
                 return last
             case Attack.LATE_FALSE_WORK if last is not None:
-                window = self.state.rules.reset_interval_rounds
+                window = self.state.rules.audit_interval_rounds
                 return last if train.opened.round % window >= window // 2 else own
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)

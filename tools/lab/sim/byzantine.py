@@ -110,7 +110,7 @@ class ByzantinePeer(SimPeer):
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment as the active attacks alter it."""
         honest = super().make_commitment(train)
-        work, window = (self.keys.peer, train.opened.round), self.state.rules.reset_interval_rounds
+        work, window = (self.keys.peer, train.opened.round), self.state.rules.audit_interval_rounds
         is_late = Attack.LATE_FALSE_WORK in self._attacks and work[1] % window >= window // 2
         if is_late or self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
             self.world.false_work.add(work)
