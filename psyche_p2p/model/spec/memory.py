@@ -57,6 +57,12 @@ class _Device(NamedTuple):
 CPU, GPU = _Device("cpu"), _Device("cuda")
 
 
+def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Count the replicated state, which a snapshot holds: weights and optimizer moments."""
+    moments = 2 if config.optimizer.name == "adamw" else 1
+    return count_parameters(config.model, tier) * (1 + moments) * FLOAT_BYTES
+
+
 def estimate_process_bytes(model: ModelConfig) -> int:
     """Estimate the memory of a trainer's libraries and tokenizer."""
     if not model.pretrained.config and count_parameters(model) < _PLAIN_PARAMETERS:

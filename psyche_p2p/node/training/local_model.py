@@ -134,7 +134,7 @@ async def load_model(
 ) -> LocalModel:
     """Ask the trainer to load the model, without waiting for it."""
     footprint, mirror = compute_footprint(config, options), None
-    require_room(config.model, options.tier, options.store_bytes, folder.store)
+    require_room(config, options.tier, options.store_bytes, folder.store)
     if footprint.data_from_peers or footprint.base_from_peers:
         files = (line.split() for line in config.model.lora.files)
         sizes = {name: int(size) for name, size, _ in files}

@@ -19,9 +19,9 @@ from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree, param_root
 from psyche_p2p.model.spec.schema import (
-    count_parameters,
     model_schema,
     parameter_shapes,
     schema_hash,
@@ -216,20 +216,19 @@ def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
     assert choose_store_bytes(CONFIG.model_copy(update={"model": large})) > 16 * count > 16 << 30
 
 
-@pytest.mark.parametrize(("rollback_rounds", "kept"), [(0, 2 * SNAPSHOT_ROUNDS), (256, 256)])
+@pytest.mark.parametrize(("name", "snapshot"), [("adamw", 38.6e9), ("muloco", 25.7e9)])
 @pytest.mark.parametrize("size", [4, 8])
-def test_store_has_room_for_a_run_of_any_size(size: int, rollback_rounds: int, kept: int) -> None:
-    """For Llama 3.2 3B, at the 0.71 bits per parameter of 8 local steps, and sums of 1.2 bits."""
+def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: float) -> None:
+    """For Llama 3.2 3B, with updates and sums of 4.15 bits per parameter."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
-    update, snapshot = 0.285e9, 12.9e9
-    updates = max(n if n < 2 * size else 1 + n / (n // size) + 1.2 / 0.71 for n in range(1, 257))
-    needed = 3 * snapshot + kept * updates * update
-    committee = CONFIG.committee.model_copy(
-        update={"rollback_rounds": rollback_rounds, "group_size": size}
-    )
-    config = CONFIG.model_copy(update={"model": large, "committee": committee})
+    updates = max(n if n < 2 * size else 2 + n / (n // size) for n in range(1, 257))
+    needed = 3 * snapshot + 2 * SNAPSHOT_ROUNDS * updates * 1.667e9
+    committee = CONFIG.committee.model_copy(update={"group_size": size})
+    optimizer = CONFIG.optimizer.model_copy(update={"name": name})
+    sections = {"model": large, "committee": committee, "optimizer": optimizer}
+    config = CONFIG.model_copy(update=sections)
     assert needed < choose_store_bytes(config) < 1.3 * needed
 
 
@@ -247,12 +246,12 @@ def test_a_store_leaves_a_quarter_of_the_disk_to_others(
 
 def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
     """Otherwise it would retry the download forever."""
-    size = 4 * count_parameters(CONFIG.model)
-    require_room(CONFIG.model, Tier(0), size, tmp_path)
-    require_room(CONFIG.model, Tier(1), size - 1, tmp_path)
-    require_room(CONFIG.model, None, 1, tmp_path)
-    with pytest.raises(StorageError, match=r"parameters take .* on a larger disk"):
-        require_room(CONFIG.model, Tier(0), size - 1, tmp_path)
+    size = count_state_bytes(CONFIG)
+    require_room(CONFIG, Tier(0), size, tmp_path)
+    require_room(CONFIG, Tier(1), size - 1, tmp_path)
+    require_room(CONFIG, None, 1, tmp_path)
+    with pytest.raises(StorageError, match=r"a snapshot of the run takes .* on a larger disk"):
+        require_room(CONFIG, Tier(0), size - 1, tmp_path)
 
 
 @pytest.mark.slow
