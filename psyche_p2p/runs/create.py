@@ -51,10 +51,13 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
 from psyche_p2p.runs.defaults import (
+    LORA_OPTIMIZER,
+    OPTIMIZER_KEY,
     RunSpec,
     choose_chat_length,
     choose_text_length,
     make_default_config,
+    with_optimizer,
 )
 from psyche_p2p.runs.folder import (
     add_owner,
@@ -70,7 +73,6 @@ from psyche_p2p.runs.lora_defaults import (
     add_lora,
     estimate_min_lora_bytes,
     supports_lora,
-    with_lora_learning_rate,
 )
 from psyche_p2p.runs.measure import measure_loss, measure_model
 from psyche_p2p.runs.plan import LENGTH_KEY, NO_CHOICES, Choices, Planner
@@ -151,13 +153,18 @@ def create_run(
     base = None if pretrained is None else _open_pretrained(pretrained, lora_rank, progress)
     config = load_run_config(Path(run_file), None if base is None else base.config)
     config = with_members(config.as_template(), trainers, is_open=is_open)
+    file_optimizer = config.optimizer.name
     config = with_changes(config, choices.changes)
     if lora_rank is None:
         require_possible_size(config.model)
     config, samples = _pin_data(config, data_dir, progress, allowed_hosts)
     if base is not None and lora_rank is not None:
         config = _make_lora_config(config, base, samples, lora_rank, progress)
-        config = with_changes(config, choices.changes)
+        config = with_changes(config, {OPTIMIZER_KEY: LORA_OPTIMIZER, **choices.changes})
+    if config.optimizer.name != file_optimizer:  # the file's rate is of another optimizer
+        config = with_optimizer(
+            config, config.optimizer.name, choices.changes, is_pretrained=base is not None
+        )
     config, summary = _plan(config, samples, base, choices, Planner.plan_budget, progress)
     draft = _Draft(config, samples, summary)
     if lora_rank is None:
@@ -301,7 +308,7 @@ def _draft_from_data(
         progress.on_message(render_sample(path, samples.train_samples(BatchInterval(0, 1))[0]))
         if rank is not None:
             config = _make_lora_config(config, base, samples, rank, progress)
-            config = with_changes(with_lora_learning_rate(config), changes)
+            config = with_optimizer(config, LORA_OPTIMIZER, changes)
         config, summary = _plan(config, samples, base, choices, Planner.plan_fine_tuning, progress)
         draft = _Draft(config, samples, summary)
         if rank is None:

@@ -1,4 +1,4 @@
-"""Default hyperparameters for fine-tuning a model on a dataset (`run create --data`)."""
+"""Default hyperparameters of a new run: its optimizer and rate, and all of a fine-tuning run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.config import DataConfig, ModelConfig, RunConfig
-from psyche_p2p.config.load import apply_changes, check_run_config
+from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.tokens import DatasetInfo
@@ -16,10 +16,15 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
 
-_RATE_TIMES_WIDTH = 0.2
-"""Learning rate times hidden size: 1e-4 at a width of 2,048, more for narrower models. Recipes for
-large datasets use a higher rate, and some for chat data a fifth of it.
-"""
+OPTIMIZER_KEY, _RATE_KEY = "optimizer.name", "schedule.learning_rate"
+LORA_OPTIMIZER = "adamw"
+_FULL_OPTIMIZER = "adamw"
+_LORA_RATE = {"adamw": 5e-4, "muloco": 1e-3}
+_FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.1}
+"""Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
+_NARROWEST_FULL = 400
+"""Narrower pretrained models get the rate of this width: 1e-4 with AdamW."""
+_SCRATCH_RATE_TIMES_WIDTH = {"adamw": 0.4, "muloco": 1.3}
 _MAX_LENGTH, _MIN_LENGTH, _MIN_CHAT_LENGTH = 1024, 32, 256
 _MIN_SAMPLES = 64
 """A small dataset gets a shorter sequence length, so that it has at least this many samples."""
@@ -87,9 +92,29 @@ def make_default_config(
             "heldout_fraction": _choose_heldout(dataset.tokens // length),
         },
         "checkpoint": {"keep": CHECKPOINTS if _fit_checkpoints(model) else 3},
-        "schedule": {"learning_rate": float(f"{_RATE_TIMES_WIDTH / model.hidden_size:.1g}")},
     }
-    return check_run_config(apply_changes(values, changes), "the new run")
+    config = check_run_config(apply_changes(values, changes), "the new run")
+    return with_optimizer(config, _FULL_OPTIMIZER, changes)
+
+
+def with_optimizer(
+    config: RunConfig, name: str, changes: Mapping[str, Any], *, is_pretrained: bool = True
+) -> RunConfig:
+    """Select an optimizer with its default learning rate; `changes` override both."""
+    config = with_changes(config, {OPTIMIZER_KEY: name, **changes})
+    rate = _choose_learning_rate(config, is_pretrained=is_pretrained)
+    return with_changes(config, {_RATE_KEY: rate, **changes})
+
+
+def _choose_learning_rate(config: RunConfig, *, is_pretrained: bool) -> float:
+    model, name = config.model, config.optimizer.name
+    if model.lora.rank:
+        return _LORA_RATE[name]
+    if is_pretrained:
+        rate = _FULL_RATE_TIMES_WIDTH[name] / max(_NARROWEST_FULL, model.hidden_size)
+    else:
+        rate = _SCRATCH_RATE_TIMES_WIDTH[name] / model.hidden_size
+    return float(f"{rate:.1g}")
 
 
 def _choose_heldout(samples: int) -> float:

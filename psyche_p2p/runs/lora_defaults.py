@@ -1,8 +1,15 @@
-"""Default hyperparameters and memory estimates for LoRA runs (`run create --lora-rank`)."""
+"""The adapters and memory estimates of LoRA runs (`run create --lora-rank`)."""
 
 from __future__ import annotations
 
-from psyche_p2p.config import DataConfig, LoRAConfig, ModelConfig, RunConfig, RunSection
+from psyche_p2p.config import (
+    DataConfig,
+    LoRAConfig,
+    ModelConfig,
+    OptimizerConfig,
+    RunConfig,
+    RunSection,
+)
 from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import ModelError
@@ -10,17 +17,11 @@ from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, choose_alpha
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
-_LEARNING_RATE = 3e-3
-"""On SmolLM2-135M this gained as much as AdamW in 96 rounds; 1e-2 gained less, and forgot more."""
-LORA_OPTIMIZER = {"sign_step_scale": 0.5, "momentum": 0.95}
-"""The scale is small enough for a non-empty update in the first round: adapters lack the
-embeddings' larger steps. It and the learning rate were tuned with this momentum.
-"""
 
 
 def supports_lora(base: Checkpoint) -> bool:
@@ -39,20 +40,13 @@ def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
         )
     lora = LoRAConfig(
         rank=rank,
-        alpha=choose_alpha(config.model, rank),
+        alpha=2.0 * rank,
         files=describe_base(base),
         multimodal=keeps_towers(read_values(base.folder)),
     )
     model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
-    optimizer = config.optimizer.model_copy(update=LORA_OPTIMIZER)
-    values = config.model_copy(update={"model": model, "optimizer": optimizer}).model_dump()
+    values = config.model_copy(update={"model": model}).model_dump()
     return check_run_config(values, "the LoRA run")
-
-
-def with_lora_learning_rate(config: RunConfig) -> RunConfig:
-    """Set the default LoRA learning rate, which does not depend on the model's width."""
-    schedule = config.schedule.model_copy(update={"learning_rate": _LEARNING_RATE})
-    return config.model_copy(update={"schedule": schedule})
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:
@@ -61,5 +55,6 @@ def estimate_min_lora_bytes(model: ModelConfig) -> int:
         run=RunSection(name="run", total_tokens=1),
         model=model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)}),
         data=DataConfig(sequence_length=min(_TYPICAL_SEQUENCE_LENGTH, model.max_seq_len)),
+        optimizer=OptimizerConfig(name="adamw"),
     )
     return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))

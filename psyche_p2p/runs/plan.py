@@ -21,6 +21,8 @@ BATCH_KEYS = ("rounds.global_batch_size_start", "rounds.global_batch_size_end")
 BASE_BATCH, CHECKPOINTS = 16, 10
 _MIN_BATCH, _MAX_BATCH = 4, 256
 _MIN_ROUNDS, _TARGET_ROUNDS, _MAX_ROUNDS = 30, 1000, 1 << 32
+_GROWTHS, _MIN_STEPS = (1, 2, 4, 8, 16), 100
+"""A planned batch may grow on slow links, as long as the run keeps so many optimizer steps."""
 _PASSES = 3
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The default budget ends within a week, so that its learning rate schedule completes."""
@@ -78,18 +80,23 @@ class Planner:
         def count_rounds(batch: int) -> int:
             return self._count_rounds(batch, is_tuned=True)
 
-        batch, least = BASE_BATCH, max(_MIN_BATCH, self.config.members.init_min_members)
+        batch = BASE_BATCH
         if chosen := [value for key, value in self.choices.changes.items() if key in BATCH_KEYS]:
             batch = max(chosen)
         else:
-            while batch < _MAX_BATCH and count_rounds(batch) > _TARGET_ROUNDS:
+            while batch < _MAX_BATCH and count_rounds(self._even_out(batch)) > _TARGET_ROUNDS:
                 batch *= 2
-            while batch >= 2 * least and count_rounds(batch) < _MIN_ROUNDS:
+            while batch > _MIN_BATCH and count_rounds(self._even_out(batch)) < _MIN_ROUNDS:
                 batch //= 2
+            batch = self._even_out(batch)
         rounds = count_rounds(batch)
         if not self.choices.budget_count:
             rounds = max(_MIN_ROUNDS, rounds)
-        return self._finish(batch, rounds, is_tuned=True)
+        config = self._finish(batch, rounds, is_tuned=True)
+        if chosen or config.optimizer.name != "adamw":
+            return config
+        growth = max(factor for factor in _GROWTHS if factor == 1 or rounds >= factor * _MIN_STEPS)
+        return with_changes(config, {"rounds.max_batch_growth": growth, **self.choices.changes})
 
     def plan_budget(self) -> RunConfig:
         """Apply the budget, if there is one, to a run file whose other settings stay."""
@@ -118,9 +125,14 @@ class Planner:
         saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)  # and before training
         return start_s + training_s + pauses_s + saving_s
 
+    def _even_out(self, batch: int) -> int:
+        """Return the nearest batch size that gives every step of every trainer as many samples."""
+        unit = self.config.members.init_min_members * self.config.optimizer.steps_per_round
+        return unit * max(1, round(batch / unit))
+
     def _estimate_round_s(self, config: RunConfig, batch: int) -> float:
         measured, own = self.measured, math.ceil(batch / config.members.init_min_members)
-        steps_s = min(own, config.optimizer.local_steps) * measured.step_s
+        steps_s = min(own, config.optimizer.steps_per_round) * measured.step_s
         return own * measured.sample_s + steps_s + measured.apply_s + _CONSENSUS_S
 
     def _count_rounds(self, batch: int, *, is_tuned: bool) -> int:

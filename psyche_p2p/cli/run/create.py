@@ -40,6 +40,7 @@ class _Request:
     data_dir: Path | None
     allowed_hosts: tuple[str, ...]
     lora_rank: int | None
+    lora_alpha: float | None
     no_checkpoint: bool
     minutes: float | None
     passes: float | None
@@ -85,7 +86,7 @@ class _Request:
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.2 / hidden size; 0.003 with --lora-rank]",
+    "rest.  [default: 0.04 / hidden size, at most 1e-4; 5e-4 with --lora-rank]",
 )
 @click.option(
     "--sequence-length",
@@ -96,7 +97,8 @@ class _Request:
 @click.option(
     "--batch-size",
     type=click.IntRange(1),
-    help="Samples per round, over all trainers.  [default: 16; 4 to 256 to suit the budget]",
+    help="Samples per round, over all trainers.  "
+    "[default: about 16; 4 to 256 to suit the budget, and more if trainers would wait]",
 )
 @changes_option
 @click.option(
@@ -119,6 +121,11 @@ class _Request:
     type=click.IntRange(1, 1024),
     help="Freeze MODEL and train LoRA adapters of this rank; 8 is typical. Every trainer needs "
     "the base model.",
+)
+@click.option(
+    "--lora-alpha",
+    type=_POSITIVE,
+    help="As in peft: an adapter's output is multiplied by alpha / rank.  [default: 2 x rank]",
 )
 @click.option("--no-checkpoint", is_flag=True, help="Do not write the initial weights to disk.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -162,6 +169,8 @@ def _require_consistent(request: _Request) -> None:
     has_data, has_model = request.data is not None, request.pretrained is not None
     if request.lora_rank is not None and not has_model:
         raise click.UsageError("--lora-rank needs a base model: give --from")
+    if request.lora_alpha is not None and request.lora_rank is None:
+        raise click.UsageError("--lora-alpha scales adapters: give --lora-rank")
     if (request.path is not None) == has_data or (has_data and not has_model):
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")
     if (request.private_data and not has_data) or (request.data_dir is not None and has_data):
@@ -193,6 +202,7 @@ def _create_run(request: _Request, progress: Progress) -> CreatedRun:
 
     named = dict.fromkeys(BATCH_KEYS, request.batch_size) | {
         "schedule.learning_rate": request.learning_rate,
+        "model.lora.alpha": request.lora_alpha,
         LENGTH_KEY: request.sequence_length,
     }
     changes = {key: value for key, value in named.items() if value} | parse_changes(request.changes)

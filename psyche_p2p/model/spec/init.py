@@ -3,7 +3,8 @@
 Library samplers use vectorized logarithms and cosines, whose last bits depend on the CPU. Here
 every weight is the sum of four 16-bit integers from a BLAKE3 stream keyed by the run's seed and the
 tensor's name, centred and scaled once in float64: integer sums and a single rounding are portable.
-The sum is approximately normal, and bounded at 3.5 standard deviations.
+The sum is approximately normal, and bounded at 3.5 standard deviations. LoRA's A takes one
+integer a weight, which makes it uniform within ±1 / sqrt(fan_in), as in peft.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from numpy.typing import NDArray
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.ids import ParamRoot, Tier
-from psyche_p2p.model.spec.lora import ADAPTER_DEVIATION
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import GATE_SCALAR
 
 _SUMMANDS = 4
-_MEAN_TIMES_TWO = _SUMMANDS * 0xFFFF
-_VARIANCE = _SUMMANDS * ((1 << 32) - 1) / 12  # of integers uniform below 2**16
+_LORA_A = ".lora_A.weight"
+_MEAN_TIMES_TWO = 0xFFFF
+_VARIANCE = ((1 << 32) - 1) / 12  # of integers uniform below 2**16
 _WEIGHTS_AT_ONCE = 1 << 16  # fits the CPU cache
 
 
@@ -44,26 +45,27 @@ def initial_values(
     if name.endswith(("bias", ".lora_B.weight")):
         return np.zeros(shape, dtype=np.float32)
     values = np.empty(math.prod(shape), dtype=np.float32)
-    factor = _deviation(config, name) / math.sqrt(_VARIANCE) / 2
+    summands = 1 if name.endswith(_LORA_A) else _SUMMANDS
+    factor = _deviation(config, name, shape) / math.sqrt(summands * _VARIANCE) / 2
     stream = blake3(
         f"{seed}:{name}".encode(), derive_key_context="psyche-p2p/v1/initial parameters"
     )
     for start in range(0, len(values), _WEIGHTS_AT_ONCE):
         count = min(_WEIGHTS_AT_ONCE, len(values) - start)
-        size = 2 * _SUMMANDS
+        size = 2 * summands
         raw = stream.digest(length=count * size, seek=start * size)
         numbers = np.frombuffer(raw, dtype="<u2")
-        sums = numbers[::_SUMMANDS].astype(np.int32)
-        for summand in range(1, _SUMMANDS):
-            sums += numbers[summand::_SUMMANDS]
-        values[start : start + count] = (2 * sums - _MEAN_TIMES_TWO) * factor
+        sums = numbers[::summands].astype(np.int32)
+        for summand in range(1, summands):
+            sums += numbers[summand::summands]
+        values[start : start + count] = (2 * sums - summands * _MEAN_TIMES_TWO) * factor
     return values.reshape(shape)
 
 
-def _deviation(config: ModelConfig, name: str) -> float:
+def _deviation(config: ModelConfig, name: str, shape: tuple[int, ...]) -> float:
     """Return a tensor's init std; residual projections get 1 / sqrt(2 * layers), as in GPT-2."""
-    if name.endswith(".lora_A.weight"):
-        return ADAPTER_DEVIATION
+    if name.endswith(_LORA_A):
+        return 1 / math.sqrt(3 * shape[1])
     if name.endswith(("o_proj.weight", "down_proj.weight")):
         return config.init_std / math.sqrt(2 * config.num_layers)
     return config.init_std

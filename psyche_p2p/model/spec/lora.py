@@ -15,8 +15,6 @@ from typing import NamedTuple
 from psyche_p2p.config import LoRAConfig, ModelConfig
 
 INSIDE_BLOCKS = ".layers."
-ADAPTER_DEVIATION = 0.08
-"""Init std of A in every model; a fixed-size sign step would swamp smaller weights."""
 _WEIGHT = ".weight"
 ROUTERS = (".mlp.gate", ".mlp.shared_expert_gate", ".router.proj")
 """The modules that score the experts of a pretrained MoE. They stay frozen and in float32."""
@@ -93,14 +91,6 @@ def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, 
             layer = name.removesuffix(_WEIGHT)
             yield f"{layer}.lora_A.weight", (rank, shape[1])
             yield f"{layer}.lora_B.weight", (shape[0], rank)
-
-
-def choose_alpha(model: ModelConfig, rank: int) -> float:
-    """Return the alpha at which the initial A has the scale of peft's with alpha = 2 * rank.
-
-    peft initializes A with a standard deviation of 1 / sqrt(3 * columns).
-    """
-    return float(max(1, round(2 * rank / (ADAPTER_DEVIATION * math.sqrt(3 * model.hidden_size)))))
 
 
 def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> int:
